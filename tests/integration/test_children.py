@@ -191,14 +191,32 @@ def test_child_dies_with_its_daemon() -> None:
 REPORT_SERVER = "import os, time; parent.report(str(os.getppid()))"
 
 
-@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
-async def test_dead_or_hung_fork_server_is_replaced(fault: signal.Signals, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_suspended_fork_server_is_resumed_and_keeps_its_children() -> None:
     async with run_child(CODE, f"{REPORT_SERVER}; time.sleep(600)", silence_s=60) as child:
         server_pid = await anext(child)
-        os.kill(int(server_pid), fault)
+        os.kill(int(server_pid), signal.SIGSTOP)
+        assert await collect_reports(REPORT_SERVER) == [server_pid]
+        assert not is_dead(child.pid)
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+async def test_dead_or_hung_fork_server_is_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_killed: bool
+) -> None:
+    async def fetch_server_pid() -> str:
+        async with run_child(CODE, REPORT_SERVER, silence_s=60, preloaded_modules=["hanging"]) as next_child:
+            return await anext(next_child)
+
+    module = tmp_path / "site/hanging.py"
+    module.touch()
+    async with run_child(CODE, f"{REPORT_SERVER}; time.sleep(600)", silence_s=60) as child:
+        server_pid = await anext(child)
+        module.write_text(f"import os, time\nif os.getpid() == {server_pid}: time.sleep(600)")
+        if is_killed:
+            os.kill(int(server_pid), signal.SIGKILL)
         monkeypatch.setattr(children, "FORK_TIMEOUT_S", 15)
-        first, second = await asyncio.gather(collect_reports(REPORT_SERVER), collect_reports(REPORT_SERVER))
-        assert first == second != [server_pid]
+        first, second = await asyncio.gather(fetch_server_pid(), fetch_server_pid())
+        assert first == second != server_pid
         with pytest.raises(ChildFailed, match="SIGKILL"):
             await child.wait()
     assert is_dead(int(server_pid))

@@ -38,7 +38,7 @@ from quiesce.v1.jobs_pb2 import (
 )
 from quiesce_coordinator.api.job_streams import ProgressMessages
 from quiesce_coordinator.jobs.backup.backup_handler import BackupHandler, build_backup_job
-from quiesce_coordinator.jobs.backup.timeouts import BackupStep
+from quiesce_coordinator.jobs.backup.steps import BackupStep
 from quiesce_coordinator.jobs.drill.assertions import assertions_from_messages
 from quiesce_coordinator.jobs.drill.drill_handler import build_drill_job
 from quiesce_coordinator.jobs.manager import JobManager

@@ -88,18 +88,18 @@ _DECISIONS = define_json_class("Lineage", LineageDecisions, get_key=lambda _: "d
 
 @dataclass(frozen=True, slots=True)
 class OwnLog:
-    """The cluster's evidence of its own history: its commit index and the ids of its backup jobs.
+    """The cluster's evidence of its own history: its applied index and the ids of its backup jobs.
 
     Jobs that started before `jobs_since_ms`, in Unix milliseconds, may have been deleted.
     """
 
-    commit_index: int
+    applied_index: int
     job_ids: frozenset[str]
     jobs_since_ms: int = 0
 
     def lacks_snapshot(self, manifest: Manifest) -> bool:
         """Return whether one of this cluster's snapshots is missing from its history, which indicates a rollback."""
-        if manifest.log_position.index > self.commit_index:
+        if manifest.log_position.index > self.applied_index:
             return True
         # A rolled-back log soon grows past that index again. But a backup job is committed before its checkpoint, so
         # a missing job also reveals the rollback.
@@ -373,7 +373,7 @@ class LineageChecker:
         return lineage, find_conflicts(manifests, lineage, await self._read_own_log(own_manifests), decisions)
 
     async def _read_own_log(self, own_manifests: Sequence[Manifest]) -> OwnLog:
-        """Read the commit index and the backup jobs. If they suggest a rollback, confirm it with a majority read."""
+        """Read the applied index and the backup jobs. If they suggest a rollback, confirm it with a majority read."""
         log = await self._read_own_log_from(self._jobs)
         if any(map(log.lacks_snapshot, own_manifests)):
             # The validation that the caller shares may be older than the newest snapshot.
@@ -383,9 +383,9 @@ class LineageChecker:
 
     async def _read_own_log_from(self, jobs: DocumentStore[Job]) -> OwnLog:
         entries = sort_newest_first(await jobs.load_all())
-        commit_index = (await self._client.system.read_state()).applied_index
+        applied_index = (await self._client.system.read_state()).applied_index
         return OwnLog(
-            commit_index=commit_index,
+            applied_index=applied_index,
             job_ids=frozenset(entry.value.id for entry in entries),
             jobs_since_ms=self._jobs.find_prune_horizon_ms(entries),
         )

@@ -163,7 +163,7 @@ class ArchiveSupervisor:
                     self._stored_state = None
                     return
                 policy = await self._load_policy()
-                if policy is None:
+                if policy is None and await self._may_have_change_log():
                     await self._turn_off()
                 # Pausing leaves the change log as it is, so that a short pause causes no gap, and a restored cluster
                 # (whose policies start paused) does not pay for a change log.

@@ -127,6 +127,8 @@ class ForkServer:
         `line_bytes` is the length of the longest line that the child may write. Raises OSError.
         """
         if (process := self._process) is not None:
+            # If only the daemon was resumed after a suspension, waiting for the timeout would waste a whole drain.
+            os.kill(process.pid, signal.SIGCONT)
             try:
                 return await _request_fork(process.requests, launch, line_bytes, timeout_s)
             except (ConnectionError, BlockingIOError, TimeoutError) as error:

@@ -39,6 +39,7 @@ from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, ArchiveCursor, Replicat
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.node_pb2 import RestoreExclusions, RestoreNodeRequest, RestoreProgress, RestoreStep
 from quiesce_core._native import merge_segments
+from quiesce_core.base import event_log
 from quiesce_core.base.cgroups import count_usable_cores
 from quiesce_core.base.durable_files import make_directories, sync_directory, sync_path
 from quiesce_core.repository import Repository, open_repository
@@ -330,8 +331,9 @@ def read_back_store(reader: CheckpointReader, load: SnapshotLoad, path: Path, co
     table = read_table(tables=reader.open_table_reader())
     try:
         load.compare_store(path, table)
-    except QuiesceError:
+    except QuiesceError as error:
         # A mistake of the table reader must not prevent a restore.
+        event_log.warning("checking the restored store again, through RocksDB", reason=error.message())
         table = read_table()
         load.compare_store(path, table)
     return table

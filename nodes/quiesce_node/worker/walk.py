@@ -73,13 +73,24 @@ class _SegmentThreads:
     """The threads that read and encode segments. With one core there are none, and the consumer does the work."""
 
     def __init__(self, cores: int) -> None:
-        count = min(cores, _MAX_THREADS)
-        self._executor = ThreadPoolExecutor(count, "segments") if count > 1 else None
-        self.read_ahead = count * _SEGMENTS_PER_THREAD if self._executor else 0
+        self._count = min(cores, _MAX_THREADS) if cores > 1 else 0
+        self._executor = ThreadPoolExecutor(self._count, "segments") if self._count else None
+        self.read_ahead = self._count * _SEGMENTS_PER_THREAD
 
     def submit(self, work: Callable[[], Result]) -> Callable[[], Result]:
         """Start `work`, and return a function that waits for its result."""
         return self._executor.submit(work).result if self._executor else work
+
+    def run_in_order(self, tasks: Iterable[Callable[[], Result]]) -> Iterator[Result]:
+        """Yield the results of the tasks, and keep one further task running in each thread."""
+        pending: deque[Callable[[], Result]] = deque()
+        for task in tasks:
+            pending.append(self.submit(task))
+            if len(pending) > self._count:
+                wait_for_result = pending.popleft()
+                yield wait_for_result()
+        for wait_for_result in pending:
+            yield wait_for_result()
 
     def close(self) -> None:
         if self._executor:
@@ -229,7 +240,10 @@ class CheckpointWalk:
             for page in self._submit_pages(databases, sink, threads):
                 pending.append(page)
                 read_count += page.is_read
-                while read_count > threads.read_ahead or len(pending) > (_MAX_PENDING_PAGES if read_count else 0):
+                # An unchanged page waits only if an earlier page is still being read.
+                while pending and (
+                    not pending[0].is_read or read_count > threads.read_ahead or len(pending) > _MAX_PENDING_PAGES
+                ):
                     oldest = pending.popleft()
                     read_count -= oldest.is_read
                     oldest.add_to_sink()
@@ -270,13 +284,10 @@ class CheckpointWalk:
                 yield from encoded_segments
                 return
             # A page of large records can hold gigabytes, so it is streamed.
-            pending: deque[Callable[[], ReadSegment]] = deque()
-            for number, (raw, records) in enumerate(self._source.iter_page_segments(database_id, cluster, page)):
-                pending.append(threads.submit(partial(_encode_segment, task, number, raw, records, sink)))
-                if len(pending) > threads.read_ahead // _SEGMENTS_PER_THREAD:
-                    yield pending.popleft()()
-            while pending:
-                yield pending.popleft()()
+            segments = enumerate(self._source.iter_page_segments(database_id, cluster, page))
+            yield from threads.run_in_order(
+                partial(_encode_segment, task, number, raw, records, sink) for number, (raw, records) in segments
+            )
 
         wait_for_tables = threads.submit(read_from_tables)
         return iter_segments()

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import os
+import subprocess
 import threading
 import time
 from collections.abc import Iterator
@@ -173,3 +176,25 @@ def test_invalid_requests_touch_no_node(cluster: Cluster, tmp_path: Path) -> Non
     with cluster.client() as client:
         assert all(serving(cluster, node)() for node in cluster.members)
         client.database(DATABASE).write([create(person(77_777_777), class_name="Person")])
+
+
+def test_worker_keeps_its_share_of_a_core_with_two_busy_processes(cluster: Cluster) -> None:
+    wait_until_drainable(cluster)
+    node_id = cluster.followers()[0]
+    node = cluster.nodes[node_id]
+    earlier_workers = node.log.read_text().count("snapshot worker started")
+    backup = Backup(cluster, node_id=node_id, full=True, rate_limit=SLOW)
+    until(lambda: node.find_children("snapshot worker"), 60, "the worker has started")
+    (worker_pid,) = node.find_children("snapshot worker")
+    # With the idle policy, the worker would get less than 1 % of the core.
+    assert os.sched_getscheduler(worker_pid) == os.sched_getscheduler(node.pid)
+
+    core = {min(os.sched_getaffinity(0))}
+    os.sched_setaffinity(worker_pid, core)
+    with contextlib.ExitStack() as cleanup:
+        for _ in range(2):
+            neighbour = cleanup.enter_context(subprocess.Popen(["sh", "-c", "while :; do :; done"]))
+            cleanup.callback(neighbour.kill)
+            os.sched_setaffinity(neighbour.pid, core)
+        assert backup.end().state == jobs_pb2.JOB_STATE_SUCCEEDED
+    assert node.log.read_text().count("snapshot worker started") == earlier_workers + 1

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import time
 from collections.abc import Iterator
@@ -18,6 +17,7 @@ from quiesce.client import Coordinator
 from quiesce.errors import DamagedObject, Unavailable, UnknownSnapshot
 from quiesce.records import RID, create
 from quiesce_core.base import failpoints
+from tests.support.children import is_dead
 from tests.support.e2e.people import DATABASE, make_database, person
 
 PEOPLE = 3_000
@@ -71,15 +71,6 @@ def left_on_disk(cluster: Cluster) -> list[str]:
 
 def list_drill_processes(cluster: Cluster) -> list[int]:
     return cluster.coordinator.find_children("quiesce: drill")
-
-
-def have_exited(pids: list[int]) -> bool:
-    for pid in pids:
-        # A zombie has an empty command line.
-        with contextlib.suppress(OSError):
-            if Path(f"/proc/{pid}/cmdline").read_bytes():
-                return False
-    return True
 
 
 def verified_ms(cluster: Cluster, snapshot_id: str) -> int:
@@ -198,7 +189,7 @@ def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster, tmp_p
     assert pids
     cluster.coordinator.kill()
     # No cleanup has run yet, so the operating system must stop the drill's node.
-    until(lambda: have_exited(pids), 10, "the node has gone with its coordinator")
+    until(lambda: all(map(is_dead, pids)), 10, "the node has gone with its coordinator")
     assert left_on_disk(cluster), "the drill had ended before: the test shows nothing"
     cluster.coordinator.start()
     until(lambda: outcome_of(cluster, drill_id) == "succeeded", 60, "the drill is repeated", every_s=0.5)
@@ -210,8 +201,9 @@ def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster, tmp_p
 def test_coordinator_stopped_during_drill_cleans_up(cluster: Cluster) -> None:
     drill_id = in_restore(cluster, backup(cluster))
     pids = list_drill_processes(cluster)
+    assert pids
     assert cluster.coordinator.stop() == 0
     assert left_on_disk(cluster) == []
-    assert have_exited(pids)
+    assert all(map(is_dead, pids))
     cluster.coordinator.start()
     until(lambda: outcome_of(cluster, drill_id) == "succeeded", 60, "the drill is repeated", every_s=0.5)

@@ -23,7 +23,7 @@ from quiesce.v1.users_pb2 import User
 from quiesce_coordinator.api.jobs import JobsService
 from quiesce_coordinator.cluster_state.leadership import run_while_leading
 from quiesce_coordinator.jobs.backup.backup_handler import build_backup_job
-from quiesce_coordinator.jobs.backup.timeouts import JobTimeouts
+from quiesce_coordinator.jobs.backup.steps import JobTimeouts
 from quiesce_coordinator.jobs.drill.drill import DrillTimeouts
 from quiesce_coordinator.jobs.drill.drill_handler import DrillHandler, build_drill_job
 from quiesce_coordinator.jobs.recovery.recovery_handler import RecoveryHandler, build_recovery_job

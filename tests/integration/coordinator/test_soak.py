@@ -25,7 +25,7 @@ from quiesce.v1 import policies_pb2
 from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JobState
 from quiesce_coordinator.cluster_state.job_store import MAX_ENDED_JOBS, is_running
 from quiesce_coordinator.jobs.backup import impact as impact_module
-from quiesce_coordinator.jobs.backup.timeouts import JobTimeouts
+from quiesce_coordinator.jobs.backup.steps import JobTimeouts
 from quiesce_coordinator.policies.policies import EVENT_LIMIT, BackupPolicy, PolicyEvent
 from quiesce_coordinator.upkeep import scheduler as scheduler_module
 from quiesce_coordinator.upkeep.results import UpkeepResults

@@ -212,6 +212,7 @@ async def test_change_by_another_coordinator_stops_a_deletion(tmp_path: Path, ch
     context = make_context(cluster, repositories, lambda: coordinator.time_ms)
     pruner = Pruner(context, change_after_the_first_read, HOUR, check_is_leader)
     retention, _collection = pruner.plan(await context.policies.load_policies(), LineageDecisions())
-    with contextlib.suppress(errors.QuiesceError):
+    expected_error = {"protection": reasons.repository_changed, "leader": errors.CoordinatorNotLeader}.get(change)
+    with raises_error(expected_error) if expected_error else contextlib.nullcontext():
         await retention.run()
     assert coordinator.snapshot_ids() == (["s1"] if change == "nothing" else ["s0", "s1"])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quiesce_coordinator.jobs.backup.timeouts import BackupStep
+from quiesce_coordinator.jobs.backup.steps import BackupStep
 from quiesce_coordinator.jobs.drill.drill import ARCHIVE_STEPS, DrillStep
 
 

@@ -7,6 +7,8 @@ from tests.robustness.mutants.mutant import Mutant
 _SIMULATION = "tests.robustness.simulation --first 1 --seeds 200 --failures 1"
 _POWER_CUTS = "pytest tests/robustness/power_cuts"
 _SYNC_AUDIT = f"{_POWER_CUTS}/test_commands.py::test_everything_is_synced"
+_STALE_CACHE = "pytest tests/integration/coordinator/test_system_cache.py"
+_TABLE_READER = "pytest tests/integration/nodes/worker/test_table_reader.py"
 
 MUTANTS = (
     # Durability: an acknowledged write survives, is applied once, and is seen by later reads.
@@ -867,5 +869,62 @@ self.store.commit(self.pending.drain_to_batch(), state)
         kill="pytest tests/e2e/promises/test_graphs.py -k one_round",
         where="quiesce_node.state.writes.graph:GraphWriter._edit_chunk",
         changes={"records[key] = new_value": "records[key], draft.write_set.link_changes[key] = edited"},
+    ),
+    # The shortcuts that make backups fast and quiet.
+    Mutant(
+        "shortcut-publication-trusts-the-cache",
+        breaks="a snapshot is published although another coordinator has changed the protection or the lineage",
+        kill=f"{_STALE_CACHE} -k publication",
+        where="quiesce_coordinator.jobs.backup.attempt:BackupAttempt.run",
+        changes={"share_validation()": "share_validation(max_age_s=60)"},
+    ),
+    Mutant(
+        "shortcut-deletion-trusts-the-cache",
+        breaks="a snapshot is deleted although another coordinator has changed the protection or the lineage",
+        kill=f"{_STALE_CACHE} -k deletion",
+        where="quiesce_coordinator.upkeep.pruner:Pruner._fence_deletion",
+        changes={"share_validation()": "share_validation(max_age_s=60)"},
+    ),
+    Mutant(
+        "shortcut-replaced-coordinator-deletes",
+        breaks="a former leader continues its retention",
+        kill=f"{_STALE_CACHE} -k deletion",
+        where="quiesce_coordinator.upkeep.pruner:Pruner._fence_deletion",
+        changes={"check_allowed()": "pass"},
+    ),
+    Mutant(
+        "shortcut-validation-is-never-shared",
+        breaks="a backup floods the nodes with calls",
+        kill=f"{_STALE_CACHE} -k thirty",
+        where="quiesce_core.server.system_cache:SystemCache.read_state",
+        changes={"self._validated_s > since_s": "False"},
+    ),
+    Mutant(
+        "shortcut-older-table-wins",
+        breaks="the table reader returns overwritten records",
+        kill=f"{_TABLE_READER} -k pages_equal",
+        where="quiesce_node.store.table_reader:TableReader._find_tables",
+        changes={"self._runs": "reversed(self._runs)"},
+    ),
+    Mutant(
+        "shortcut-second-pass-reads-tables",
+        breaks="a mistake of the table reader fails every backup",
+        kill=f"{_TABLE_READER} -k spoils_no_backup",
+        where="quiesce_node.worker.walk:CheckpointWalk.build_checked_table",
+        changes={"self._tables = None": "pass"},
+    ),
+    Mutant(
+        "shortcut-checkpoint-outlives-its-lease",
+        breaks="a lagging replica keeps the checkpoints of finished backups",
+        kill="pytest tests/integration/nodes/state/test_state.py -k within_one_batch",
+        where="quiesce_node.state.replicated_state:ReplicatedState._notify_lease_change",
+        changes={"has_changed or self._has_new_checkpoint": "has_changed"},
+    ),
+    Mutant(
+        "shortcut-fork-hook-stalls-a-server",
+        breaks="a server collects its whole heap whenever it starts a process",
+        kill="pytest tests/integration/client/client/test_lifecycle.py",
+        where="quiesce.client.lifecycle:ProcessState.prepare_fork",
+        changes={"self._has_used_client": "True"},
     ),
 )

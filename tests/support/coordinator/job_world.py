@@ -25,7 +25,7 @@ from quiesce.v1.node_pb2 import CheckpointPosition, Member, NodeStatus, ReplicaL
 from quiesce_coordinator.cluster_state.documents import StoredDocument
 from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.jobs.backup.backup_handler import BackupHandler, build_backup_job
-from quiesce_coordinator.jobs.backup.timeouts import JobTimeouts
+from quiesce_coordinator.jobs.backup.steps import JobTimeouts
 from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_coordinator.jobs.results import build_job_error
 from quiesce_core.repository.storage.protection import Protection

@@ -16,7 +16,7 @@ from quiesce_coordinator.api.snapshots import SnapshotsService
 from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.cluster_state.leadership import Leadership, run_while_leading
 from quiesce_coordinator.jobs.backup.backup_handler import BackupHandler, build_backup_job
-from quiesce_coordinator.jobs.backup.timeouts import JobTimeouts
+from quiesce_coordinator.jobs.backup.steps import JobTimeouts
 from quiesce_coordinator.jobs.manager import JobHandler, JobManager
 from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_coordinator.policies.store import PolicyStore

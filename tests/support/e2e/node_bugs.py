@@ -40,5 +40,9 @@ def leave_out_page() -> None:
     def read_other_pages(reader: SnapshotReader, database_id: int, cluster: int, page: int) -> Any:
         return iter(()) if page == 1 else read(reader, database_id, cluster, page)
 
+    def read_other_table_pages(reader: TableReader, database_id: int, cluster: int, page: int) -> Any:
+        return [] if page == 1 else read_table_page(reader, database_id, cluster, page)
+
+    read_table_page = TableReader.read_page
     mock.patch.object(SnapshotReader, "iter_page_segments", read_other_pages).start()
-    mock.patch.object(TableReader, "read_page", return_value=None).start()
+    mock.patch.object(TableReader, "read_page", read_other_table_pages).start()

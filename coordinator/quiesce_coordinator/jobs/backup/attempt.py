@@ -46,7 +46,7 @@ from quiesce_coordinator.jobs.backup.replicas import (
     ReplicaCriteria,
     choose_replica,
 )
-from quiesce_coordinator.jobs.backup.timeouts import BackupStep, JobTimeouts
+from quiesce_coordinator.jobs.backup.steps import BackupStep, JobTimeouts
 from quiesce_coordinator.jobs.backup.workers import confirm_with_replicas, upload_pages
 from quiesce_coordinator.jobs.backup.writer import JobWriter
 from quiesce_coordinator.jobs.manager import generate_id
@@ -86,7 +86,7 @@ _NOT_PUBLISHED_ERRORS = (
     reasons.repository_not_encrypted,
 )
 # A step may use what the previous step has read from the cluster, if that was at most this long ago.
-RECENT_READ_S = 1.0
+_RECENT_READ_S = 1.0
 # After the upload, the replicas usually confirm within this time. The fence's renewal then also ends the drain.
 _CONFIRMATION_S = 0.1
 _REPLICA_STATUS_TIMEOUT_S = 5.0
@@ -239,8 +239,6 @@ class BackupAttempt:
         self._lease = BackupLease(context.nodes, runner)
         # The voters that were healthy when the replica was chosen. The job does not wait for the other voters.
         self._voters: list[int] = []
-        # The check step's survey, and the loop time until which the next step may use it.
-        self._recent_survey: tuple[ClusterSurvey, float] | None = None
         # The replica's status after the end of its drain. It is empty until then, or if the replica is unreachable.
         self._replica_status = NodeStatus()
         # A more specific error to report instead of DeadlineExceeded if the current step times out.
@@ -257,13 +255,17 @@ class BackupAttempt:
         """
         timeouts = self._timeouts
         backup = self._backup
+        loop = asyncio.get_running_loop()
 
         # The job manager has just validated the cache, and the fence will do so again.
-        with share_validation(max_age_s=RECENT_READ_S):
-            await self._run_step(BackupStep.CHECK, self._check_repository(), timeouts.check_ms)
+        with share_validation(max_age_s=_RECENT_READ_S):
+            check_started_s = loop.time()
+            survey = await self._run_step(BackupStep.CHECK, self._check_repository(), timeouts.check_ms)
+            if loop.time() - check_started_s >= _RECENT_READ_S:
+                survey = None
             # A retry waits longer for a replica, to give a failed node time to restart.
             choose_ms = timeouts.choose_ms if self._job.attempts == 1 else timeouts.recover_ms
-            choice = self._wait_for_replica(backup.request.node_id, choose_ms)
+            choice = self._wait_for_replica(backup.request.node_id, choose_ms, survey)
             replica = await self._run_step(BackupStep.CHOOSE, choice, choose_ms)
         if replica.is_leader and replica.drain:
             await self._run_step(BackupStep.LEADERSHIP, self._transfer_leadership(), timeouts.leadership_ms)
@@ -320,8 +322,11 @@ class BackupAttempt:
     def _repository(self) -> RepositoryHandle:
         return self._context.repositories.get(self._job.repository, Lane.BACKUP)
 
-    async def _check_repository(self) -> None:
-        """Check that the repository is usable and register the job as a writer, before any replica is drained."""
+    async def _check_repository(self) -> ClusterSurvey | None:
+        """Check that the repository is usable and register the job as a writer, before any replica is drained.
+
+        Return the survey of the cluster that the check has used, or None if the cluster was unavailable.
+        """
         repository = self._repository
         seconds = self._timeouts.check_ms / 1000
         with self._runner.outlast_outages(self._repository.location):
@@ -329,30 +334,61 @@ class BackupAttempt:
                 # An earlier attempt passed the full check, but it may have failed later because the repository hangs.
                 self._timeout_error = errors.RepositoryStalled(repository=repository.location, seconds=f"{seconds:g}")
                 await repository.check_writable(create=False)
-                await self._check_node_access(is_new_repository=False)
+                survey = await self._check_node_access(is_new_repository=False)
             else:
                 detail = f"it did not answer within {format_duration(seconds)}"
                 self._timeout_error = errors.RepositoryUnusable(repository=repository.location, detail=detail)
-                await self._check_before_first_attempt()
+                survey = await self._check_before_first_attempt()
             await self._writer.announce()
+        return survey
 
-    async def _check_before_first_attempt(self) -> None:
+    async def _check_before_first_attempt(self) -> ClusterSurvey | None:
         """Check that the coordinator and the nodes can write to the repository, and that no lineage conflicts."""
         repository = self._repository
         request = self._backup.request
         is_new = not repository.expected_protection.id
         await repository.check_writable(create=request.create_repository)
         # Run both checks concurrently, because each takes several round trips to a remote bucket.
-        results = await asyncio.gather(
+        lineage_result, access_result = await asyncio.gather(
             self._context.lineage_checker.check_lineage_conflicts(repository, on_progress=self._runner.report_progress),
             self._check_node_access(is_new_repository=is_new),
             return_exceptions=True,
         )
-        for result in results:
-            if isinstance(result, BaseException):
-                raise result
+        if isinstance(lineage_result, BaseException):
+            raise lineage_result
+        if isinstance(access_result, BaseException):
+            raise access_result
+        return access_result
 
-    async def _check_node_access(self, *, is_new_repository: bool) -> None:
+    async def _check_node_access(self, *, is_new_repository: bool) -> ClusterSurvey | None:
+        """Survey the cluster, and check that a replica can write to the repository. Return the survey, if any."""
+        try:
+            survey = await cluster.survey_cluster(self._nodes)
+        except (errors.NoLeader, errors.Unavailable):
+            # The next step waits for the cluster.
+            return None
+        criteria = await self._build_criteria(self._backup.request.node_id)
+        # The nodes that will keep serving are asked only if there is a reason to expect a problem.
+        if is_new_repository or criteria.failed or not await self._can_preferred_replica_write(survey, criteria):
+            await self._check_all_candidates(survey, criteria, is_new_repository=is_new_repository)
+        return survey
+
+    async def _can_preferred_replica_write(self, survey: ClusterSurvey, criteria: ReplicaCriteria) -> bool:
+        with contextlib.suppress(ClusterDegraded, errors.LeaseInUse), suppress_errors(reasons.unknown_node):
+            access = await self._survey_access([choose_replica(survey, criteria).node_id])
+            return not access.refused and not access.unreachable
+        return False
+
+    async def _survey_access(self, node_ids: list[int]) -> cluster.RepositoryAccess:
+        protection = self._repository.expected_protection.to_message()
+        address = self._repository.address_with_profile
+        access = await cluster.survey_repository_access(self._nodes, address, protection, node_ids)
+        self._runner.report_progress()
+        return access
+
+    async def _check_all_candidates(
+        self, survey: ClusterSurvey, criteria: ReplicaCriteria, *, is_new_repository: bool
+    ) -> None:
         """Check which nodes can write to the repository, so that the others are avoided when choosing a replica.
 
         `is_new_repository` means that the cluster has never used the address. If no node can reach it, the backup
@@ -363,39 +399,17 @@ class BackupAttempt:
         """
         repository = self._repository
         backup = self._backup
-
-        async def survey_access(node_ids: list[int]) -> cluster.RepositoryAccess:
-            protection = repository.expected_protection.to_message()
-            address = repository.address_with_profile
-            access = await cluster.survey_repository_access(self._nodes, address, protection, node_ids)
-            self._runner.report_progress()
-            return access
-
-        try:
-            survey = await cluster.survey_cluster(self._nodes)
-        except (errors.NoLeader, errors.Unavailable):
-            # The next step waits for the cluster.
-            return
-        self._recent_survey = survey, asyncio.get_running_loop().time() + RECENT_READ_S
-        criteria = await self._build_criteria(backup.request.node_id)
-        if not is_new_repository and not criteria.failed:
-            # Spare the nodes that keep serving, unless the replica that will be chosen has a problem.
-            with contextlib.suppress(ClusterDegraded, errors.LeaseInUse), suppress_errors(reasons.unknown_node):
-                access = await survey_access([choose_replica(survey, criteria).node_id])
-                if not access.refused and not access.unreachable:
-                    return
-
         healthy = [replica for replica in survey.replicas if replica.healthy]
         if criteria.node_id:
             candidates = [replica.node_id for replica in healthy if replica.node_id == criteria.node_id]
         else:
             candidates = [replica.node_id for replica in healthy if not replica.nobackup]
-        access = await survey_access(candidates)
+        access = await self._survey_access(candidates)
         if is_new_repository and access.find_total_outage():
             # Either an outage has just begun, or the address works only on the coordinator (`localhost`, for example).
             # If the coordinator gets through again and the nodes still do not, the address is the problem.
             await repository.check_writable(create=False)
-            access = await survey_access(candidates)
+            access = await self._survey_access(candidates)
             if error := access.find_total_outage():
                 raise error
         if access.refused and len(access.refused) == len(candidates):
@@ -409,7 +423,9 @@ class BackupAttempt:
             if isinstance(outage, errors.RepositoryUnreachable):
                 self._runner.add_event(f"node {node_id} cannot reach the repository: {outage.fields['detail']}")
 
-    async def _wait_for_replica(self, node_id: int, timeout_ms: int) -> ReplicaCandidate:
+    async def _wait_for_replica(
+        self, node_id: int, timeout_ms: int, survey: ClusterSurvey | None = None
+    ) -> ReplicaCandidate:
         """Choose the replica to back up, and record the choice in the job. A `node_id` of 0 allows any node.
 
         Keep polling while the cluster is likely to recover: during an election, while a node catches up, or after a
@@ -417,6 +433,8 @@ class BackupAttempt:
 
         It is best to drain the replica (take it out of service), but a degraded cluster cannot spare one. If it may
         recover, wait up to half of the timeout for a spare replica before considering one that keeps serving.
+
+        A recent `survey` saves the first round of calls to the nodes.
         """
         is_retry = self._job.attempts > 1
         timeout_s = timeout_ms / 1000
@@ -425,7 +443,7 @@ class BackupAttempt:
             may_recover = is_retry
             try:
                 criteria = await self._build_criteria(node_id)
-                survey = await self._survey_cluster()
+                survey = survey or await cluster.survey_cluster(self._nodes)
                 if survey.lease is not None and is_own_lease(survey.lease, self._job):
                     # An earlier attempt failed to release its lease, or its lease was granted late.
                     await self._nodes.release_lease(survey.lease.epoch)
@@ -439,6 +457,7 @@ class BackupAttempt:
             except (ClusterDegraded, errors.LeaseInUse, *_CLUSTER_ERRORS) as error:
                 if not (may_recover or isinstance(error, _CLUSTER_ERRORS)):
                     raise
+                survey = None
                 self._timeout_error = error
                 self._runner.add_event(f"no replica can be used yet: {error.message()}")
                 await asyncio.sleep(self._timeouts.poll_ms / 1000)
@@ -454,15 +473,6 @@ class BackupAttempt:
             tried=frozenset(self._backup.failed_nodes) - {node_id},
             unreachable=self._unreachable_nodes,
         )
-
-    async def _survey_cluster(self) -> ClusterSurvey:
-        """Ask the nodes for their status, unless the check step has just done so."""
-        if self._recent_survey is not None:
-            survey, expires_s = self._recent_survey
-            self._recent_survey = None
-            if asyncio.get_running_loop().time() < expires_s:
-                return survey
-        return await cluster.survey_cluster(self._nodes)
 
     def _record_choice(self, replica: ReplicaCandidate, survey: ClusterSurvey) -> None:
         backup = self._backup

@@ -16,7 +16,7 @@ from quiesce_coordinator.jobs.backup.cluster import survey_cluster
 from quiesce_coordinator.jobs.backup.history import build_criteria
 from quiesce_coordinator.jobs.backup.lease import build_lease_owner, release_own_lease
 from quiesce_coordinator.jobs.backup.replicas import ReplicaCandidate, rank_candidates
-from quiesce_coordinator.jobs.backup.timeouts import MAX_LEASE_MS, MIN_LEASE_MS, BackupStep, JobTimeouts
+from quiesce_coordinator.jobs.backup.steps import MAX_LEASE_MS, MIN_LEASE_MS, BackupStep, JobTimeouts
 from quiesce_coordinator.jobs.manager import JobHandler, generate_id
 from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_coordinator.repositories.access import Repositories

@@ -175,8 +175,12 @@ def _build_replica_status(
         serving = False
         detail = "has diverged"
 
-    match_index = leader.commit_index if is_leader or not member.HasField("match_index") else member.match_index
     status = response if isinstance(response, NodeStatus) else NodeStatus()
+    if is_leader or not member.HasField("match_index"):
+        match_index = leader.commit_index
+    else:
+        # A new leader reports 0 until the node has acknowledged an entry of the new term.
+        match_index = member.match_index or status.commit_index
     # Each node reports only its own backup settings, so the leader's member list does not contain them.
     backup_settings = _find_own_member(status)
     return ReplicaStatus(

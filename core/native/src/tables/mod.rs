@@ -58,8 +58,8 @@ enum Entry {
 
 /// Collects the entries of one page. They must be added newest first, because the first one wins.
 ///
-/// RocksDB's lookups rely on the same order. Sequence numbers would not do, because those of an
-/// ingested table are stored only in the MANIFEST.
+/// RocksDB's lookups rely on the same order. Sequence numbers would not do, because only the
+/// MANIFEST stores the sequence number of an ingested table.
 struct Page<'keys> {
     keys: Range<&'keys [u8]>,
     slots: Vec<Option<Entry>>,

@@ -16,7 +16,7 @@ from quiesce.v1.backup_job_pb2 import ClientImpact, ClientWait, CreateBackupRequ
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED
 from quiesce_coordinator.jobs.backup import impact as impact_module
 from quiesce_coordinator.jobs.backup.impact import TIMELINE_POINTS, ImpactTracker, LatencyMonitor, LatencyTimeline
-from quiesce_coordinator.jobs.backup.timeouts import BackupStep
+from quiesce_coordinator.jobs.backup.steps import BackupStep
 from quiesce_core.repository import open_repository
 from quiesce_core.server.measurements import Latencies
 from tests.support.cluster.backups import BackupCluster

@@ -16,7 +16,7 @@ from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_STATE_FAILED, JOB_STATE_RUN
 from quiesce_coordinator.cluster_state.documents import StoredDocument
 from quiesce_coordinator.cluster_state.job_store import MAX_ENDED_JOBS, JobStore, is_running
 from quiesce_coordinator.jobs.backup.history import find_recently_failed_nodes
-from quiesce_coordinator.jobs.backup.timeouts import BackupStep
+from quiesce_coordinator.jobs.backup.steps import BackupStep
 from quiesce_coordinator.jobs.results import build_job_error
 from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_coordinator.repositories.access import RepositoryHandle
@@ -78,7 +78,7 @@ async def test_another_coordinator_resumes_from_any_step(
     owner, name = HOLD[step]
     with monkeypatch.context() as held:
         if step == "choose":
-            held.setattr("quiesce_coordinator.jobs.backup.attempt.RECENT_READ_S", 0)
+            held.setattr("quiesce_coordinator.jobs.backup.attempt._RECENT_READ_S", 0)
             # The repository check also requests the statuses, so hang only after it has written the job's marker.
             held.setitem(cluster.hooks, name, lambda: Path(repository, "writers").exists() and hang())
         elif owner is DaemonAdmin:

@@ -56,7 +56,7 @@ class GeneratedStore:
 
     def _commit(self, changes: dict) -> None:
         batch = self.engine.create_batch()
-        # The keys of this other column family look like those of records.
+        # The keys of this other column family look like record keys.
         self.engine.add_changes(batch, {RECORDS: changes, PAGES: dict.fromkeys(changes, b"not a record")})
         self.engine.write(batch)
 

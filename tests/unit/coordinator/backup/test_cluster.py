@@ -57,6 +57,14 @@ def test_survey_excludes_learners() -> None:
     assert [replica.node_id for replica in found.replicas] == [1, 2]
 
 
+def test_new_leader_makes_no_follower_look_behind() -> None:
+    admin = FakeAdmin()
+    leader, _, learner = admin.members
+    admin.members = (leader, Member(node_id=2, address="n:2", match_index=0, active=True), learner)
+    survey = asyncio.run(survey_cluster(cast("DaemonAdmin", admin)))
+    assert [replica.match_index for replica in survey.replicas] == [9, 9]
+
+
 MEMBERS = [Member(node_id=n, address=f"n:{n}") for n in (1, 2, 3)]
 REQUEST = RestoreNodeRequest(repository="/r", snapshot_id="s", cluster_id="c", members=MEMBERS)
 

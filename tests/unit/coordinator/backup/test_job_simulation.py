@@ -10,7 +10,7 @@ import pytest
 
 from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_SUCCEEDED
 from quiesce_coordinator.jobs.backup.lease import build_lease_owner
-from quiesce_coordinator.jobs.backup.timeouts import BackupStep
+from quiesce_coordinator.jobs.backup.steps import BackupStep
 from tests.support.coordinator.job_world import World
 from tests.support.sampling import EXHAUSTIVE
 

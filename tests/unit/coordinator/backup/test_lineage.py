@@ -48,7 +48,7 @@ from tests.support.repository.manifests import (
     build_old_manifest,
 )
 
-LOG = OwnLog(commit_index=LATER_INDEX + 50, job_ids=frozenset({"known"}), jobs_since_ms=100)
+LOG = OwnLog(applied_index=LATER_INDEX + 50, job_ids=frozenset({"known"}), jobs_since_ms=100)
 
 
 def make_job_manifest(job_id: str, started_ms: int) -> Manifest:

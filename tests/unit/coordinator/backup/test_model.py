@@ -3,7 +3,7 @@
 from quiesce import reasons
 from quiesce.errors import NoAnswer, RepositoryFull
 from quiesce_coordinator.jobs.backup.attempt import is_replica_fault
-from quiesce_coordinator.jobs.backup.timeouts import BackupStep
+from quiesce_coordinator.jobs.backup.steps import BackupStep
 
 
 def test_replica_faults_include_subclasses() -> None:
