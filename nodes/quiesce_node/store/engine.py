@@ -406,6 +406,11 @@ class Engine:
         with self.translate_errors("reading"):
             return {Path(table["name"]).name for table in self._db.live_files()}
 
+    def count_unflushed_entries(self, family: str) -> int:
+        """Return how many writes and deletions of a column family are not in its tables yet."""
+        active_entries = self._read_number(family, "num-entries-active-mem-table")
+        return active_entries + self._read_number(family, "num-entries-imm-mem-tables")
+
     def get_base_level(self, family: str) -> int:
         """Return the level into which level 0 is compacted."""
         return self._read_number(family, "base-level")

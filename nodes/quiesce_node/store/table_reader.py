@@ -56,7 +56,9 @@ class TableReader:
         self._open_table = open_table
         self._unflushed: UnflushedWrites | None = None
         with event_log.warn_on_error("reading all records through RocksDB, which is slower", NeedsRocksDb, OSError):
-            self._unflushed = UnflushedWrites(list_wal_files(directory), _find_records_family_id(directory))
+            self._unflushed = UnflushedWrites(
+                list_wal_files(directory), _find_records_family_id(directory), engine.count_unflushed_entries(RECORDS)
+            )
 
     def read_page(self, database_id: int, cluster: int, page: int) -> list[tuple[bytes, int]] | None:
         """Return the segments of a page as (bytes, number of records), or None if it needs RocksDB."""

@@ -50,11 +50,11 @@ def check(data: bytes) -> None:
         file.write(data)
         path = Path(f"/proc/self/fd/{file.fileno()}")
         with contextlib.suppress(NeedsRocksDb):
-            _read_pages(UnflushedWrites([], 0), [TableFile(path)])
+            _read_pages(UnflushedWrites([], 0, 0), [TableFile(path)])
         # Each store numbers its column families in another order.
         for family_id in range(len(FAMILIES) + 1):
             with contextlib.suppress(NeedsRocksDb):
-                _read_pages(UnflushedWrites([path], family_id), [])
+                _read_pages(UnflushedWrites([path, path], family_id, len(data)), [])
 
 
 def _read_pages(unflushed: UnflushedWrites, tables: list[TableFile]) -> None:

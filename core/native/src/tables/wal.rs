@@ -35,21 +35,37 @@ type Change = ([u8; KEY_BYTES], Entry);
 #[pyclass(frozen)]
 #[derive(Default)]
 pub struct UnflushedWrites {
-    /// Sorted by key. The changes of one key are in the order in which they were made.
+    /// Sorted by key. The changes of one key are ordered newest first.
     changes: Vec<Change>,
     values: Vec<u8>,
     deleted_ranges: Vec<Range<Vec<u8>>>,
+    /// Counts changes of all kinds, as RocksDB does for its memtables.
+    entry_count: usize,
 }
 
 #[pymethods]
 impl UnflushedWrites {
     /// Reads the logs at `paths`, which are ordered oldest first. Raises NeedsRocksDb.
+    ///
+    /// RocksDB keeps a log until all column families are flushed, so most logs contain only records
+    /// that are in tables too. It has replayed the last `unflushed_count` changes, and we skip the
+    /// logs before them.
     #[new]
-    fn new(py: Python<'_>, paths: Vec<PathBuf>, family_id: usize) -> PyResult<Self> {
+    fn new(
+        py: Python<'_>,
+        paths: Vec<PathBuf>,
+        family_id: usize,
+        unflushed_count: usize,
+    ) -> PyResult<Self> {
         py.detach(|| {
             let mut writes = Self::default();
-            for path in paths {
-                writes.read_log(&path, family_id)?;
+            for path in paths.iter().rev() {
+                if writes.entry_count >= unflushed_count {
+                    break;
+                }
+                let first_change = writes.changes.len();
+                writes.read_log(path, family_id)?;
+                writes.changes[first_change..].reverse();
             }
             writes.changes.sort_by_key(|(key, _)| *key);
             Ok(writes)
@@ -93,6 +109,7 @@ impl UnflushedWrites {
                 FAMILY_VALUE | FAMILY_RANGE_DELETION => batch.take_with_length()?,
                 _ => return Err(Unsupported("a change has an unknown type")),
             };
+            self.entry_count += usize::from(is_wanted);
             match (kind, key.try_into()) {
                 _ if !is_wanted => {}
                 (FAMILY_RANGE_DELETION, _) => {
@@ -117,7 +134,7 @@ impl UnflushedWrites {
         let changes = &changes[..changes.partition_point(|(key, _)| key[..] < *page.keys.end)];
         let newest_changes = changes
             .chunk_by(|a, b| a.0 == b.0)
-            .filter_map(<[Change]>::last);
+            .filter_map(<[Change]>::first);
         for (key, entry) in newest_changes {
             let entry = match entry {
                 Entry::Value(range) => {

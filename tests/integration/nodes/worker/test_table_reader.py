@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from dev.harness.waiting import until
 from quiesce.errors import DamagedStore
 from quiesce_core._native import next_segment
 from quiesce_core.base.throttle import Throttle
@@ -21,6 +22,7 @@ from quiesce_core.snapshot.pages import SEGMENT_BYTES
 from quiesce_node.offline.restore import restore_node
 from quiesce_node.store import CheckpointReader, keys
 from quiesce_node.store.engine import PAGES, RECORDS, Engine, KeyRange, write_table
+from quiesce_node.store.rocksdb_files import list_wal_files
 from quiesce_node.store.table_reader import TableReader
 from quiesce_node.worker.reuse import find_reusable_content
 from quiesce_node.worker.snapshot import SnapshotBuilder, SnapshotRequest
@@ -133,6 +135,25 @@ def test_pages_equal_those_of_rocksdb(steps: list[tuple[str, int]], seed: int) -
                     is_equal = segments == read_with_rocksdb(engine, cluster, page)
                     assert is_equal, (cluster, page, segments is None)
             assert files == {path: path.read_bytes() for path in checkpoint.iterdir()}
+
+
+def test_logs_with_only_flushed_records_are_skipped(tmp_path: Path) -> None:
+    """After a bulk load, these logs once exceeded the reader's memory limit, so it left all pages to RocksDB."""
+    checkpoint = tmp_path / "checkpoint"
+    with closing(Engine(tmp_path / "store")) as engine:
+        # RocksDB flushes the records by itself, but keeps the logs for the other column families.
+        for position in range(300):
+            batch = engine.create_batch()
+            value = keys.RECORD_HEADER.pack(1, 1) + bytes(100_000)
+            engine.add_changes(batch, {RECORDS: {keys.RECORD.pack(DATABASE, 3, position << keys.PAGE_SHIFT): value}})
+            engine.write(batch)
+        until(lambda: engine.list_tables(RECORDS))
+        engine.create_unsynced_checkpoint(checkpoint)
+
+    with closing(Engine(checkpoint, read_only=True, strict_wal=True)) as engine:
+        list_wal_files(checkpoint)[0].write_bytes(b"reading this would fail")
+        reader = TableReader(engine)
+        assert all(reader.read_page(DATABASE, 3, page) == read_with_rocksdb(engine, 3, page) for page in range(300))
 
 
 def back_up(checkpoint: Path, repository: Repository) -> Manifest:

@@ -45,6 +45,7 @@ class FakeAdmin:
                         role=NODE_ROLE_LEADER if member.node_id == 1 else NODE_ROLE_FOLLOWER,
                         serving=SERVING_STATE_SERVING,
                         members=self.members,
+                        commit_index=9,
                     )
                 ),
             )
