@@ -93,7 +93,7 @@ def main(
     profile: bool,
     publish: bool,
 ) -> None:
-    """Measure NAMES and print their rows. Without NAMES, measure the main cases, in about 90 minutes.
+    """Measure NAMES and print their rows. Without NAMES, measure the main cases, in about two hours.
 
     Each result is saved when its case ends. Without --publish, the page is written into the directory.
     """

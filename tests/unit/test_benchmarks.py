@@ -107,7 +107,10 @@ def test_request_belongs_to_the_window_in_which_it_was_due() -> None:
     requests = [Request(0.5, 0.002, True), Request(1.9, 5, False), Request(2.5, 9, True)]
     recording = Recording({"baseline": [Window(0, 1)], "backup": [Window(1, 2)]}, {"reads": requests})
     add_p99_ratios(findings, "etcd", recording)
-    assert findings.ratios == {"etcd reads backup p99_ms / etcd reads baseline p99_ms": (2500, None)}
+    assert findings.ratios == {
+        "etcd reads backup p99_ms / etcd reads baseline p99_ms": (2500, None),
+        "etcd reads backup longest_ms / etcd reads baseline p99_ms": (2500, None),
+    }
     assert findings.samples["etcd reads backup failed"] == [1]
 
 
