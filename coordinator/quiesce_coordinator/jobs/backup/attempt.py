@@ -86,7 +86,7 @@ _NOT_PUBLISHED_ERRORS = (
     reasons.repository_not_encrypted,
 )
 # A step may use what the previous step has read from the cluster, if that was at most this long ago.
-_RECENT_READ_S = 1.0
+RECENT_READ_S = 1.0
 # After the upload, the replicas usually confirm within this time. The fence's renewal then also ends the drain.
 _CONFIRMATION_S = 0.1
 _REPLICA_STATUS_TIMEOUT_S = 5.0
@@ -258,10 +258,10 @@ class BackupAttempt:
         loop = asyncio.get_running_loop()
 
         # The job manager has just validated the cache, and the fence will do so again.
-        with share_validation(max_age_s=_RECENT_READ_S):
+        with share_validation(max_age_s=RECENT_READ_S):
             check_started_s = loop.time()
             survey = await self._run_step(BackupStep.CHECK, self._check_repository(), timeouts.check_ms)
-            if loop.time() - check_started_s >= _RECENT_READ_S:
+            if loop.time() - check_started_s >= RECENT_READ_S:
                 survey = None
             # A retry waits longer for a replica, to give a failed node time to restart.
             choose_ms = timeouts.choose_ms if self._job.attempts == 1 else timeouts.recover_ms

@@ -78,7 +78,7 @@ async def test_another_coordinator_resumes_from_any_step(
     owner, name = HOLD[step]
     with monkeypatch.context() as held:
         if step == "choose":
-            held.setattr("quiesce_coordinator.jobs.backup.attempt._RECENT_READ_S", 0)
+            held.setattr("quiesce_coordinator.jobs.backup.attempt.RECENT_READ_S", 0)
             # The repository check also requests the statuses, so hang only after it has written the job's marker.
             held.setitem(cluster.hooks, name, lambda: Path(repository, "writers").exists() and hang())
         elif owner is DaemonAdmin:
