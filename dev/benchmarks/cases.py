@@ -101,13 +101,19 @@ def _list_drain_rows(layout: drain.Layout) -> list[Row]:
         # The drain moves reads to the other nodes, which must not slow down the leader's writes.
         gain_goal = 3 if operation == "reads" else 1
         max_rise = 1.4 if operation == "reads" else 1.3
+        slowest_text = f"{layout.description}: slowest of the {operation}"
         slowest = f"{quiesce} {operation} backup longest_ms"
+        slowest_control = f"{quiesce} {operation} control longest_ms"
         rows += [
             Row(text, drained, baseline, "no backup", 1 / max_rise, control=control),
-            Row(f"{layout.description}: slowest of the {operation}", slowest, baseline, "p99 without a backup", 1 / 5),
+            Row(slowest_text, slowest, baseline, "p99 without a backup", 1 / 5),
             Row(text, drained, undrained, "`--drain never`", gain_goal),
             Row(f"{text}, control", control, baseline, "no backup"),
+            Row(f"{slowest_text}, control", slowest_control, baseline, "p99 without a backup"),
         ]
+        if layout is drain.CPU_LAYOUT:
+            isolated = f"{quiesce} {operation} isolated p99_ms"
+            rows.append(Row(f"{text}, isolated worker", isolated, baseline, "no backup", control=control))
     text = f"{layout.description}: backup of {{drain_records}} records"
     return [*rows, Row(text, f"{quiesce} backup_s", f"{quiesce} undrained_s", "`--drain never`")]
 
@@ -128,19 +134,10 @@ _DRAIN = Case(
     "drain",
     "A full backup under load, with limits for each node",
     drain.measure,
-    minutes=13,
+    minutes=30,
     peers=["etcd"],
     needs_load_generator=True,
     rows=[row for layout in drain.LAYOUTS for row in _list_drain_rows(layout) + _list_etcd_drain_rows(layout)],
-)
-
-_ISOLATED_DRAIN = Case(
-    "isolated-drain",
-    "A full backup under load, which cannot take a core from the serving nodes",
-    drain.measure_isolated,
-    minutes=12,
-    needs_load_generator=True,
-    rows=_list_drain_rows(drain.CPU_LAYOUT),
 )
 
 
@@ -400,7 +397,6 @@ CASES = [
     _FULL_BACKUPS,
     _BACKUP_SPEED,
     _DRAIN,
-    _ISOLATED_DRAIN,
     _BACKUP_LATENCY,
     _SCATTERED_CHANGES,
     _SLOW_LINK,

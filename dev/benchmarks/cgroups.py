@@ -11,6 +11,8 @@ import errno
 import os
 import re
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -26,6 +28,13 @@ _NAME_PATTERN = re.compile(r"quiesce-benchmark-(\d+)-\w+")
 _VERSION_1_NAMES = {"cpu": "cpu", "io": "blkio"}
 _REMOVAL_TIMEOUT_S = 10.0
 _BLOCK_DEVICES = Path("/sys/dev/block")
+# The loop ends by itself if its parent is killed.
+_BUSY_LOOP = """
+import os, sys
+while os.getppid() == int(sys.argv[1]):
+    for _ in range(1_000_000):
+        pass
+"""
 
 
 class LimitsUnavailable(Exception):
@@ -115,6 +124,24 @@ def create_container(name: str, disk: str) -> Iterator[Container]:
         # If the kernel lacks a limit, the benchmark must fail now, and not after it has loaded its data.
         container.set_limits(Limits())
         yield container
+
+
+@contextlib.contextmanager
+def keep_cores_awake(disk: str) -> Iterator[None]:
+    """During the block, run a busy loop on each core whenever nothing else needs that core.
+
+    A virtual machine returns an idle core to its host, which may take milliseconds to give it back. A request wakes
+    about ten threads, so the host's other guests would determine its latency. Raises LimitsUnavailable.
+    """
+    with contextlib.ExitStack() as cleanup:
+        container = cleanup.enter_context(create_container("awake", disk))
+        container.yield_cpu()
+        for core in os.sched_getaffinity(0):
+            loop = cleanup.enter_context(subprocess.Popen([sys.executable, "-c", _BUSY_LOOP, str(os.getpid())]))
+            cleanup.callback(loop.kill)
+            container.add_process(loop.pid)
+            os.sched_setaffinity(loop.pid, {core})
+        yield
 
 
 def find_parents(process: Path = OWN_PROCESS) -> dict[str, Cgroup]:

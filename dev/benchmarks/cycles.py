@@ -16,7 +16,7 @@ from itertools import permutations
 from random import Random
 from typing import NamedTuple
 
-from dev.benchmarks.estimates import compute_pooled_p99, estimate_p99_ratio
+from dev.benchmarks.estimates import compute_pooled_p99, estimate_p99_ratio, find_slowest
 from dev.benchmarks.load import Request, Target, send_at_rate
 from dev.benchmarks.measure import Backup, Findings
 
@@ -121,12 +121,12 @@ def add_p99_ratios(findings: Findings, subject: str, recording: Recording) -> No
                 requests=len(requests),
                 failed=sum(not request.succeeded for request in requests),
             )
-        if baselines_ms := latencies_ms.get("baseline"):
-            # The slowest request is an observation, not an estimate. Only the baseline's p99 is resampled.
-            longest_ms = findings.samples[f"{name} backup longest_ms"]
-            ratio = estimate_p99_ratio([longest_ms] * len(baselines_ms), baselines_ms)
-            findings.ratios[f"{name} backup longest_ms / {name} baseline p99_ms"] = ratio
         for kind, reference in permutations(recording.windows, 2):
-            if reference in _REFERENCES and kind != "baseline":
-                ratio = estimate_p99_ratio(latencies_ms[kind], latencies_ms[reference])
-                findings.ratios[f"{name} {kind} p99_ms / {name} {reference} p99_ms"] = ratio
+            if reference not in _REFERENCES or kind == "baseline":
+                continue
+            compared_ms = latencies_ms[kind], latencies_ms[reference]
+            denominator = f"{name} {reference} p99_ms"
+            findings.ratios[f"{name} {kind} p99_ms / {denominator}"] = estimate_p99_ratio(*compared_ms)
+            if reference == "baseline":
+                slowest_ratio = estimate_p99_ratio(*compared_ms, summarize_numerators=find_slowest)
+                findings.ratios[f"{name} {kind} longest_ms / {denominator}"] = slowest_ratio

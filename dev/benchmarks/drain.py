@@ -2,6 +2,9 @@
 
 Each node is in a container of cgroups. The coordinator, etcdctl and the clients have no limits. In each layout, Quiesce
 has the windows `baseline`, `control`, `backup` (with the drain) and `undrained`. etcd has `baseline` and `backup`.
+
+A CPU limit does not reserve a core, so a worker still competes with the other nodes for the cores of this machine. The
+CPU layout therefore also has the window `isolated`, in which the worker gets only cores that nothing else needs.
 """
 
 from __future__ import annotations
@@ -15,9 +18,9 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from dev.benchmarks.cgroups import Container, Limits, create_container, find_disk
+from dev.benchmarks.cgroups import Container, Limits, create_container, find_disk, keep_cores_awake
 from dev.benchmarks.cycles import SETTLE_S, Cycles, Rates, Recording, Window, add_p99_ratios
-from dev.benchmarks.estimates import compute_pooled_p99, estimate_p99_ratio
+from dev.benchmarks.estimates import compute_pooled_p99, estimate_p99_ratio, estimate_ratio
 from dev.benchmarks.measure import Backup, Findings, Plan, Timeline, cpu_seconds
 from dev.benchmarks.page_cache import evict_files
 from dev.benchmarks.records import build_random_body
@@ -43,9 +46,14 @@ class Layout:
     name: str
     description: str
     limits: Limits
+    # Quiesce runs this many times the cycles of the plan.
+    cycle_factor: int = 1
 
 
-CPU_LAYOUT = Layout("cpu", "0.4 cores", Limits(cores=0.4))
+# The goals for latency were set for this layout, and a p99 needs thousands of requests to decide them.
+CPU_LAYOUT = Layout("cpu", "0.4 cores", Limits(cores=0.4), cycle_factor=3)
+# What a follower leaves of its limit under our load.
+_ISOLATED_WORKER_LIMITS = Limits(cores=0.3)
 LAYOUTS = (CPU_LAYOUT, Layout("disk", "20 MB/s of disk reads", Limits(read_bytes_per_s=20_000_000)))
 
 
@@ -58,101 +66,108 @@ async def measure(plan: Plan, directory: Path) -> Findings:
     disk = find_disk(directory)
     with contextlib.ExitStack() as cleanup:
         containers = [cleanup.enter_context(create_container(f"node{number}", disk)) for number in range(_NODES)]
-        experiment = _Experiment(plan, containers, LAYOUTS)
+        idle_container = cleanup.enter_context(create_container("worker", disk))
+        idle_container.yield_cpu()
+        idle_container.set_limits(_ISOLATED_WORKER_LIMITS)
+        cleanup.enter_context(keep_cores_awake(disk))
+        experiment = _Experiment(plan, containers)
         async with QuiesceSystem(directory / "quiesce") as quiesce:
             await experiment.load_system(quiesce)
-            ours = await experiment.measure_quiesce(quiesce)
+            ours = await experiment.measure_quiesce(quiesce, idle_container)
         if "etcd" in plan.peers:
             async with EtcdSystem(directory / "etcd") as etcd:
                 await experiment.load_system(etcd)
-                backups = {"backup": partial(etcd.back_up, full=True)}
-                theirs = await experiment.measure_system(etcd, backups, ["baseline"])
+                theirs = await experiment.measure_etcd(etcd)
             for layout in LAYOUTS:
                 _add_ratios_to_etcd(experiment.findings, layout, ours[layout], theirs[layout])
     experiment.findings.notes.append(f"cgroups version {containers[0].cpu.version}")
     return experiment.findings
 
 
-async def measure_isolated(plan: Plan, directory: Path) -> Findings:
-    """Measure the CPU limit again, but keep the backup from taking a core away from the serving nodes or the clients.
-
-    A limit does not reserve a core. To approximate separate machines, the backup's replica and the coordinator get only
-    idle cores. That applies to all windows, so the baseline and the undrained backup have the same conditions.
-
-    Raises:
-        LimitsUnavailable: this machine cannot limit a process.
-    """
-    disk = find_disk(directory)
-    with contextlib.ExitStack() as cleanup:
-        containers = [cleanup.enter_context(create_container(f"node{number}", disk)) for number in range(_NODES)]
-        coordinator_container = cleanup.enter_context(create_container("coordinator", disk))
-        experiment = _Experiment(plan, containers, [CPU_LAYOUT])
-        async with QuiesceSystem(directory) as quiesce:
-            node_id = quiesce.cluster.followers()[0]
-            containers_by_node = dict(zip(quiesce.cluster.nodes, containers, strict=True))
-            coordinator_container.add_process(quiesce.cluster.coordinator.pid)
-            await experiment.load_system(quiesce)
-            containers_by_node[node_id].yield_cpu()
-            coordinator_container.yield_cpu()
-            await experiment.measure_quiesce(quiesce, node_id)
-    return experiment.findings
-
-
 class _Experiment:
     """Measures systems in the same containers, and collects the findings."""
 
-    def __init__(self, plan: Plan, containers: Sequence[Container], layouts: Sequence[Layout]) -> None:
+    def __init__(self, plan: Plan, containers: Sequence[Container]) -> None:
         self.findings = Findings()
         self._plan = plan
         self._containers = containers
-        self._layouts = layouts
 
     async def load_system(self, system: QuiesceSystem | EtcdSystem) -> None:
         """Move the nodes into the containers, and fill them with records before any limit applies."""
-        for container, pid in zip(self._containers, system.list_data_directories(), strict=True):
-            container.add_process(pid)
+        self._move_nodes_into_containers(system)
         # Our usual records compress so well that a backup would hardly reach the limit of the disk.
         await system.fill(range(self._plan.drain_records), build_random_body)
         await _wait_until_idle(system)
 
-    async def measure_quiesce(self, quiesce: QuiesceSystem, node_id: int = 0) -> dict[Layout, Recording]:
-        """Measure backups with and without the drain. By default, the coordinator chooses the replica."""
-        back_up = partial(quiesce.back_up, full=True, node_id=node_id)
-        backups = {"backup": back_up, "undrained": partial(back_up, drain="never")}
-        return await self.measure_system(quiesce, backups, ["baseline", "control"])
-
-    async def measure_system(
-        self, system: QuiesceSystem | EtcdSystem, backups: Mapping[str, BackUp], quiet_kinds: Sequence[str]
-    ) -> dict[Layout, Recording]:
-        """Run the cycles of a loaded system in each layout."""
+    async def measure_quiesce(self, quiesce: QuiesceSystem, idle_container: Container) -> dict[Layout, Recording]:
+        """Measure backups with and without the drain in each layout. `idle_container` is for the isolated worker."""
         recordings = {}
-        for layout in self._layouts:
-            # Modified pages cannot be evicted, and writing them later would disturb a window.
-            os.sync()
-            layout_backups = backups
-            if layout.limits.read_bytes_per_s:
-                _evict_data(system)
-                layout_backups = {kind: partial(_back_up_and_evict, system, run) for kind, run in backups.items()}
-            self._set_limits(layout.limits)
-            recordings[layout] = await self._run_cycles(system, layout, Cycles(RATES, layout_backups, quiet_kinds))
-            self._set_limits(Limits())
+        for layout in LAYOUTS:
+            backups: dict[str, BackUp] = {
+                "backup": partial(quiesce.back_up, full=True),
+                "undrained": partial(quiesce.back_up, full=True, drain="never"),
+            }
+            if layout is CPU_LAYOUT:
+                backups["isolated"] = partial(self._back_up_with_isolated_worker, quiesce, idle_container)
+            cycle_count = self._plan.cycles * layout.cycle_factor
+            recordings[layout] = await self._measure_layout(
+                quiesce, layout, backups, ["baseline", "control"], cycle_count
+            )
         return recordings
+
+    async def measure_etcd(self, etcd: EtcdSystem) -> dict[Layout, Recording]:
+        """Measure `etcdctl snapshot save` in each layout."""
+        backups = {"backup": partial(etcd.back_up, full=True)}
+        return {
+            layout: await self._measure_layout(etcd, layout, backups, ["baseline"], self._plan.cycles)
+            for layout in LAYOUTS
+        }
+
+    async def _back_up_with_isolated_worker(self, quiesce: QuiesceSystem, idle_container: Container) -> Backup:
+        # A worker starts in the container of its fork server.
+        for node in quiesce.cluster.nodes.values():
+            (fork_server_pid,) = node.find_children("fork server")
+            idle_container.add_process(fork_server_pid)
+        backup = await quiesce.back_up(full=True)
+        self._move_nodes_into_containers(quiesce)
+        return backup
+
+    async def _measure_layout(
+        self,
+        system: QuiesceSystem | EtcdSystem,
+        layout: Layout,
+        backups: Mapping[str, BackUp],
+        quiet_kinds: Sequence[str],
+        cycle_count: int,
+    ) -> Recording:
+        # Modified pages cannot be evicted, and writing them later would disturb a window.
+        os.sync()
+        if layout.limits.read_bytes_per_s:
+            _evict_data(system)
+            backups = {kind: partial(_back_up_and_evict, system, back_up) for kind, back_up in backups.items()}
+        cycles = Cycles(RATES, backups, quiet_kinds)
+        target = system.build_target()
+        subject = f"{layout.name} {target.protocol}"
+
+        self._set_limits(layout.limits)
+        await cycles.warm_up()
+        for _ in range(cycle_count):
+            await cycles.run_cycle(target)
+            cycles.add_durations(self.findings, subject)
+        self._set_limits(Limits())
+
+        add_p99_ratios(self.findings, subject, cycles.recording)
+        for kind in backups:
+            self.findings.timelines[f"{subject} {kind}"] = build_timeline(cycles.recording, kind)
+        return cycles.recording
+
+    def _move_nodes_into_containers(self, system: QuiesceSystem | EtcdSystem) -> None:
+        for container, pid in zip(self._containers, system.list_data_directories(), strict=True):
+            container.add_process(pid)
 
     def _set_limits(self, limits: Limits) -> None:
         for container in self._containers:
             container.set_limits(limits)
-
-    async def _run_cycles(self, system: QuiesceSystem | EtcdSystem, layout: Layout, cycles: Cycles) -> Recording:
-        target = system.build_target()
-        subject = f"{layout.name} {target.protocol}"
-        await cycles.warm_up()
-        for _ in range(self._plan.cycles):
-            await cycles.run_cycle(target)
-            cycles.add_durations(self.findings, subject)
-        add_p99_ratios(self.findings, subject, cycles.recording)
-        for kind in cycles.backups:
-            self.findings.timelines[f"{subject} {kind}"] = build_timeline(cycles.recording, kind)
-        return cycles.recording
 
 
 async def _wait_until_idle(system: QuiesceSystem | EtcdSystem) -> None:
@@ -179,11 +194,16 @@ async def _back_up_and_evict(system: QuiesceSystem | EtcdSystem, back_up: BackUp
 
 
 def _add_ratios_to_etcd(findings: Findings, layout: Layout, quiesce: Recording, etcd: Recording) -> None:
+    """Compare etcd's cycles with equally many of Quiesce's, because the estimates need pairs."""
+    cycle_count = len(etcd.windows["backup"])
+    ours, theirs = (f"{layout.name} {system} backup_s" for system in ("quiesce", "etcd"))
+    duration_ratio = estimate_ratio(findings.samples[ours][:cycle_count], findings.samples[theirs])
+    findings.ratios[f"{ours} / {theirs}"] = duration_ratio
     for operation in etcd.requests:
         for kind in etcd.windows:
             ours, theirs = (f"{layout.name} {system} {operation} {kind} p99_ms" for system in ("quiesce", "etcd"))
             findings.ratios[f"{ours} / {theirs}"] = estimate_p99_ratio(
-                quiesce.list_latencies_ms(operation, kind), etcd.list_latencies_ms(operation, kind)
+                quiesce.list_latencies_ms(operation, kind)[:cycle_count], etcd.list_latencies_ms(operation, kind)
             )
 
 

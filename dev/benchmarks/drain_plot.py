@@ -69,9 +69,9 @@ def draw_drain(result: Result) -> str:
     for number, layout in enumerate(LAYOUTS):
         parts += _draw_row(result, layout, _HEADER_HEIGHT + number * _ROW_HEIGHT)
     height = _HEADER_HEIGHT + len(LAYOUTS) * _ROW_HEIGHT + 16
-    backups = result["sizes"]["cycles"]
-    note = f"Each panel shows the median of {backups} backups, with the slowest request of every 0.1 s."
-    parts.append(draw_text(14, height - 16, f"{note} The p99 covers all {backups}.", "note"))
+    min_backups = result["sizes"]["cycles"]
+    note = f"Each panel shows the median of at least {min_backups} backups, with the slowest request of every 0.1 s."
+    parts.append(draw_text(14, height - 16, f"{note} The p99 covers all.", "note"))
     title = f"{_TITLE} (disturbed run)" if is_disturbed(result) else _TITLE
     return draw_document(title, _WIDTH, height, parts, _STYLE)
 

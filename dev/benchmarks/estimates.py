@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import random
 import statistics
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import Enum
 from itertools import chain
 from typing import NamedTuple
@@ -61,20 +61,33 @@ def compute_pooled_p99(blocks: Sequence[Sequence[float]]) -> float:
     return ordered[math.ceil(len(ordered) * 99 / 100) - 1]
 
 
+def find_slowest(blocks: Sequence[Sequence[float]]) -> float:
+    """Return the largest value in all blocks."""
+    return max(chain.from_iterable(blocks), default=0.0)
+
+
 def estimate_p99_ratio(
-    numerators: Sequence[Sequence[float]], denominators: Sequence[Sequence[float]], resamples: int = 2_000
+    numerators: Sequence[Sequence[float]],
+    denominators: Sequence[Sequence[float]],
+    resamples: int = 2_000,
+    *,
+    summarize_numerators: Callable[[Sequence[Sequence[float]]], float] = compute_pooled_p99,
 ) -> Estimate:
     """Return the ratio of two pooled p99. The arguments are paired blocks of latencies, such as those of one backup.
 
     One pause delays many requests, so the latencies of a block are not independent. Therefore the bootstrap draws
     whole pairs of blocks. Its percentiles are expanded for few blocks (Hesterberg 2015, "What teachers should know
     about the bootstrap"). The same arguments give the same interval.
+
+    With `find_slowest` as `summarize_numerators`, the interval shows how much the result depends on a few blocks. It
+    says nothing about slower requests that a longer run might contain.
     """
     # Sorted blocks make each later sort a merge.
     pairs = [(sorted(above), sorted(below)) for above, below in zip(numerators, denominators, strict=True)]
 
     def compute_ratio(sample: Sequence[tuple[list[float], list[float]]]) -> float:
-        return compute_pooled_p99([above for above, _ in sample]) / compute_pooled_p99([below for _, below in sample])
+        numerator = summarize_numerators([above for above, _ in sample])
+        return numerator / compute_pooled_p99([below for _, below in sample])
 
     count = len(pairs)
     source = random.Random(0)

@@ -65,7 +65,7 @@ class Plan:
 
 # Shows that the cases run. Its figures mean nothing.
 TRIAL = Plan(
-    records=4_000, small_records=1_000, drain_records=4_000, rounds=2, long_rounds=2, load_s=1, cycles=2,
+    records=4_000, small_records=1_000, drain_records=40_000, rounds=2, long_rounds=2, load_s=1, cycles=2,
     series_backups=2, series_records=3_000, slow_link_mb=1, fast_link_mb=20, interrupted_mb=100,
     medium_records=2_000, huge_records=4_000,
     hub_edges=400, hub_neighbours=200, concurrent_edges=32, bulk_edges=200, logged_edges=100,

@@ -20,6 +20,7 @@ from dev.benchmarks.estimates import (
     compute_pooled_p99,
     estimate_p99_ratio,
     estimate_ratio,
+    find_slowest,
     is_within_noise,
     judge,
 )
@@ -82,6 +83,17 @@ def test_one_pause_is_one_observation() -> None:
     assert estimate == (9, (1, 9))
     single_requests = [[[latency] for block in blocks for latency in block] for blocks in (paused, quiet)]
     assert estimate_p99_ratio(single_requests[0], single_requests[1], 40) == (9, (9, 9))
+
+
+def test_slowest_request_misses_its_goal_only_if_it_recurs() -> None:
+    quiet = [[1.0] * 100] * 12
+    stalled = [*[1.0] * 99, 9.0]
+    once, always = (
+        estimate_p99_ratio(blocks, quiet, 200, summarize_numerators=find_slowest)
+        for blocks in ([stalled, *quiet[1:]], [stalled] * 12)
+    )
+    assert once == (9, (1, 9))
+    assert always == (9, (9, 9))
 
 
 def test_p99_interval_shows_an_effect_in_every_backup() -> None:

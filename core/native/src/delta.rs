@@ -3,7 +3,8 @@
 //! The writer finds the changed records from the base's small signature, so it does not need the
 //! base itself. A slot is a position within the page. See docs/formats/snapshot.md, "Deltas".
 //!
-//! All functions raise ValueError if a segment, a signature or a delta is malformed.
+//! All functions raise ValueError if a segment, a signature or a delta is malformed. They release the
+//! interpreter lock, because a backup calls them from several threads.
 
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
@@ -21,17 +22,19 @@ const HASH_BYTES: usize = 3;
 /// The hashes are salted with `digest`, so no record matches the signature of the wrong segment.
 #[pyfunction]
 pub fn segment_signature(py: Python<'_>, segment: &[u8], digest: &[u8]) -> PyResult<Vec<u8>> {
+    py.detach(|| compute_signature(segment, digest))
+}
+
+fn compute_signature(segment: &[u8], digest: &[u8]) -> PyResult<Vec<u8>> {
     let mut versions = [[0; VERSION_BYTES]; SLOTS];
     let mut hashes = [[0; HASH_BYTES]; SLOTS];
     let mut hasher = RecordHasher::default();
-    py.detach(|| {
-        visit_records(0, segment, |slot, [version, kind, body]| {
-            // 0 stands for an empty position, and imported records may have version 0.
-            versions[slot as usize] = ((decode_big_endian(version) + 1) as u32).to_be_bytes();
-            let hash = hasher.hash(slot, &[digest, version, kind, body]);
-            hashes[slot as usize].copy_from_slice(&hash.to_be_bytes()[..HASH_BYTES]);
-            Ok(())
-        })
+    visit_records(0, segment, |slot, [version, kind, body]| {
+        // 0 stands for an empty position, and imported records may have version 0.
+        versions[slot as usize] = ((decode_big_endian(version) + 1) as u32).to_be_bytes();
+        let hash = hasher.hash(slot, &[digest, version, kind, body]);
+        hashes[slot as usize].copy_from_slice(&hash.to_be_bytes()[..HASH_BYTES]);
+        Ok(())
     })?;
     Ok([versions.as_flattened(), hashes.as_flattened()].concat())
 }
@@ -48,7 +51,11 @@ pub fn encode_delta(
     signature: &[u8],
     digest: &[u8],
 ) -> PyResult<Option<Vec<u8>>> {
-    let current = segment_signature(py, segment, digest)?;
+    py.detach(|| build_delta(segment, signature, digest))
+}
+
+fn build_delta(segment: &[u8], signature: &[u8], digest: &[u8]) -> PyResult<Option<Vec<u8>>> {
+    let current = compute_signature(segment, digest)?;
     if signature.len() != current.len() {
         return Err(malformed("its signature has the wrong length"));
     }
@@ -84,6 +91,10 @@ pub fn apply_delta<'py>(
     base: &[u8],
     delta: &[u8],
 ) -> PyResult<Bound<'py, PyBytes>> {
+    py.detach(|| merge_delta(base, delta))?.encode(py)
+}
+
+fn merge_delta(base: &[u8], delta: &[u8]) -> PyResult<Columns> {
     let (kept, changed) = delta
         .split_at_checked(SLOTS)
         .ok_or_else(|| malformed("its delta is too short"))?;
@@ -102,5 +113,5 @@ pub fn apply_delta<'py>(
     for record in records.iter().flatten() {
         columns.push(record);
     }
-    columns.encode(py)
+    Ok(columns)
 }

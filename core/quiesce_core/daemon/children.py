@@ -54,8 +54,10 @@ _log = structlog.get_logger("child")
 START_TIMEOUT_S = 120.0
 # Shorter than the time after which a backup gives up on its replica, which would leave a hung fork server in place.
 FORK_TIMEOUT_S = START_TIMEOUT_S / 2
-# Nice values. Beside one busy process, a child gets a third or a tenth of a core, so it always makes progress.
+# Nice values. Beside one busy process, a child gets a third, a fifth or a tenth of a core, so it always makes progress.
 URGENT_NICE = 3
+# A backup keeps every core busy. At URGENT_NICE, its threads together outweighed a node on the same host.
+BACKUP_NICE = 6
 BACKGROUND_NICE = 10
 _EXIT_TIMEOUT_S = 2.0
 # Large enough for a report that contains a maximum-size protobuf message in base64.
@@ -79,7 +81,7 @@ class ChildProgram(Generic[Report]):
         memory_bytes: the child's memory limit. The default suits work whose memory use grows with the store.
         grace_s: the time allowed for cleanup after SIGTERM. If 0, the child gets SIGKILL immediately.
         may_quote_records: its output and exception messages may contain record data, so omit them from errors and logs.
-        nice: added to the daemon's nice value. Use URGENT_NICE for work that protects data or that clients wait for.
+        nice: added to the daemon's nice value. Use URGENT_NICE if a delay would raise the RPO or block clients.
         shares_session: keep the child in the daemon's session, because Linux may ignore priorities across sessions.
             Other children get their own session, so that Ctrl-C in a terminal reaches only the daemon.
     """

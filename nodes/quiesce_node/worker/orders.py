@@ -16,7 +16,7 @@ import msgspec
 
 from quiesce_core.base.parent_death import set_parent_death_signal
 from quiesce_core.daemon.child_protocol import Parent
-from quiesce_node.worker.priority import CheckpointCache, YieldingThrottle, lower_disk_priority
+from quiesce_node.worker.priority import CheckpointCache, YieldingThrottle, lower_worker_priority
 
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
@@ -50,7 +50,7 @@ def enter_worker(checkpoint: Path, parent: Parent[Any]) -> Iterator[tuple[Yieldi
     for signal_number in _STOP_SIGNALS:
         signal.signal(signal_number, _handle_stop_signal)
     set_parent_death_signal(signal.SIGTERM)
-    lower_disk_priority()
+    lower_worker_priority()
 
     orders = parent.iter_orders(WorkerOrder)
     throttle = YieldingThrottle(0)

@@ -21,6 +21,7 @@ import sys
 import time
 from pathlib import Path
 
+from quiesce_core.base import event_log
 from quiesce_core.base.cgroups import count_usable_cores, read_cpu_limit
 from quiesce_core.base.throttle import Throttle
 
@@ -35,8 +36,14 @@ _IOPRIO_WHO_PROCESS = 1
 _IOPRIO_LOWEST_BEST_EFFORT = (2 << 13) | 7
 
 
-def lower_disk_priority() -> None:
-    """Give the calling worker the lowest I/O priority that still guarantees progress."""
+def lower_worker_priority() -> None:
+    """Let the calling thread, and the threads that it starts, give way to the node without ever starving."""
+    # A worker's threads wake each other for every page, and each wake-up could preempt a thread that serves a client.
+    # A batch thread waits for its turn instead, but keeps the share of the CPU that its nice value gives it (sched(7)).
+    # Some sandboxes forbid this call, and the worker then merely runs with the node's policy.
+    with event_log.warn_on_error("could not switch the worker to the batch scheduling policy", OSError):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
     syscall_number = _IOPRIO_SET.get(platform.machine())
     if sys.platform == "linux" and syscall_number is not None:
         ctypes.CDLL(None).syscall(syscall_number, _IOPRIO_WHO_PROCESS, 0, _IOPRIO_LOWEST_BEST_EFFORT)

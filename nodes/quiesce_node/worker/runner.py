@@ -32,7 +32,7 @@ from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository
 from quiesce_core.daemon.child_protocol import Report
-from quiesce_core.daemon.children import URGENT_NICE
+from quiesce_core.daemon.children import BACKUP_NICE
 from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies
 from quiesce_core.snapshot.manifest import ManifestPosition
 from quiesce_node.data_directory import DataDirectory
@@ -48,14 +48,14 @@ SNAPSHOT = WorkerProgram(
     "snapshot worker",
     "quiesce_node.worker.programs:create_snapshot",
     SnapshotProgress,
-    nice=URGENT_NICE,
+    nice=BACKUP_NICE,
     is_result=lambda report: bool(report.manifest_draft),
 )
 VERIFICATION = WorkerProgram(
     "verification worker",
     "quiesce_node.worker.programs:verify_checkpoint",
     ContentIdProgress,
-    nice=URGENT_NICE,
+    nice=BACKUP_NICE,
     is_result=lambda report: bool(report.content_id),
 )
 _Request = TakeSnapshotRequest | ComputeContentIdRequest

@@ -21,6 +21,7 @@ from quiesce.errors import InvalidRequest, LeaseInUse, QuiesceError, is_error
 from quiesce.records import create
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import jobs_pb2, node_pb2
+from quiesce_core.daemon.children import BACKUP_NICE
 from quiesce_core.repository import open_repository
 from tests.support.e2e.backup import PEOPLE, SLOW, Backup, read_until, serving, wait_until_drainable
 from tests.support.e2e.people import DATABASE, Writer, contents, make_database, person
@@ -178,7 +179,7 @@ def test_invalid_requests_touch_no_node(cluster: Cluster, tmp_path: Path) -> Non
         client.database(DATABASE).write([create(person(77_777_777), class_name="Person")])
 
 
-def test_worker_keeps_its_share_of_a_core_with_two_busy_processes(cluster: Cluster) -> None:
+def test_worker_is_not_starved_by_two_busy_processes(cluster: Cluster) -> None:
     wait_until_drainable(cluster)
     node_id = cluster.followers()[0]
     node = cluster.nodes[node_id]
@@ -186,11 +187,22 @@ def test_worker_keeps_its_share_of_a_core_with_two_busy_processes(cluster: Clust
     backup = Backup(cluster, node_id=node_id, full=True, rate_limit=SLOW)
     until(lambda: node.find_children("snapshot worker"), 60, "the worker has started")
     (worker_pid,) = node.find_children("snapshot worker")
-    # With the idle policy, the worker would get less than 1 % of the core.
-    assert os.sched_getscheduler(worker_pid) == os.sched_getscheduler(node.pid)
 
+    def list_worker_threads() -> list[int]:
+        return [int(path.name) for path in Path(f"/proc/{worker_pid}/task").iterdir()]
+
+    # The worker lowers its priority before it starts a second thread.
+    until(lambda: len(list_worker_threads()) > 1, 60, "the worker has started its threads")
+    expected_nice = min(os.getpriority(os.PRIO_PROCESS, node.pid) + BACKUP_NICE, 19)
     core = {min(os.sched_getaffinity(0))}
-    os.sched_setaffinity(worker_pid, core)
+    for thread_id in list_worker_threads():
+        # A thread may exit meanwhile.
+        with contextlib.suppress(ProcessLookupError):
+            # With the idle policy, the worker would get less than 1 % of the core.
+            assert os.sched_getscheduler(thread_id) == os.SCHED_BATCH
+            assert os.getpriority(os.PRIO_PROCESS, thread_id) == expected_nice
+            os.sched_setaffinity(thread_id, core)
+
     with contextlib.ExitStack() as cleanup:
         for _ in range(2):
             neighbour = cleanup.enter_context(subprocess.Popen(["sh", "-c", "while :; do :; done"]))

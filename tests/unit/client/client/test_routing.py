@@ -401,7 +401,8 @@ def test_random_bursts_of_a_light_load_do_not_reach_the_leader() -> None:
     router = build_drained_router()
     random = Random(0)
     now_s = 0.0
-    while (now_s := now_s + random.expovariate(50)) < 14:
+    # The report of the drain expires after BLOCK_S.
+    while (now_s := now_s + random.expovariate(50)) < BLOCK_S:
         assert router.choose_node(RoutingTarget.SERVING, now_s, is_short_read=True) == B
         router.handle_event(NodeResponded(B, random.expovariate(1 / 0.005)), now_s)
 
