@@ -77,9 +77,11 @@ def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> Non
     impact = open_repository(cluster.repository).read_manifest(summary.id).impact
     assert impact is not None
     states = [state["state"] for state in impact["states"]]
-    # It serves again, or is about to, before the snapshot is published.
     drained = states.index("DRAINING")
-    assert states[drained : drained + 3] == ["DRAINING", "DRAINED", "CATCHING_UP"]
+    assert states[drained : drained + 2] == ["DRAINING", "DRAINED"]
+    # The drain ends before the snapshot is published. The publication does not wait until the replica has applied that
+    # log entry, so the manifest may lack the later states.
+    assert any("returns to service" in step["text"] for step in impact["steps"])
     times = [state["at_ms"] for state in impact["states"]]
     assert times == sorted(times)
     with cluster.client() as client:

@@ -7,8 +7,10 @@ from pathlib import Path
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from tests.support.e2e.metrics import scrape
 
-# It makes two calls a second. A busy machine adds some, because a slow node is hedged with another.
-MAX_CALLS_PER_S = 2.5
+# The coordinator makes 2.25 calls a second, and made more than eight before it cached its documents. The nodes count
+# some more on a busy machine: a third node for each hedged validation (up to 0.4 a second), and the calls of a node
+# that delivers its audit entries late, and then watches for drains for half a minute (0.2 a second).
+MAX_CALLS_PER_S = 3.5
 
 
 def count_calls(cluster: Cluster) -> Counter[str]:
