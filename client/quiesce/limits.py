@@ -162,6 +162,11 @@ PARQUET_ROW_GROUP_BYTES = 16 * MEBIBYTE
 PARQUET_FILE_BYTES = 64 * MEBIBYTE
 # Length of a request id, the idempotency key that makes a retry safe.
 REQUEST_ID_CHARACTERS = 100
+# Length of a snapshot's label.
+LABEL_CHARACTERS = 100
+# Unfinished backups that callers have requested, in total and for each user. Scheduled backups do not count.
+REQUESTED_BACKUPS = 200
+REQUESTED_BACKUPS_PER_USER = 50
 
 # Client sessions per cluster.
 SESSIONS = 65_536

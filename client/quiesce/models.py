@@ -159,9 +159,9 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
     """The details of a backup job. The job succeeds when its snapshot is published.
 
     Attributes:
-        request: ``CreateBackupRequest | None``. The request, with the coordinator's defaults filled in. Responses omit
-            `databases`.
-        manual_run: ``bool``. Whether an operator started this policy run manually.
+        request: ``CreateBackupRequest | None``. The request, with the policy's settings and the coordinator's defaults
+            filled in. Responses omit `databases`.
+        trigger: ``Literal['unspecified', 'request', 'schedule', 'coordinator']``.
         node_id: ``int``. The replica being backed up, or 0 if none has been chosen yet.
         epoch: ``int``. The epoch of the lease on that replica (see `ReplicaLease`), or 0 if there is no lease yet.
         drained: ``bool``. Whether the replica was drained. `drain_reason` explains why.
@@ -182,10 +182,14 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
         uploaded_bytes: ``int``. The bytes that were uploaded because the repository did not contain them yet.
         step_description: ``str``. What the job's current step does, such as "choosing a replica". Empty once the job
             has finished.
+        retention: ``str``. A human-readable statement of how long the snapshot is kept, and where it is copied to.
+        requested: ``datetime | None``. When the backup was requested. It precedes the job's `started` if the job was
+            queued.
+        requested_by: ``str``. As in SnapshotSummary.
     """
 
     request: CreateBackupRequest | None
-    manual_run: bool
+    trigger: Literal['unspecified', 'request', 'schedule', 'coordinator']
     node_id: int
     epoch: int
     drained: bool
@@ -201,6 +205,9 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
     data_bytes: int
     uploaded_bytes: int
     step_description: str
+    retention: str
+    requested: datetime | None
+    requested_by: str
 
 
 class ChangeLogStatus(Model[changes_pb2.ChangeLogStatus], message=changes_pb2.ChangeLogStatus):
@@ -351,9 +358,16 @@ class CollectGarbageResponse(Model[retention_pb2.CollectGarbageResponse], messag
 
 
 class CreateBackupRequest(Model[backup_job_pb2.CreateBackupRequest], message=backup_job_pb2.CreateBackupRequest):
-    """The model of the message CreateBackupRequest.
+    """Fields that also exist in `PolicySpec` default to the policy's settings.
 
     Attributes:
+        policy: ``str``. The policy whose repository, databases, copies and retention apply to the snapshot. The request
+            must not specify another repository or other databases. The snapshot never displaces one that the schedule
+            has taken. Without a policy, the snapshot is kept until it is deleted, and is not copied.
+        label: ``str``. Up to 100 printable characters that identify the snapshot in lists, such as `before-migration`.
+            A label does not protect the snapshot from retention: use Snapshots.Pin for that.
+        fail_if_busy: ``bool``. If another backup is running or queued, fail with BACKUP_RUNNING instead of waiting for
+            it.
         repository: ``str``. A repository name from the coordinator's `repositories` setting, such as `default`. Paths
             and URLs that are not configured there are rejected. If empty, the main repository is used.
         databases: ``list[str]``. The databases to back up. If empty, all databases.
@@ -375,6 +389,9 @@ class CreateBackupRequest(Model[backup_job_pb2.CreateBackupRequest], message=bac
             1,000 jobs.
     """
 
+    policy: str
+    label: str
+    fail_if_busy: bool
     repository: str
     databases: list[str]
     node_id: int
@@ -563,19 +580,21 @@ class Job(Model[jobs_pb2.Job], message=jobs_pb2.Job):
 
     Attributes:
         id: ``str``. Empty for a recovery dry run.
-        state: ``Literal['unspecified', 'running', 'succeeded', 'failed', 'cancelled']``.
+        state: ``Literal['unspecified', 'queued', 'running', 'succeeded', 'failed', 'cancelled']``.
         step: ``str``. The current step of a backup or restore drill, or `done` when it has finished. Clients must
             tolerate unknown steps.
         kind: ``Literal['unspecified', 'backup', 'recovery', 'drill']``.
         repository: ``str``. The location of the snapshot that a backup creates or a restore drill tests.
         snapshot_id: ``str``. The id of that snapshot. Each backup attempt uses a new id.
-        started: ``datetime | None``. `ended` is None while the job runs.
+        started: ``datetime | None``. For a queued job, `started` is the time of the request until its turn comes.
+            `ended` is None until the job has finished.
         ended: ``datetime | None``.
         error: ``JobError | None``. Set only in the FAILED and CANCELLED states. For a recovery, the error states
             whether anything was changed.
         events: ``list[JobEvent]``.
-        policy: ``str``. The policy that started the job. Empty for a manual job.
-        user: ``str``. The user who started the recovery. Empty if the cluster has no users.
+        policy: ``str``. The policy that the job belongs to, if any.
+        user: ``str``. The user who requested the backup or recovery. Empty if the coordinator started it, or the
+            cluster has no users.
         attempts: ``int``. The number of times that the job was started, including restarts, for example after a
             coordinator takeover.
         cancelling: ``bool``. Whether cancellation was requested.
@@ -589,7 +608,7 @@ class Job(Model[jobs_pb2.Job], message=jobs_pb2.Job):
     """
 
     id: str
-    state: Literal['unspecified', 'running', 'succeeded', 'failed', 'cancelled']
+    state: Literal['unspecified', 'queued', 'running', 'succeeded', 'failed', 'cancelled']
     step: str
     kind: Literal['unspecified', 'backup', 'recovery', 'drill']
     repository: str
@@ -1027,11 +1046,11 @@ class Policy(Model[policies_pb2.Policy], message=policies_pb2.Policy):
             archived within seconds, and any point in the window can be restored. Only one policy per cluster can enable
             it, and must back up all databases.
         paused: ``bool``.
-        running: ``bool``. Whether a backup is running or waiting to start.
-        job_id: ``str``. The job id of the current or most recent backup.
+        running: ``bool``. Whether a scheduled backup is running or waiting to start.
+        job_id: ``str``. The job id of the current or most recent scheduled backup.
         next_run: ``datetime | None``. When the next backup is due, or None if none is scheduled.
-        last_success: ``datetime | None``. When a backup last succeeded, or None if none has.
-        failures: ``int``. Failures since the last success.
+        last_success: ``datetime | None``. When a scheduled or requested backup last succeeded, or None if none has.
+        failures: ``int``. Failures of scheduled backups since the last success.
         alarm: ``bool``. True if all retries failed, and the policy needs an operator's attention.
         last_error: ``str``.
         events: ``list[PolicyEvent]``.
@@ -1041,8 +1060,8 @@ class Policy(Model[policies_pb2.Policy], message=policies_pb2.Policy):
         verified_age: ``timedelta | None``. The time since the last successful restore drill, on the coordinator's
             clock. Unset if there was none.
         copies: ``list[PolicyCopies]``.
-        warnings: ``list[str]``. Human-readable warnings about the new settings. Set only in responses to Create and
-            Update.
+        warnings: ``list[str]``. Human-readable warnings about the new settings. Set only in responses to Create, Update
+            and Apply.
     """
 
     name: str
@@ -1071,6 +1090,23 @@ class Policy(Model[policies_pb2.Policy], message=policies_pb2.Policy):
     verified_age: timedelta | None
     copies: list[PolicyCopies]
     warnings: list[str]
+
+
+class PolicyChange(Model[policies_pb2.PolicyChange], message=policies_pb2.PolicyChange):
+    """The effect of Apply on one policy.
+
+    Attributes:
+        action: ``Literal['unspecified', 'created', 'changed', 'unchanged']``.
+        policy: ``Policy | None``. The policy after the change, without `events`.
+        previous: ``PolicySpec | None``. The settings before the change. Set only if they were changed.
+        loss: ``str``. A human-readable description of the backups that the change gives up. If it is set, the change
+            needs `confirm`.
+    """
+
+    action: Literal['unspecified', 'created', 'changed', 'unchanged']
+    policy: Policy | None
+    previous: PolicySpec | None
+    loss: str
 
 
 class PolicyCopies(Model[policies_pb2.PolicyCopies], message=policies_pb2.PolicyCopies):
@@ -1121,6 +1157,42 @@ class PolicyEvent(Model[policies_pb2.PolicyEvent], message=policies_pb2.PolicyEv
     text: str
 
 
+class PolicySpec(Model[policies_pb2.PolicySpec], message=policies_pb2.PolicySpec):
+    """The model of the message PolicySpec.
+
+    Attributes:
+        name: ``str``.
+        schedule: ``Schedule | None``.
+        databases: ``list[str]``. The databases to back up. If empty, all databases.
+        repository: ``str``. A repository name from the coordinator's `repositories` setting. Defaults to `default`.
+        rate_limit: ``int``. `rate_limit`, `lease` and `drain` are as in CreateBackupRequest.
+        lease: ``timedelta``.
+        retention: ``RetentionRules | None``. If unset, all snapshots are kept.
+        drill: ``Drill | None``. If unset, no restore drills are scheduled.
+        drain: ``Literal['unspecified', 'auto', 'always', 'never']``.
+        copy_to: ``list[str]``. The names of additional configured repositories, to which the policy's snapshots are
+            copied after each backup. The retention rules apply to each repository.
+        assertions: ``list[Assertion]``. Queries that each of the policy's restore drills checks. Setting an assertion
+            requires RIGHT_READ on its database.
+        continuous: ``timedelta``. The length of the recovery window, or 0 to disable continuous backup. Changes are
+            archived within seconds, and any point in the window can be restored. Only one policy per cluster can enable
+            it, and must back up all databases.
+    """
+
+    name: str
+    schedule: Schedule | None
+    databases: list[str]
+    repository: str
+    rate_limit: int
+    lease: timedelta
+    retention: RetentionRules | None
+    drill: Drill | None
+    drain: Literal['unspecified', 'auto', 'always', 'never']
+    copy_to: list[str]
+    assertions: list[Assertion]
+    continuous: timedelta
+
+
 class PromoteResponse(Model[standby_pb2.PromoteResponse], message=standby_pb2.PromoteResponse):
     """The model of the message PromoteResponse.
 
@@ -1145,6 +1217,8 @@ class ReadableSnapshot(Model[snapshot_records_pb2.ReadableSnapshot], message=sna
         cluster_name: ``str``.
         databases: ``list[str]``. The databases in the snapshot that the caller may read.
         complete: ``bool``. Whether the snapshot contains all of the cluster's databases.
+        requested_by: ``str``. As in SnapshotSummary.
+        label: ``str``.
     """
 
     id: str
@@ -1153,6 +1227,8 @@ class ReadableSnapshot(Model[snapshot_records_pb2.ReadableSnapshot], message=sna
     cluster_name: str
     databases: list[str]
     complete: bool
+    requested_by: str
+    label: str
 
 
 class RecordVersion(Model[history_pb2.RecordVersion], message=history_pb2.RecordVersion):
@@ -1782,7 +1858,10 @@ class SnapshotDetails(Model[snapshots_pb2.SnapshotDetails], message=snapshots_pb
         complete: ``bool``. Whether the snapshot contains all of the cluster's databases.
         verified: ``datetime | None``. Time of the last successful restore drill, if no later one has failed. None if
             never verified.
-        policy: ``str``. The policy that started the backup. Empty for a manual backup.
+        policy: ``str``. The policy whose retention and copies apply to the snapshot, if any.
+        requested_by: ``str``. Who requested the snapshot: a user name, `(schedule)`, `(coordinator)`, or `(anonymous)`
+            in a cluster without users. Empty for requests that were made before this was recorded.
+        label: ``str``. The label of the request, if any.
         pinned: ``str``. Why the snapshot is pinned. Retention never deletes a pinned snapshot. Empty if not pinned.
         damage: ``str``. If set, the reason why the manifest is unreadable. The snapshot cannot be restored, and only
             `id` is filled in.
@@ -1813,6 +1892,8 @@ class SnapshotDetails(Model[snapshots_pb2.SnapshotDetails], message=snapshots_pb
     complete: bool
     verified: datetime | None
     policy: str
+    requested_by: str
+    label: str
     pinned: str
     damage: str
     cluster_name: str
@@ -1858,7 +1939,10 @@ class SnapshotSummary(Model[snapshots_pb2.SnapshotSummary], message=snapshots_pb
         complete: ``bool``. Whether the snapshot contains all of the cluster's databases.
         verified: ``datetime | None``. Time of the last successful restore drill, if no later one has failed. None if
             never verified.
-        policy: ``str``. The policy that started the backup. Empty for a manual backup.
+        policy: ``str``. The policy whose retention and copies apply to the snapshot, if any.
+        requested_by: ``str``. Who requested the snapshot: a user name, `(schedule)`, `(coordinator)`, or `(anonymous)`
+            in a cluster without users. Empty for requests that were made before this was recorded.
+        label: ``str``. The label of the request, if any.
         pinned: ``str``. Why the snapshot is pinned. Retention never deletes a pinned snapshot. Empty if not pinned.
         damage: ``str``. If set, the reason why the manifest is unreadable. The snapshot cannot be restored, and only
             `id` is filled in.
@@ -1884,6 +1968,8 @@ class SnapshotSummary(Model[snapshots_pb2.SnapshotSummary], message=snapshots_pb
     complete: bool
     verified: datetime | None
     policy: str
+    requested_by: str
+    label: str
     pinned: str
     damage: str
     cluster_name: str
@@ -2013,6 +2099,8 @@ class StepProgress(Model[jobs_pb2.StepProgress], message=jobs_pb2.StepProgress):
         uploaded_bytes: ``int``. Only for a backup: the bytes that this attempt has uploaded so far.
         repository_wait: ``RepositoryWait | None``. Set while a repository request is failing, or has been pending for
             several seconds.
+        waiting_for: ``str``. Only in the `queue` step of a backup: a human-readable description of the backups that it
+            is waiting for.
     """
 
     percent: int
@@ -2022,6 +2110,7 @@ class StepProgress(Model[jobs_pb2.StepProgress], message=jobs_pb2.StepProgress):
     unit: str
     uploaded_bytes: int
     repository_wait: RepositoryWait | None
+    waiting_for: str
 
 
 class Token(Model[users_pb2.Token], message=users_pb2.Token):

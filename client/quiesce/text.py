@@ -14,16 +14,17 @@ from datetime import UTC, datetime, timedelta, tzinfo
 
 DAY_MS = 24 * 3_600_000
 # The largest values that the parsers accept. Larger values would not fit into the protocol's fields.
-_MAX_MS = 365_000 * DAY_MS
+MAX_DURATION_MS = 365_000 * DAY_MS
 _MAX_BYTES = (1 << 63) - 1
 _UNITS_MS = {"ms": 1, "s": 1_000, "min": 60_000, "m": 60_000, "h": 3_600_000, "d": DAY_MS, "w": 7 * DAY_MS}
 _DURATION_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*(ms|s|min|m|h|d|w)\s*")
 # Maps plural suffixes to singular suffixes. The first match wins.
 _SINGULAR = {"ies": "y", "sses": "ss", "xes": "x", "s": ""}
 _SIZE = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([kmgt]?)(i?)b?", re.IGNORECASE)
+_EXACT_SIZE_UNITS = {"GiB": 1 << 30, "GB": 10**9, "MiB": 1 << 20, "MB": 10**6, "KiB": 1 << 10, "kB": 10**3}
 
 
-def parse_duration_ms(text: str, minimum: int = 0, maximum: int = _MAX_MS) -> int:
+def parse_duration_ms(text: str, minimum: int = 0, maximum: int = MAX_DURATION_MS) -> int:
     """Parse a duration such as `500ms`, `1h30m`, `1w` or `3 min 20 s` into milliseconds.
 
     A number without a unit is rejected, because users would assume different units.
@@ -39,6 +40,37 @@ def parse_duration_ms(text: str, minimum: int = 0, maximum: int = _MAX_MS) -> in
         limits = f"{format_exact_duration(minimum)} and {format_exact_duration(maximum)}"
         raise ValueError(f"`{text}` is not between {limits}")
     return round(value)
+
+
+def parse_retention_ms(text: str, minimum: int = 0, maximum: int = MAX_DURATION_MS) -> int:
+    """Parse a period for which backups are kept. It is a duration, except that minutes must be written as `min`.
+
+    Raises:
+        ValueError: as in `parse_duration_ms`, or the unit is `m`, which means months in restic and borg.
+    """
+    if re.search(r"[0-9]\s*(m|M|mo|months?)(?![a-zA-Z])", text):
+        raise ValueError(
+            f"`{text}` is ambiguous, because `m` can mean minutes or months, and months differ in length. "
+            "Specify days or minutes, for example 90d or 3min"
+        )
+    return parse_duration_ms(text, minimum, maximum)
+
+
+def parse_rate_bytes(text: str) -> int:
+    """Parse a rate such as `50M` or `50MiB/s` into bytes per second. `0` means no limit.
+
+    Raises:
+        ValueError: the string is not a rate. Any other number needs a unit, because users would assume different ones.
+    """
+    size = text.strip().removesuffix("/s")
+    if _SIZE.fullmatch(size) is None:
+        raise ValueError(f"`{text}` is not a rate. Examples: 50M, 64MiB/s")
+    if size[-1].isdigit() and float(size):
+        raise ValueError(f"`{text}` has no unit. For megabytes per second, write {size}M")
+    rate = parse_size_bytes(size)
+    if not rate and re.search("[1-9]", size):
+        raise ValueError(f"`{text}` is less than one byte per second")
+    return rate
 
 
 def parse_size_bytes(text: str) -> int:
@@ -90,6 +122,14 @@ def format_size(size_bytes: float) -> str:
         if size_bytes < 1023.95:
             return f"{size_bytes:.1f} {unit}"
     return f"{size_bytes / 1024:,.1f} TiB"
+
+
+def format_exact_size(size_bytes: int) -> str:
+    """Format a configured size without rounding, such as `50MB` or `64MiB`. `parse_size_bytes` accepts the result."""
+    for unit, unit_bytes in _EXACT_SIZE_UNITS.items():
+        if size_bytes and size_bytes % unit_bytes == 0:
+            return f"{size_bytes // unit_bytes}{unit}"
+    return f"{size_bytes}B"
 
 
 def format_amount(value: float, unit: str = "") -> str:

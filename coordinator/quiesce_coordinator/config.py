@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from quiesce.addresses import join_address, split_address
 from quiesce.errors import InvalidConfiguration, UnsupportedAddress
-from quiesce.text import DAY_MS
+from quiesce.text import DAY_MS, parse_retention_ms
 from quiesce_coordinator.jobs.backup.steps import MAX_LEASE_MS, MIN_LEASE_MS, JobTimeouts
 from quiesce_coordinator.policies.spec import is_policy_name
 from quiesce_core.base.paths import (
@@ -27,6 +27,7 @@ from quiesce_core.daemon.configuration import (
     DURATION,
     FLAG,
     LOG_KEYS,
+    RATE,
     SECURITY_KEYS,
     SIZE,
     ConfigKey,
@@ -34,6 +35,7 @@ from quiesce_core.daemon.configuration import (
     make_integer_parser,
     parse_boolean,
     parse_optional_directory,
+    parse_rate_setting,
     parse_size_setting,
     parse_values,
     resolve_certificates_directory,
@@ -223,12 +225,12 @@ KEYS = (
     ConfigKey("stall_timeout", make_duration_parser(1_000, DAY_MS), "2m",
         "Timeout for a backup or repository operation that makes no progress.", DURATION, rare=True),
     ConfigKey(
-        "garbage_grace", make_duration_parser(3_600_000, 365 * DAY_MS), "24h",
+        "garbage_grace", make_duration_parser(3_600_000, 365 * DAY_MS, parse_retention_ms), "24h",
         "How long to keep unused objects in a repository before deleting them.", DURATION, rare=True,
     ),
-    ConfigKey("copy_rate_limit", parse_size_setting, "0",
+    ConfigKey("copy_rate_limit", parse_rate_setting, "0",
         "Total bandwidth limit for copying to other repositories, in bytes per second (default: no limit).",
-        SIZE, rare=True),
+        RATE, rare=True),
     ConfigKey(
         "scrub_period", _parse_scrub_period, "7d",
         "How often to read all data in the policies' repositories to detect corruption. Use 0 or off to disable.",

@@ -197,7 +197,9 @@ class RunningCoordinator:
         client = self._client
         repositories = context.repositories
         admission = self._server.admission
-        self._backups = BackupHandler(client, backups, repositories, context.lineage_checker, config.timeouts)
+        self._backups = BackupHandler(
+            client, backups, repositories, context.lineage_checker, context.policies, config.timeouts
+        )
 
         self._statements = StatementSearch(client, context.lineage_checker, context.policies.is_archive_paused)
         processes = RecoveryProcesses(
@@ -228,7 +230,7 @@ class RunningCoordinator:
         throttle = Throttle(self._config.copy_rate_limit)
         self._scheduler = Scheduler(context, self._jobs, heartbeats.report_snapshot)
         self._queue = WorkQueue(context)
-        start_backup = self._scheduler.start_manual_backup
+        start_backup = self._scheduler.start_extra_backup
         self._checks = RepositoryMonitor(context, self._queue, start_backup, throttle, config.scrub_period_ms)
         self._pruner = Pruner(
             context,

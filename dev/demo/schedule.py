@@ -11,6 +11,7 @@ from dev.harness.waiting import until
 from quiesce.client import Coordinator
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import format_duration, format_time
+from quiesce.v1.backup_job_pb2 import TRIGGER_SCHEDULE
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job, JobState
 
 POLICY = "frequent"
@@ -54,4 +55,6 @@ def report_scheduled_backup(cluster: UpResult, claims: Claims) -> None:
         evidence = f"at {format_time(job.started_ms)}, from node {job.backup.node_id}, in {duration}"
     else:
         evidence = f"{JobState.Name(job.state)}: {job.error.message}"
-    claims.check("the scheduler took a backup automatically", succeeded and not job.backup.manual_run, evidence)
+    claims.check(
+        "the scheduler took a backup automatically", succeeded and job.backup.trigger == TRIGGER_SCHEDULE, evidence
+    )

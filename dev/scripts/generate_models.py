@@ -15,6 +15,7 @@ from quiesce.rpc.fields import FieldKind, ModelField, list_enum_words, list_mode
 RESULTS = (
     "ApplyRetentionResponse", "AuditEntry", "BackupCandidate", "CollectGarbageResponse", "GetHistoryResponse",
     "ImportResponse", "JobProgress", "MemberList", "NextRun", "NodeStatus", "OtherSnapshots", "Policy",
+    "PolicyChange",
     "PromoteResponse", "ReadableSnapshot", "ReleaseSpaceResponse", "RepositoryStatus", "RequestRate", "RestoreProgress",
     "SnapshotDetails", "SnapshotExplanation", "SnapshotSummary", "Token", "UploadResponse", "User", "VerifyProgress",
 )  # fmt: skip

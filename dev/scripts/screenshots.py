@@ -90,7 +90,7 @@ def main(minutes: float) -> None:
         run(f"import {shlex.quote(str(EXAMPLES / 'world-3.2.49.json.gz'))} --database world")
         run("policies create nightly --every 1d --continuous 7d")
         write_for(40 * minutes)
-        run("policies run nightly --wait")
+        run("backup --policy nightly")
         run("drill --policy nightly")
         write_for(20 * minutes)
 

@@ -21,6 +21,7 @@ from quiesce_core.daemon.configuration import (
     DURATION,
     FLAG,
     LOG_KEYS,
+    RATE,
     SECURITY_KEYS,
     SIZE,
     ConfigKey,
@@ -28,6 +29,7 @@ from quiesce_core.daemon.configuration import (
     make_integer_parser,
     parse_boolean,
     parse_directory,
+    parse_rate_setting,
     parse_seconds,
     parse_size_setting,
     parse_text,
@@ -135,7 +137,7 @@ def _parse_backup_priority(key: str, value: object) -> int | None:
 
 def _parse_rate(key: str, value: object) -> int:
     """Parse a rate in bytes per second, where 0 means unlimited."""
-    bytes_per_s: int = parse_size_setting(key, value)
+    bytes_per_s: int = parse_rate_setting(key, value)
     if 0 < bytes_per_s < _MIN_RATE:
         raise InvalidConfiguration(detail=f"{key}: {value} is below the minimum of {format_size(_MIN_RATE)} per second")
     return bytes_per_s
@@ -239,7 +241,7 @@ KEYS = (
     ),
     ConfigKey(
         "checkpoint_rate", _parse_rate, "32MiB",
-        "Bandwidth limit, in bytes per second, for sending a full copy of the store to other nodes.", SIZE, rare=True,
+        "Bandwidth limit, in bytes per second, for sending a full copy of the store to other nodes.", RATE, rare=True,
     ),
     ConfigKey(
         "log_retention", _parse_log_retention, "",

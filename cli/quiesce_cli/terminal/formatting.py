@@ -18,7 +18,7 @@ from quiesce.text import (
     format_time_of_day,
 )
 from quiesce.v1.databases_pb2 import IndexDefinition
-from quiesce.v1.jobs_pb2 import JOB_KIND_DRILL, Job, JobEvent
+from quiesce.v1.jobs_pb2 import JOB_KIND_DRILL, JOB_STATE_QUEUED, Job, JobEvent
 from quiesce.v1.node_pb2 import RepositoryWait, RestoreProgress, RestoreStep
 from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from quiesce_cli.json_forms import format_enum
@@ -82,7 +82,9 @@ def build_snapshot_properties(summary: SnapshotSummary) -> dict[str, str]:
         f"downloaded {format_size(summary.bytes_downloaded)}",
         "Deltas": format_amount(summary.delta_pages, "pages") if summary.delta_pages else "",
         "Verified": format_time(summary.verified_ms) if summary.verified_ms else "never",
-        "Trigger": f"policy {summary.policy}" if summary.policy else "manual",
+        "Requested by": summary.requested_by,
+        "Label": summary.label,
+        "Policy": summary.policy or "none",
         "Pinned": summary.pinned,
         "Protection": format_snapshot_protection(summary),
     }
@@ -148,10 +150,16 @@ def format_job_duration(job: Job) -> str:
 def format_job(job: Job) -> str:
     """Return a job as text: its properties, its problems and its steps."""
     backup = job.backup
+    is_queued = job.state == JOB_STATE_QUEUED
+    has_waited = is_queued or 0 < backup.requested_ms < job.started_ms
     title = "Drill" if job.kind == JOB_KIND_DRILL else "Backup"
     lines = {
         title: f"{job.id}, {format_enum(job, 'state')}",
+        "Waiting for": job.progress.waiting_for,
         "Policy": job.policy,
+        "Requested by": backup.requested_by,
+        "Label": backup.request.label,
+        "Rate limit": f"{format_size(backup.request.rate_limit)} per second" if backup.request.rate_limit else "",
         "Node": backup.node_id,
         "Drained": format_drain_decision(backup.drained, backup.drain_reason) if backup.drain_reason else "",
         "Confirmed by": f"{len(backup.confirmed_nodes)} of {backup.replicas} replicas"
@@ -160,7 +168,9 @@ def format_job(job: Job) -> str:
         "Read again": backup.reread_reason,
         "Snapshot": job.snapshot_id,
         "Repository": job.repository,
-        "Started": format_time(job.started_ms),
+        "Retention": backup.retention,
+        "Queued": format_time(backup.requested_ms) if has_waited else "",
+        "Started": "" if is_queued else format_time(job.started_ms),
         "Ended": format_time(job.ended_ms) if job.ended_ms else "",
         "Error": format_job_problems(job),
         **build_impact_properties(impact_to_json(backup.clients)),

@@ -16,6 +16,7 @@ import click
 # Maps each of our commands to the commands that users may type instead.
 COMMAND_HABITS = {
     "--version": ("version",),
+    "backup --policy NAME": ("policies run",),
     "console": ("sql", "query", "shell", "exec", "put", "del", "txn"),
     "console --snapshot latest": ("mount", "find", "cat"),
     "context list": ("config",),
@@ -30,6 +31,7 @@ COMMAND_HABITS = {
     "nodes list": ("endpoint", "top"),
     "nodes transfer-leader": ("move-leader",),
     "nodes undrain ID": ("uncordon",),
+    "policies apply --file FILE": ("apply",),
     "policies update NAME --pause": ("policies pause",),
     "repository check ADDRESS": ("check", "stats"),
     "repository check --snapshot latest": ("verify", "snapshots verify", "snapshots check"),
@@ -78,6 +80,7 @@ OPTION_HABITS = {
     "--follow": ("--watch",),
     "--initial-cluster": ("--members",),
     "--read-data-subset": ("--read-data",),
+    "--tag": ("--label",),
     "--write-out": ("--output",),
     "-w": ("--watch", "--output"),
 }

@@ -17,7 +17,7 @@ from click.core import ParameterSource
 from click.shell_completion import CompletionItem
 
 from quiesce.contexts import ClusterContext, read_contexts
-from quiesce.text import parse_duration_ms, parse_size_bytes
+from quiesce.text import parse_duration_ms, parse_rate_bytes, parse_retention_ms
 from quiesce_cli.terminal.output import FORMATS, Output
 from quiesce_core.base.advanced_option import HELP_ALL_KEY
 
@@ -53,17 +53,22 @@ class ParsedValue(click.ParamType[Value]):
             self.fail(str(error), param, ctx)
 
 
-def _parse_count(text: str) -> int:
+def parse_count(text: str) -> int:
+    """Parse a number of things, such as snapshots. Raises ValueError."""
     if not (text.isascii() and text.isdigit() and len(text) < 10):
         raise ValueError(f"`{text}` is not a number from 0 to 999999999")
     return int(text)
 
 
-COUNT = ParsedValue("count", _parse_count)
+COUNT = ParsedValue("count", parse_count)
 # The parsed value is in milliseconds.
 DURATION = ParsedValue("duration", parse_duration_ms)
-# The parsed value is in bytes.
-SIZE = ParsedValue("size", parse_size_bytes)
+# For how long something is kept. The parsed value is in milliseconds.
+RETENTION_PERIOD = ParsedValue("duration", parse_retention_ms)
+# For options that are passed on to the client library, which takes seconds.
+SECONDS = ParsedValue("duration", lambda text: parse_duration_ms(text) / 1000)
+# The parsed value is in bytes per second.
+RATE = ParsedValue("rate", parse_rate_bytes)
 
 
 class _Location(ParsedValue[Value]):
@@ -184,14 +189,6 @@ def add_bucket_time_option(function: Decorated) -> Decorated:
 # Shorthands for a numeric option, and for a repeatable option that collects names.
 count_option = partial(click.option, metavar="COUNT", show_default=True)
 names_option = partial(click.option, multiple=True, metavar="NAME")
-
-# The values of `--drain`.
-DRAIN_MODES = ("auto", "always", "never")
-DRAIN_HELP = (
-    "Whether to take a replica out of service while it is backed up. `auto` falls back to a serving replica if none "
-    "can be drained."
-)
-LEASE_HELP = "How long the replica being backed up stays out of service if the coordinator crashes."
 
 
 # Keys of click's `meta`, which a command shares with its subcommands.

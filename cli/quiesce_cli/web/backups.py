@@ -38,6 +38,7 @@ from quiesce_cli.web.headlines import (
     extend_due_times,
     find_newest_snapshot,
 )
+from quiesce_cli.web.jobs import list_recent_backups
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import decode_manifest
@@ -282,8 +283,7 @@ class BackupReader:
     async def read_job(self, job_id: str) -> dict[str, Any]:
         """Return a backup job and its impact on clients. An empty id selects the most recently finished backup."""
         if not job_id:
-            # Two jobs are enough, because only one backup runs at a time.
-            ended = [job for job in to_protos(await self.coordinator.backups.list(limit=2)) if job.ended_ms]
+            ended = [job for job in await list_recent_backups(self.coordinator, 2) if job.ended_ms]
             if not ended:
                 return {"answer": build_impact_headline(None), "job": None}
             job_id = ended[0].id

@@ -15,6 +15,7 @@ from datetime import date, datetime, timedelta, tzinfo
 from enum import StrEnum
 from typing import NamedTuple
 
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS, format_amount, format_duration
 from quiesce.v1.conditions_pb2 import CONDITION_SEVERITY_ERROR, ArchivePeriod, HealthReport
@@ -252,7 +253,7 @@ def _job_to_calendar_run(
             return _snapshot_to_calendar_run(snapshot, job)
         state = DayState.DELETED if snapshots_complete else DayState.UNKNOWN
         return CalendarRun(job.started_ms, state, job.id, job.snapshot_id)
-    state = DayState.RUNNING if job.state == JobState.JOB_STATE_RUNNING else DayState.FAILED
+    state = DayState.RUNNING if is_unfinished(job) else DayState.FAILED
     error = job.error.message or ("cancelled" if job.state == JobState.JOB_STATE_CANCELLED else "")
     return CalendarRun(job.started_ms, state, job.id, error=error)
 
@@ -275,7 +276,7 @@ def build_jobs_headline(jobs: Sequence[Job], policies: Sequence[Policy]) -> Head
     """Report whether a backup is running and when the next one is due. `jobs` lists the backups, newest first."""
     next_ms = min((policy.next_ms for policy in policies if policy.next_ms and not policy.paused), default=0)
     next_run = ("The next backup is due ", next_ms, ".") if next_ms else ("No backup is scheduled.",)
-    if any(job.state == JobState.JOB_STATE_RUNNING for job in jobs):
+    if any(map(is_unfinished, jobs)):
         return Headline(Urgency.NOTE, ("Yes, a backup is running.",), (next_run,))
     if not jobs:
         return Headline(Urgency.NOTE, ("No. No backup has run yet.",), (next_run,))
@@ -387,7 +388,7 @@ def build_impact_headline(job: Job | None) -> Headline:
     """Report how a backup affected client latency. If the backup failed or was cancelled, report that first."""
     if job is None:
         return Headline(Urgency.NOTE, ("No backup has finished yet.",))
-    if job.state == JobState.JOB_STATE_RUNNING:
+    if is_unfinished(job):
         return Headline(Urgency.NOTE, ("This backup is still running.",))
     impact = _describe_client_impact(job)
     if not job.error.message:

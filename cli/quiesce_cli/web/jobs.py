@@ -10,12 +10,13 @@ import asyncio
 from typing import Any
 
 from quiesce.client import AsyncClient, AsyncCoordinator
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import DeadlineExceeded, InvalidRequest, NotAllowed
-from quiesce.limits import STATUS_POLICIES, STATUS_RECENT_JOBS, STATUS_REQUEST_S
+from quiesce.limits import REQUESTED_BACKUPS, STATUS_POLICIES, STATUS_RECENT_JOBS, STATUS_REQUEST_S
 from quiesce.rpc.conversion import to_protos
 from quiesce.unicode import to_lower_case
 from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_CANCEL, Right
-from quiesce.v1.jobs_pb2 import Job
+from quiesce.v1.jobs_pb2 import JOB_STATE_QUEUED, Job
 from quiesce.v1.policies_pb2 import Policy
 from quiesce_cli.json_forms import format_enum
 from quiesce_cli.schedule_text import format_schedule
@@ -26,11 +27,10 @@ from quiesce_core.server.access import Caller
 
 async def fetch_jobs(client: AsyncClient, coordinator: AsyncCoordinator) -> dict[str, Any]:
     """Return the schedules, the recent backups, and whether the clients' user may start or cancel a backup."""
-    policy_models, job_models, caller = await asyncio.gather(
-        coordinator.policies.list(), coordinator.backups.list(limit=STATUS_RECENT_JOBS), _fetch_caller(client)
+    policy_models, jobs, caller = await asyncio.gather(
+        coordinator.policies.list(), list_recent_backups(coordinator, STATUS_RECENT_JOBS), _fetch_caller(client)
     )
     policies = to_protos(policy_models)
-    jobs = to_protos(job_models)
     return {
         "answer": build_jobs_headline(jobs, policies),
         "schedules": [_describe_schedule(policy) for policy in policies[:STATUS_POLICIES]],
@@ -41,12 +41,22 @@ async def fetch_jobs(client: AsyncClient, coordinator: AsyncCoordinator) -> dict
     }
 
 
+async def list_recent_backups(coordinator: AsyncCoordinator, count: int) -> list[Job]:
+    """Return the latest backups, newest first: up to `count` of them, not counting those that are queued."""
+    jobs = to_protos(await coordinator.backups.list(limit=count))
+    if len(jobs) < count or not any(job.state == JOB_STATE_QUEUED for job in jobs):
+        return jobs
+    # A long queue would hide the running backup and the finished ones.
+    jobs = to_protos(await coordinator.backups.list(limit=count + REQUESTED_BACKUPS))
+    return jobs[: count + sum(map(is_unfinished, jobs))]
+
+
 async def start_backup(request: WebRequest, coordinator: AsyncCoordinator) -> dict[str, Any]:
     """Start a backup of all databases to the default repository, and return its job id.
 
     Raises:
         NotAllowed: the user does not have the `backup` right.
-        LeaseInUse: another backup is running.
+        BackupRunning: too many backups are queued.
         QuiesceError: any other error from `Backups.Create`.
     """
     _require_json(request)
@@ -116,6 +126,9 @@ def _describe_job(job: Job) -> dict[str, Any]:
         "id": job.id,
         "state": format_enum(job, "state"),
         "policy": job.policy,
+        "requested_by": job.backup.requested_by,
+        "label": job.backup.request.label,
+        "waiting_for": job.progress.waiting_for,
         "started_ms": job.started_ms,
         "ended_ms": job.ended_ms,
         "node_id": job.backup.node_id,

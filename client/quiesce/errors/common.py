@@ -280,12 +280,6 @@ class LeaseInUse(QuiesceError, status=Status.FAILED_PRECONDITION):
         "out of service) at a time, so try again later."
     )
 
-    def message(self) -> str:
-        """Return the message. For a running backup, refer to the job, because it may not have drained any node."""
-        if job_id := self.fields.get("job_id"):
-            return f"Backup {job_id} is running. Only one can run at a time. See: quiesce jobs show --watch {job_id}"
-        return super().message()
-
 
 def build_lease_in_use_error(node_id: int, owner: str, reason: str, expires_ms: int) -> LeaseInUse:
     """Return a LeaseInUse error for an existing lease. `expires_ms` is in Unix milliseconds."""

@@ -147,6 +147,14 @@ class DrillFailed(QuiesceError):
     """A restore drill could not restore or verify its snapshot."""
 
 
+class BackupRunning(NotApplied):
+    """Another backup is running, and the request cannot or must not wait for it."""
+
+
+class RetentionNotConfirmed(NotApplied):
+    """A change of a policy would give up backups, and was not confirmed."""
+
+
 class DrillRunning(NotApplied):
     """Another restore drill is running."""
 

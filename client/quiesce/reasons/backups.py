@@ -1,6 +1,7 @@
 """Errors about backup jobs, the verification of replicas, and restore drills."""
 
 from quiesce.errors import (
+    BackupRunning,
     CoordinatorNotLeader,
     DrillFailed,
     DrillRunning,
@@ -50,6 +51,25 @@ def leading_coordinator_unreachable(*, leader_address: object, detail: object) -
     remedy="To follow its progress, run `quiesce jobs show {job_id} --watch`.",
 )
 def job_still_running(*, job_id: object, seconds: object) -> None: ...
+
+
+@define_error(
+    BackupRunning,
+    Status.FAILED_PRECONDITION,
+    message="Backup {job_id} has not finished, and this request has asked not to wait for its turn.",
+    remedy="To queue the backup, leave out `--fail-if-busy`. To follow the other backup, run `quiesce jobs show "
+    "--watch {job_id}`.",
+)
+def backup_running(*, job_id: object) -> None: ...
+
+
+@define_error(
+    BackupRunning,
+    Status.RESOURCE_EXHAUSTED,
+    message="The backup was not queued, because {owner} already has {limit} unfinished backup requests.",
+    remedy="Run `quiesce jobs` to see what they are waiting for. Try again later, or cancel some of them.",
+)
+def backup_queue_full(*, owner: object, limit: object) -> None: ...
 
 
 @define_error(

@@ -1,9 +1,11 @@
 """Errors about backup policies and retention."""
 
 from quiesce.errors import (
+    InvalidRequest,
     LastSnapshot,
     PolicyExists,
     QuiesceError,
+    RetentionNotConfirmed,
     SnapshotBeingRemoved,
     SnapshotPinned,
     Status,
@@ -38,6 +40,23 @@ def policy_exists(*, policy: object) -> None: ...
     "first run `quiesce policies update {policy} --no-continuous`.",
 )
 def continuous_policy_exists(*, policy: object) -> None: ...
+
+
+@define_error(
+    InvalidRequest,
+    message="Policy `{policy}` is not valid, so no policy was changed. {detail}",
+    remedy="Correct it, and apply the policies again.",
+)
+def invalid_policy(*, policy: object, detail: object) -> None: ...
+
+
+@define_error(
+    RetentionNotConfirmed,
+    Status.FAILED_PRECONDITION,
+    message="{loss} Nothing was changed, because this requires confirmation.",
+    remedy="If it is intended, add `--yes` to the command, or set `confirm` in the request.",
+)
+def retention_not_confirmed(*, loss: object) -> None: ...
 
 
 @define_error(

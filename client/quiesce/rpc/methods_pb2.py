@@ -92,7 +92,7 @@ class Jobs:
 
 class Backups:
     Create = RpcMethod("quiesce.v1.Backups.Create", backup_job_pb2.CreateBackupRequest, jobs_pb2.JobProgress)
-    Preview = RpcMethod("quiesce.v1.Backups.Preview", backups_pb2.PreviewBackupRequest, backups_pb2.BackupPreview)
+    Preview = RpcMethod("quiesce.v1.Backups.Preview", backup_job_pb2.CreateBackupRequest, backups_pb2.BackupPreview)
 
 
 class Retention:
@@ -133,9 +133,9 @@ class OrientDbFiles:
 class Policies:
     Create = RpcMethod("quiesce.v1.Policies.Create", policies_pb2.CreatePolicyRequest, policies_pb2.Policy)
     Update = RpcMethod("quiesce.v1.Policies.Update", policies_pb2.UpdatePolicyRequest, policies_pb2.Policy)
+    Apply = RpcMethod("quiesce.v1.Policies.Apply", policies_pb2.ApplyPoliciesRequest, policies_pb2.ApplyPoliciesResponse)
     List = RpcMethod("quiesce.v1.Policies.List", policies_pb2.ListPoliciesRequest, policies_pb2.ListPoliciesResponse)
     Get = RpcMethod("quiesce.v1.Policies.Get", policies_pb2.GetPolicyRequest, policies_pb2.Policy)
-    Run = RpcMethod("quiesce.v1.Policies.Run", policies_pb2.RunPolicyRequest, policies_pb2.Policy)
     Delete = RpcMethod("quiesce.v1.Policies.Delete", policies_pb2.DeletePolicyRequest, policies_pb2.DeletePolicyResponse)
     ListNextRuns = RpcMethod("quiesce.v1.Policies.ListNextRuns", policies_pb2.ListNextRunsRequest, policies_pb2.ListNextRunsResponse)
 

@@ -45,6 +45,32 @@ DRAIN_ALWAYS: Drain.ValueType  # 2
 DRAIN_NEVER: Drain.ValueType  # 3
 Global___Drain: _TypeAlias = Drain  # noqa: Y015
 
+class _Trigger:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _TriggerEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Trigger.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    TRIGGER_UNSPECIFIED: _Trigger.ValueType  # 0
+    TRIGGER_REQUEST: _Trigger.ValueType  # 1
+    """A call of Backups.Create."""
+    TRIGGER_SCHEDULE: _Trigger.ValueType  # 2
+    """The schedule of a policy."""
+    TRIGGER_COORDINATOR: _Trigger.ValueType  # 3
+    """The coordinator, because a policy needs a new snapshot, for example to begin its recovery window."""
+
+class Trigger(_Trigger, metaclass=_TriggerEnumTypeWrapper):
+    """What started a backup."""
+
+TRIGGER_UNSPECIFIED: Trigger.ValueType  # 0
+TRIGGER_REQUEST: Trigger.ValueType  # 1
+"""A call of Backups.Create."""
+TRIGGER_SCHEDULE: Trigger.ValueType  # 2
+"""The schedule of a policy."""
+TRIGGER_COORDINATOR: Trigger.ValueType  # 3
+"""The coordinator, because a policy needs a new snapshot, for example to begin its recovery window."""
+Global___Trigger: _TypeAlias = Trigger  # noqa: Y015
+
 class _Publication:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -74,7 +100,7 @@ class BackupReport(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REQUEST_FIELD_NUMBER: _builtins.int
-    MANUAL_RUN_FIELD_NUMBER: _builtins.int
+    TRIGGER_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     DRAINED_FIELD_NUMBER: _builtins.int
@@ -90,8 +116,10 @@ class BackupReport(_message.Message):
     DATA_BYTES_FIELD_NUMBER: _builtins.int
     UPLOADED_BYTES_FIELD_NUMBER: _builtins.int
     STEP_DESCRIPTION_FIELD_NUMBER: _builtins.int
-    manual_run: _builtins.bool
-    """Whether an operator started this policy run manually."""
+    RETENTION_FIELD_NUMBER: _builtins.int
+    REQUESTED_MS_FIELD_NUMBER: _builtins.int
+    REQUESTED_BY_FIELD_NUMBER: _builtins.int
+    trigger: Global___Trigger.ValueType
     node_id: _builtins.int
     """The replica being backed up, or 0 if none has been chosen yet."""
     epoch: _builtins.int
@@ -114,9 +142,15 @@ class BackupReport(_message.Message):
     """The bytes that were uploaded because the repository did not contain them yet."""
     step_description: _builtins.str
     """What the job's current step does, such as "choosing a replica". Empty once the job has finished."""
+    retention: _builtins.str
+    """A human-readable statement of how long the snapshot is kept, and where it is copied to."""
+    requested_ms: _builtins.int
+    """When the backup was requested, in Unix milliseconds. It precedes the job's `started_ms` if the job was queued."""
+    requested_by: _builtins.str
+    """As in SnapshotSummary."""
     @_builtins.property
     def request(self) -> Global___CreateBackupRequest:
-        """The request, with the coordinator's defaults filled in. Responses omit `databases`."""
+        """The request, with the policy's settings and the coordinator's defaults filled in. Responses omit `databases`."""
 
     @_builtins.property
     def confirmed_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -138,7 +172,7 @@ class BackupReport(_message.Message):
         self,
         *,
         request: Global___CreateBackupRequest | None = ...,
-        manual_run: _builtins.bool = ...,
+        trigger: Global___Trigger.ValueType = ...,
         node_id: _builtins.int = ...,
         epoch: _builtins.int = ...,
         drained: _builtins.bool = ...,
@@ -154,10 +188,13 @@ class BackupReport(_message.Message):
         data_bytes: _builtins.int = ...,
         uploaded_bytes: _builtins.int = ...,
         step_description: _builtins.str = ...,
+        retention: _builtins.str = ...,
+        requested_ms: _builtins.int = ...,
+        requested_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "data_bytes", b"data_bytes", "diverged_nodes", b"diverged_nodes", "drain_reason", b"drain_reason", "drained", b"drained", "epoch", b"epoch", "failed_attempts", b"failed_attempts", "failed_nodes", b"failed_nodes", "manual_run", b"manual_run", "node_id", b"node_id", "publication", b"publication", "replicas", b"replicas", "request", b"request", "reread_reason", b"reread_reason", "step_description", b"step_description", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "data_bytes", b"data_bytes", "diverged_nodes", b"diverged_nodes", "drain_reason", b"drain_reason", "drained", b"drained", "epoch", b"epoch", "failed_attempts", b"failed_attempts", "failed_nodes", b"failed_nodes", "node_id", b"node_id", "publication", b"publication", "replicas", b"replicas", "request", b"request", "requested_by", b"requested_by", "requested_ms", b"requested_ms", "reread_reason", b"reread_reason", "retention", b"retention", "step_description", b"step_description", "trigger", b"trigger", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -165,8 +202,13 @@ Global___BackupReport: _TypeAlias = BackupReport  # noqa: Y015
 
 @_typing.final
 class CreateBackupRequest(_message.Message):
+    """Fields that also exist in `PolicySpec` default to the policy's settings."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
+    POLICY_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
+    FAIL_IF_BUSY_FIELD_NUMBER: _builtins.int
     REPOSITORY_FIELD_NUMBER: _builtins.int
     DATABASES_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
@@ -177,6 +219,18 @@ class CreateBackupRequest(_message.Message):
     CREATE_REPOSITORY_FIELD_NUMBER: _builtins.int
     FULL_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    policy: _builtins.str
+    """The policy whose repository, databases, copies and retention apply to the snapshot. The request must not specify
+    another repository or other databases. The snapshot never displaces one that the schedule has taken.
+
+    Without a policy, the snapshot is kept until it is deleted, and is not copied.
+    """
+    label: _builtins.str
+    """Up to 100 printable characters that identify the snapshot in lists, such as `before-migration`. A label does not
+    protect the snapshot from retention: use Snapshots.Pin for that.
+    """
+    fail_if_busy: _builtins.bool
+    """If another backup is running or queued, fail with BACKUP_RUNNING instead of waiting for it."""
     repository: _builtins.str
     """A repository name from the coordinator's `repositories` setting, such as `default`. Paths and URLs that are not
     configured there are rejected. If empty, the main repository is used.
@@ -212,6 +266,9 @@ class CreateBackupRequest(_message.Message):
     def __init__(
         self,
         *,
+        policy: _builtins.str = ...,
+        label: _builtins.str = ...,
+        fail_if_busy: _builtins.bool = ...,
         repository: _builtins.str = ...,
         databases: _abc.Iterable[_builtins.str] | None = ...,
         node_id: _builtins.int = ...,
@@ -225,7 +282,7 @@ class CreateBackupRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "create_repository", b"create_repository", "databases", b"databases", "drain", b"drain", "full", b"full", "lease_ms", b"lease_ms", "node_id", b"node_id", "rate_limit", b"rate_limit", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "create_repository", b"create_repository", "databases", b"databases", "drain", b"drain", "fail_if_busy", b"fail_if_busy", "full", b"full", "label", b"label", "lease_ms", b"lease_ms", "node_id", b"node_id", "policy", b"policy", "rate_limit", b"rate_limit", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -27,7 +27,7 @@ from quiesce.v1 import backup_job_pb2 as quiesce_dot_v1_dot_backup__job__pb2
 from quiesce.v1 import jobs_pb2 as quiesce_dot_v1_dot_jobs__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quiesce/v1/backups.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x1bquiesce/v1/backup_job.proto\x1a\x15quiesce/v1/jobs.proto\"\\\n\x14PreviewBackupRequest\x12\x11\n\tdatabases\x18\x01 \x03(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\x04\x12 \n\x05\x64rain\x18\x03 \x01(\x0e\x32\x11.quiesce.v1.Drain\"@\n\rBackupPreview\x12/\n\ncandidates\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.BackupCandidate\"z\n\x0f\x42\x61\x63kupCandidate\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x10\n\x08\x65ligible\x18\x02 \x01(\x08\x12\r\n\x05leads\x18\x03 \x01(\x08\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x0f\n\x07\x64rained\x18\x05 \x01(\x08\x12\x14\n\x0c\x64rain_reason\x18\x06 \x01(\t2\xad\x01\n\x07\x42\x61\x63kups\x12Q\n\x06\x43reate\x12\x1f.quiesce.v1.CreateBackupRequest\x1a\x17.quiesce.v1.JobProgress\"\x0b\x90\x02\x02\xc8\xa5\x19\x07\xe0\xa5\x19\x01\x30\x01\x12O\n\x07Preview\x12 .quiesce.v1.PreviewBackupRequest\x1a\x19.quiesce.v1.BackupPreview\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x42>\n\nquiesce.v1B\x0c\x42\x61\x63kupsProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quiesce/v1/backups.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x1bquiesce/v1/backup_job.proto\x1a\x15quiesce/v1/jobs.proto\"@\n\rBackupPreview\x12/\n\ncandidates\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.BackupCandidate\"z\n\x0f\x42\x61\x63kupCandidate\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x10\n\x08\x65ligible\x18\x02 \x01(\x08\x12\r\n\x05leads\x18\x03 \x01(\x08\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x0f\n\x07\x64rained\x18\x05 \x01(\x08\x12\x14\n\x0c\x64rain_reason\x18\x06 \x01(\t2\xac\x01\n\x07\x42\x61\x63kups\x12Q\n\x06\x43reate\x12\x1f.quiesce.v1.CreateBackupRequest\x1a\x17.quiesce.v1.JobProgress\"\x0b\x90\x02\x02\xc8\xa5\x19\x07\xe0\xa5\x19\x01\x30\x01\x12N\n\x07Preview\x12\x1f.quiesce.v1.CreateBackupRequest\x1a\x19.quiesce.v1.BackupPreview\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x42>\n\nquiesce.v1B\x0c\x42\x61\x63kupsProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,12 +39,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_BACKUPS'].methods_by_name['Create']._serialized_options = b'\220\002\002\310\245\031\007\340\245\031\001'
   _globals['_BACKUPS'].methods_by_name['Preview']._loaded_options = None
   _globals['_BACKUPS'].methods_by_name['Preview']._serialized_options = b'\220\002\001\310\245\031\006'
-  _globals['_PREVIEWBACKUPREQUEST']._serialized_start=117
-  _globals['_PREVIEWBACKUPREQUEST']._serialized_end=209
-  _globals['_BACKUPPREVIEW']._serialized_start=211
-  _globals['_BACKUPPREVIEW']._serialized_end=275
-  _globals['_BACKUPCANDIDATE']._serialized_start=277
-  _globals['_BACKUPCANDIDATE']._serialized_end=399
-  _globals['_BACKUPS']._serialized_start=402
-  _globals['_BACKUPS']._serialized_end=575
+  _globals['_BACKUPPREVIEW']._serialized_start=117
+  _globals['_BACKUPPREVIEW']._serialized_end=181
+  _globals['_BACKUPCANDIDATE']._serialized_start=183
+  _globals['_BACKUPCANDIDATE']._serialized_end=305
+  _globals['_BACKUPS']._serialized_start=308
+  _globals['_BACKUPS']._serialized_end=480
 # @@protoc_insertion_point(module_scope)

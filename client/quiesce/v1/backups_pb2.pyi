@@ -7,7 +7,6 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
-from quiesce.v1 import backup_job_pb2 as _backup_job_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -18,35 +17,6 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
-
-@_typing.final
-class PreviewBackupRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    DATABASES_FIELD_NUMBER: _builtins.int
-    NODE_ID_FIELD_NUMBER: _builtins.int
-    DRAIN_FIELD_NUMBER: _builtins.int
-    node_id: _builtins.int
-    """The replica to back up. If 0, the coordinator chooses one."""
-    drain: _backup_job_pb2.Drain.ValueType
-    @_builtins.property
-    def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The databases to back up. If empty, all databases."""
-
-    def __init__(
-        self,
-        *,
-        databases: _abc.Iterable[_builtins.str] | None = ...,
-        node_id: _builtins.int = ...,
-        drain: _backup_job_pb2.Drain.ValueType = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "drain", b"drain", "node_id", b"node_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___PreviewBackupRequest: _TypeAlias = PreviewBackupRequest  # noqa: Y015
 
 @_typing.final
 class BackupPreview(_message.Message):

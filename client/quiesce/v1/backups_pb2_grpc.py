@@ -47,7 +47,7 @@ class BackupsStub(object):
                 _registered_method=True)
         self.Preview = channel.unary_unary(
                 '/quiesce.v1.Backups/Preview',
-                request_serializer=quiesce_dot_v1_dot_backups__pb2.PreviewBackupRequest.SerializeToString,
+                request_serializer=quiesce_dot_v1_dot_backup__job__pb2.CreateBackupRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_backups__pb2.BackupPreview.FromString,
                 _registered_method=True)
 
@@ -60,14 +60,18 @@ class BackupsServicer(object):
     """
 
     def Create(self, request, context):
-        """Starts a backup and streams its progress, like Jobs.Watch. The job continues if the caller disconnects.
+        """Starts a backup and streams its progress, like Jobs.Watch. The job continues if the caller disconnects. Its
+        snapshot contains every write that was acknowledged before this call.
+
+        One backup runs at a time, so the job may be QUEUED first. Scheduled backups and users take turns. The call fails
+        with BACKUP_QUEUE_FULL if too many requests are waiting.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Preview(self, request, context):
-        """Returns which replica a backup would use now, and why. Fails if the backup would be rejected.
+        """Returns which replica a backup would use now, and why. Fails if Create would reject the request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -83,7 +87,7 @@ def add_BackupsServicer_to_server(servicer, server):
             ),
             'Preview': grpc.unary_unary_rpc_method_handler(
                     servicer.Preview,
-                    request_deserializer=quiesce_dot_v1_dot_backups__pb2.PreviewBackupRequest.FromString,
+                    request_deserializer=quiesce_dot_v1_dot_backup__job__pb2.CreateBackupRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_backups__pb2.BackupPreview.SerializeToString,
             ),
     }
@@ -143,7 +147,7 @@ class Backups(object):
             request,
             target,
             '/quiesce.v1.Backups/Preview',
-            quiesce_dot_v1_dot_backups__pb2.PreviewBackupRequest.SerializeToString,
+            quiesce_dot_v1_dot_backup__job__pb2.CreateBackupRequest.SerializeToString,
             quiesce_dot_v1_dot_backups__pb2.BackupPreview.FromString,
             options,
             channel_credentials,

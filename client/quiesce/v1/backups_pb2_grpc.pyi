@@ -40,9 +40,14 @@ class BackupsStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> BackupsAsyncStub: ...
     Create: _grpc.UnaryStreamMultiCallable[_backup_job_pb2.CreateBackupRequest, _jobs_pb2.JobProgress]
-    """Starts a backup and streams its progress, like Jobs.Watch. The job continues if the caller disconnects."""
-    Preview: _grpc.UnaryUnaryMultiCallable[_backups_pb2.PreviewBackupRequest, _backups_pb2.BackupPreview]
-    """Returns which replica a backup would use now, and why. Fails if the backup would be rejected."""
+    """Starts a backup and streams its progress, like Jobs.Watch. The job continues if the caller disconnects. Its
+    snapshot contains every write that was acknowledged before this call.
+
+    One backup runs at a time, so the job may be QUEUED first. Scheduled backups and users take turns. The call fails
+    with BACKUP_QUEUE_FULL if too many requests are waiting.
+    """
+    Preview: _grpc.UnaryUnaryMultiCallable[_backup_job_pb2.CreateBackupRequest, _backups_pb2.BackupPreview]
+    """Returns which replica a backup would use now, and why. Fails if Create would reject the request."""
 
 @_typing.type_check_only
 class BackupsAsyncStub(BackupsStub):
@@ -54,9 +59,14 @@ class BackupsAsyncStub(BackupsStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Create: _aio.UnaryStreamMultiCallable[_backup_job_pb2.CreateBackupRequest, _jobs_pb2.JobProgress]  # type: ignore[assignment]
-    """Starts a backup and streams its progress, like Jobs.Watch. The job continues if the caller disconnects."""
-    Preview: _aio.UnaryUnaryMultiCallable[_backups_pb2.PreviewBackupRequest, _backups_pb2.BackupPreview]  # type: ignore[assignment]
-    """Returns which replica a backup would use now, and why. Fails if the backup would be rejected."""
+    """Starts a backup and streams its progress, like Jobs.Watch. The job continues if the caller disconnects. Its
+    snapshot contains every write that was acknowledged before this call.
+
+    One backup runs at a time, so the job may be QUEUED first. Scheduled backups and users take turns. The call fails
+    with BACKUP_QUEUE_FULL if too many requests are waiting.
+    """
+    Preview: _aio.UnaryUnaryMultiCallable[_backup_job_pb2.CreateBackupRequest, _backups_pb2.BackupPreview]  # type: ignore[assignment]
+    """Returns which replica a backup would use now, and why. Fails if Create would reject the request."""
 
 class BackupsServicer(metaclass=_abc_1.ABCMeta):
     """Starts backups. Offered by every coordinator. Responses are limited to 4 MiB.
@@ -71,14 +81,19 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
         request: _backup_job_pb2.CreateBackupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_jobs_pb2.JobProgress], _abc.AsyncIterator[_jobs_pb2.JobProgress]]:
-        """Starts a backup and streams its progress, like Jobs.Watch. The job continues if the caller disconnects."""
+        """Starts a backup and streams its progress, like Jobs.Watch. The job continues if the caller disconnects. Its
+        snapshot contains every write that was acknowledged before this call.
+
+        One backup runs at a time, so the job may be QUEUED first. Scheduled backups and users take turns. The call fails
+        with BACKUP_QUEUE_FULL if too many requests are waiting.
+        """
 
     @_abc_1.abstractmethod
     def Preview(
         self,
-        request: _backups_pb2.PreviewBackupRequest,
+        request: _backup_job_pb2.CreateBackupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_backups_pb2.BackupPreview, _abc.Awaitable[_backups_pb2.BackupPreview]]:
-        """Returns which replica a backup would use now, and why. Fails if the backup would be rejected."""
+        """Returns which replica a backup would use now, and why. Fails if Create would reject the request."""
 
 def add_BackupsServicer_to_server(servicer: BackupsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -51,6 +51,8 @@ class _JobState:
 class _JobStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_JobState.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     JOB_STATE_UNSPECIFIED: _JobState.ValueType  # 0
+    JOB_STATE_QUEUED: _JobState.ValueType  # 5
+    """A backup is waiting for its turn. `progress.waiting_for` names what it is waiting for."""
     JOB_STATE_RUNNING: _JobState.ValueType  # 1
     JOB_STATE_SUCCEEDED: _JobState.ValueType  # 2
     """SUCCEEDED, FAILED and CANCELLED are final: the job never changes again."""
@@ -60,6 +62,8 @@ class _JobStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_JobState.Val
 class JobState(_JobState, metaclass=_JobStateEnumTypeWrapper): ...
 
 JOB_STATE_UNSPECIFIED: JobState.ValueType  # 0
+JOB_STATE_QUEUED: JobState.ValueType  # 5
+"""A backup is waiting for its turn. `progress.waiting_for` names what it is waiting for."""
 JOB_STATE_RUNNING: JobState.ValueType  # 1
 JOB_STATE_SUCCEEDED: JobState.ValueType  # 2
 """SUCCEEDED, FAILED and CANCELLED are final: the job never changes again."""
@@ -106,12 +110,14 @@ class Job(_message.Message):
     snapshot_id: _builtins.str
     """The id of that snapshot. Each backup attempt uses a new id."""
     started_ms: _builtins.int
-    """Unix milliseconds. `ended_ms` is 0 while the job runs."""
+    """Unix milliseconds. For a queued job, `started_ms` is the time of the request until its turn comes. `ended_ms` is
+    0 until the job has finished.
+    """
     ended_ms: _builtins.int
     policy: _builtins.str
-    """The policy that started the job. Empty for a manual job."""
+    """The policy that the job belongs to, if any."""
     user: _builtins.str
-    """The user who started the recovery. Empty if the cluster has no users."""
+    """The user who requested the backup or recovery. Empty if the coordinator started it, or the cluster has no users."""
     attempts: _builtins.int
     """The number of times that the job was started, including restarts, for example after a coordinator takeover."""
     cancelling: _builtins.bool
@@ -316,6 +322,7 @@ class StepProgress(_message.Message):
     UNIT_FIELD_NUMBER: _builtins.int
     UPLOADED_BYTES_FIELD_NUMBER: _builtins.int
     REPOSITORY_WAIT_FIELD_NUMBER: _builtins.int
+    WAITING_FOR_FIELD_NUMBER: _builtins.int
     percent: _builtins.int
     """0 to 100. It stays 0 if `total` is unknown."""
     remaining_ms: _builtins.int
@@ -329,6 +336,8 @@ class StepProgress(_message.Message):
     """
     uploaded_bytes: _builtins.int
     """Only for a backup: the bytes that this attempt has uploaded so far."""
+    waiting_for: _builtins.str
+    """Only in the `queue` step of a backup: a human-readable description of the backups that it is waiting for."""
     @_builtins.property
     def repository_wait(self) -> _node_pb2.RepositoryWait:
         """Set while a repository request is failing, or has been pending for several seconds."""
@@ -343,10 +352,11 @@ class StepProgress(_message.Message):
         unit: _builtins.str = ...,
         uploaded_bytes: _builtins.int = ...,
         repository_wait: _node_pb2.RepositoryWait | None = ...,
+        waiting_for: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms", "remaining_ms", b"remaining_ms", "repository_wait", b"repository_wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms", "done", b"done", "percent", b"percent", "remaining_ms", b"remaining_ms", "repository_wait", b"repository_wait", "total", b"total", "unit", b"unit", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms", "done", b"done", "percent", b"percent", "remaining_ms", b"remaining_ms", "repository_wait", b"repository_wait", "total", b"total", "unit", b"unit", "uploaded_bytes", b"uploaded_bytes", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__remaining_ms: _TypeAlias = _typing.Literal["remaining_ms"]  # noqa: Y015
     _WhichOneofArgType__remaining_ms: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms"]  # noqa: Y015

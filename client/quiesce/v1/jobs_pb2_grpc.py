@@ -105,7 +105,7 @@ class JobsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Returns all running jobs, plus the last 1,000 backups, 100 recoveries and 200 restore drills, newest first.
+        """Returns all unfinished jobs, plus the last 1,000 backups, 100 recoveries and 200 restore drills, newest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -57,7 +57,7 @@ class JobsStub:
     Get: _grpc.UnaryUnaryMultiCallable[_jobs_pb2.JobRequest, _jobs_pb2.Job]
     """Returns a job with its event log."""
     List: _grpc.UnaryUnaryMultiCallable[_jobs_pb2.ListJobsRequest, _jobs_pb2.ListJobsResponse]
-    """Returns all running jobs, plus the last 1,000 backups, 100 recoveries and 200 restore drills, newest first."""
+    """Returns all unfinished jobs, plus the last 1,000 backups, 100 recoveries and 200 restore drills, newest first."""
 
 @_typing.type_check_only
 class JobsAsyncStub(JobsStub):
@@ -88,7 +88,7 @@ class JobsAsyncStub(JobsStub):
     Get: _aio.UnaryUnaryMultiCallable[_jobs_pb2.JobRequest, _jobs_pb2.Job]  # type: ignore[assignment]
     """Returns a job with its event log."""
     List: _aio.UnaryUnaryMultiCallable[_jobs_pb2.ListJobsRequest, _jobs_pb2.ListJobsResponse]  # type: ignore[assignment]
-    """Returns all running jobs, plus the last 1,000 backups, 100 recoveries and 200 restore drills, newest first."""
+    """Returns all unfinished jobs, plus the last 1,000 backups, 100 recoveries and 200 restore drills, newest first."""
 
 class JobsServicer(metaclass=_abc_1.ABCMeta):
     """Monitors and cancels jobs: backups, recoveries, undos and restore drills. Offered by every coordinator. Responses
@@ -140,6 +140,6 @@ class JobsServicer(metaclass=_abc_1.ABCMeta):
         request: _jobs_pb2.ListJobsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_jobs_pb2.ListJobsResponse, _abc.Awaitable[_jobs_pb2.ListJobsResponse]]:
-        """Returns all running jobs, plus the last 1,000 backups, 100 recoveries and 200 restore drills, newest first."""
+        """Returns all unfinished jobs, plus the last 1,000 backups, 100 recoveries and 200 restore drills, newest first."""
 
 def add_JobsServicer_to_server(servicer: JobsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

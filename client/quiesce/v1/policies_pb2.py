@@ -28,7 +28,7 @@ from quiesce.v1 import backup_job_pb2 as quiesce_dot_v1_dot_backup__job__pb2
 from quiesce.v1 import drill_job_pb2 as quiesce_dot_v1_dot_drill__job__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quiesce/v1/policies.proto\x12\nquiesce.v1\x1a google/protobuf/field_mask.proto\x1a\x17quiesce/v1/access.proto\x1a\x1bquiesce/v1/backup_job.proto\x1a\x1aquiesce/v1/drill_job.proto\"\xdd\x01\n\x08Schedule\x12\x0e\n\x04\x63ron\x18\x01 \x01(\tH\x00\x12\x12\n\x08\x65very_ms\x18\x02 \x01(\x04H\x00\x12\x0c\n\x04zone\x18\x03 \x01(\t\x12\x11\n\tjitter_ms\x18\x04 \x01(\x04\x12$\n\x07overlap\x18\x05 \x01(\x0e\x32\x13.quiesce.v1.Overlap\x12\"\n\x06missed\x18\x06 \x01(\x0e\x32\x12.quiesce.v1.Missed\x12\x14\n\x07retries\x18\x07 \x01(\rH\x01\x88\x01\x01\x12\x16\n\x0eretry_pause_ms\x18\x08 \x01(\x04\x42\x08\n\x06timingB\n\n\x08_retries\"\xd7\x02\n\nPolicySpec\x12\x0c\n\x04name\x18\x01 \x01(\t\x12&\n\x08schedule\x18\x02 \x01(\x0b\x32\x14.quiesce.v1.Schedule\x12\x11\n\tdatabases\x18\x03 \x03(\t\x12\x12\n\nrepository\x18\x04 \x01(\t\x12\x12\n\nrate_limit\x18\x05 \x01(\x04\x12\x10\n\x08lease_ms\x18\x06 \x01(\x04\x12-\n\tretention\x18\x07 \x01(\x0b\x32\x1a.quiesce.v1.RetentionRules\x12 \n\x05\x64rill\x18\x08 \x01(\x0b\x32\x11.quiesce.v1.Drill\x12 \n\x05\x64rain\x18\x33 \x01(\x0e\x32\x11.quiesce.v1.Drain\x12\x0f\n\x07\x63opy_to\x18\x34 \x03(\t\x12*\n\nassertions\x18\xb4\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\x12\x16\n\rcontinuous_ms\x18\xd7\x01 \x01(\x04\"/\n\x05\x44rill\x12&\n\x08schedule\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.Schedule\"\x97\x01\n\x0eRetentionRules\x12\x11\n\tkeep_last\x18\x01 \x01(\r\x12\x0e\n\x06hourly\x18\x02 \x01(\r\x12\r\n\x05\x64\x61ily\x18\x03 \x01(\r\x12\x0e\n\x06weekly\x18\x04 \x01(\r\x12\x0f\n\x07monthly\x18\x05 \x01(\r\x12\x0e\n\x06yearly\x18\x06 \x01(\r\x12\x11\n\twithin_ms\x18\x07 \x01(\x04\x12\x0f\n\x07minimum\x18\x08 \x01(\r\"\x97\x03\n\x06Policy\x12$\n\x04spec\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.PolicySpec\x12\x0e\n\x06paused\x18\x02 \x01(\x08\x12\x0f\n\x07running\x18\x03 \x01(\x08\x12\x0e\n\x06job_id\x18\x04 \x01(\t\x12\x0f\n\x07next_ms\x18\x05 \x01(\x04\x12\x17\n\x0flast_success_ms\x18\x06 \x01(\x04\x12\x10\n\x08\x66\x61ilures\x18\x07 \x01(\r\x12\r\n\x05\x61larm\x18\x08 \x01(\x08\x12\x12\n\nlast_error\x18\t \x01(\t\x12\'\n\x06\x65vents\x18\n \x03(\x0b\x32\x17.quiesce.v1.PolicyEvent\x12\x18\n\x10last_verified_ms\x18\x0c \x01(\x04\x12&\n\x05\x64rill\x18\r \x01(\x0b\x32\x17.quiesce.v1.PolicyDrill\x12\x1c\n\x0fverified_age_ms\x18\x0e \x01(\x04H\x00\x88\x01\x01\x12(\n\x06\x63opies\x18\x0f \x03(\x0b\x32\x18.quiesce.v1.PolicyCopies\x12\x10\n\x08warnings\x18\x10 \x03(\tB\x12\n\x10_verified_age_ms\"q\n\x0cPolicyCopies\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x0e\n\x06\x62\x65hind\x18\x02 \x01(\x08\x12\x17\n\x0flast_success_ms\x18\x03 \x01(\x04\x12\x10\n\x08\x66\x61ilures\x18\x04 \x01(\r\x12\x12\n\nlast_error\x18\x05 \x01(\t\"g\n\x0bPolicyDrill\x12\x0f\n\x07running\x18\x01 \x01(\x08\x12\x10\n\x08\x64rill_id\x18\x02 \x01(\t\x12\x0f\n\x07next_ms\x18\x03 \x01(\x04\x12\x10\n\x08\x66\x61ilures\x18\x04 \x01(\r\x12\x12\n\nlast_error\x18\x05 \x01(\t\"*\n\x0bPolicyEvent\x12\r\n\x05\x61t_ms\x18\x01 \x01(\x04\x12\x0c\n\x04text\x18\x02 \x01(\t\";\n\x13\x43reatePolicyRequest\x12$\n\x04spec\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.PolicySpec\"\x95\x01\n\x13UpdatePolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x04spec\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.PolicySpec\x12*\n\x06\x66ields\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\x12\x13\n\x06paused\x18\x04 \x01(\x08H\x00\x88\x01\x01\x42\t\n\x07_paused\"E\n\x13ListPoliciesRequest\x12\x1a\n\x12max_response_bytes\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\"U\n\x14ListPoliciesResponse\x12$\n\x08policies\x18\x01 \x03(\x0b\x32\x12.quiesce.v1.Policy\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\" \n\x10GetPolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\" \n\x10RunPolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"#\n\x13\x44\x65letePolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x16\n\x14\x44\x65letePolicyResponse\"D\n\x13ListNextRunsRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\r\x12\x10\n\x08since_ms\x18\x03 \x01(\x04\"9\n\x14ListNextRunsResponse\x12!\n\x04runs\x18\x01 \x03(\x0b\x32\x13.quiesce.v1.NextRun\"(\n\x07NextRun\x12\x0e\n\x06policy\x18\x01 \x01(\t\x12\r\n\x05\x61t_ms\x18\x02 \x01(\x04*Z\n\x07Overlap\x12\x17\n\x13OVERLAP_UNSPECIFIED\x10\x00\x12\x10\n\x0cOVERLAP_SKIP\x10\x01\x12\x10\n\x0cOVERLAP_WAIT\x10\x02\x12\x12\n\x0eOVERLAP_CANCEL\x10\x03*F\n\x06Missed\x12\x16\n\x12MISSED_UNSPECIFIED\x10\x00\x12\x13\n\x0fMISSED_RUN_ONCE\x10\x01\x12\x0f\n\x0bMISSED_SKIP\x10\x02\x32\xa7\x04\n\x08Policies\x12G\n\x06\x43reate\x12\x1f.quiesce.v1.CreatePolicyRequest\x1a\x12.quiesce.v1.Policy\"\x08\xc8\xa5\x19\t\xe0\xa5\x19\x04\x12J\n\x06Update\x12\x1f.quiesce.v1.UpdatePolicyRequest\x1a\x12.quiesce.v1.Policy\"\x0b\x90\x02\x02\xc8\xa5\x19\t\xe0\xa5\x19\x04\x12R\n\x04List\x12\x1f.quiesce.v1.ListPoliciesRequest\x1a .quiesce.v1.ListPoliciesResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x12@\n\x03Get\x12\x1c.quiesce.v1.GetPolicyRequest\x1a\x12.quiesce.v1.Policy\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x12=\n\x03Run\x12\x1c.quiesce.v1.RunPolicyRequest\x1a\x12.quiesce.v1.Policy\"\x04\xc8\xa5\x19\x07\x12U\n\x06\x44\x65lete\x12\x1f.quiesce.v1.DeletePolicyRequest\x1a .quiesce.v1.DeletePolicyResponse\"\x08\xc8\xa5\x19\t\xe0\xa5\x19\x04\x12Z\n\x0cListNextRuns\x12\x1f.quiesce.v1.ListNextRunsRequest\x1a .quiesce.v1.ListNextRunsResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x42?\n\nquiesce.v1B\rPoliciesProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quiesce/v1/policies.proto\x12\nquiesce.v1\x1a google/protobuf/field_mask.proto\x1a\x17quiesce/v1/access.proto\x1a\x1bquiesce/v1/backup_job.proto\x1a\x1aquiesce/v1/drill_job.proto\"\xdd\x01\n\x08Schedule\x12\x0e\n\x04\x63ron\x18\x01 \x01(\tH\x00\x12\x12\n\x08\x65very_ms\x18\x02 \x01(\x04H\x00\x12\x0c\n\x04zone\x18\x03 \x01(\t\x12\x11\n\tjitter_ms\x18\x04 \x01(\x04\x12$\n\x07overlap\x18\x05 \x01(\x0e\x32\x13.quiesce.v1.Overlap\x12\"\n\x06missed\x18\x06 \x01(\x0e\x32\x12.quiesce.v1.Missed\x12\x14\n\x07retries\x18\x07 \x01(\rH\x01\x88\x01\x01\x12\x16\n\x0eretry_pause_ms\x18\x08 \x01(\x04\x42\x08\n\x06timingB\n\n\x08_retries\"\xd7\x02\n\nPolicySpec\x12\x0c\n\x04name\x18\x01 \x01(\t\x12&\n\x08schedule\x18\x02 \x01(\x0b\x32\x14.quiesce.v1.Schedule\x12\x11\n\tdatabases\x18\x03 \x03(\t\x12\x12\n\nrepository\x18\x04 \x01(\t\x12\x12\n\nrate_limit\x18\x05 \x01(\x04\x12\x10\n\x08lease_ms\x18\x06 \x01(\x04\x12-\n\tretention\x18\x07 \x01(\x0b\x32\x1a.quiesce.v1.RetentionRules\x12 \n\x05\x64rill\x18\x08 \x01(\x0b\x32\x11.quiesce.v1.Drill\x12 \n\x05\x64rain\x18\x33 \x01(\x0e\x32\x11.quiesce.v1.Drain\x12\x0f\n\x07\x63opy_to\x18\x34 \x03(\t\x12*\n\nassertions\x18\xb4\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\x12\x16\n\rcontinuous_ms\x18\xd7\x01 \x01(\x04\"/\n\x05\x44rill\x12&\n\x08schedule\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.Schedule\"\x97\x01\n\x0eRetentionRules\x12\x11\n\tkeep_last\x18\x01 \x01(\r\x12\x0e\n\x06hourly\x18\x02 \x01(\r\x12\r\n\x05\x64\x61ily\x18\x03 \x01(\r\x12\x0e\n\x06weekly\x18\x04 \x01(\r\x12\x0f\n\x07monthly\x18\x05 \x01(\r\x12\x0e\n\x06yearly\x18\x06 \x01(\r\x12\x11\n\twithin_ms\x18\x07 \x01(\x04\x12\x0f\n\x07minimum\x18\x08 \x01(\r\"\x97\x03\n\x06Policy\x12$\n\x04spec\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.PolicySpec\x12\x0e\n\x06paused\x18\x02 \x01(\x08\x12\x0f\n\x07running\x18\x03 \x01(\x08\x12\x0e\n\x06job_id\x18\x04 \x01(\t\x12\x0f\n\x07next_ms\x18\x05 \x01(\x04\x12\x17\n\x0flast_success_ms\x18\x06 \x01(\x04\x12\x10\n\x08\x66\x61ilures\x18\x07 \x01(\r\x12\r\n\x05\x61larm\x18\x08 \x01(\x08\x12\x12\n\nlast_error\x18\t \x01(\t\x12\'\n\x06\x65vents\x18\n \x03(\x0b\x32\x17.quiesce.v1.PolicyEvent\x12\x18\n\x10last_verified_ms\x18\x0c \x01(\x04\x12&\n\x05\x64rill\x18\r \x01(\x0b\x32\x17.quiesce.v1.PolicyDrill\x12\x1c\n\x0fverified_age_ms\x18\x0e \x01(\x04H\x00\x88\x01\x01\x12(\n\x06\x63opies\x18\x0f \x03(\x0b\x32\x18.quiesce.v1.PolicyCopies\x12\x10\n\x08warnings\x18\x10 \x03(\tB\x12\n\x10_verified_age_ms\"q\n\x0cPolicyCopies\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x0e\n\x06\x62\x65hind\x18\x02 \x01(\x08\x12\x17\n\x0flast_success_ms\x18\x03 \x01(\x04\x12\x10\n\x08\x66\x61ilures\x18\x04 \x01(\r\x12\x12\n\nlast_error\x18\x05 \x01(\t\"g\n\x0bPolicyDrill\x12\x0f\n\x07running\x18\x01 \x01(\x08\x12\x10\n\x08\x64rill_id\x18\x02 \x01(\t\x12\x0f\n\x07next_ms\x18\x03 \x01(\x04\x12\x10\n\x08\x66\x61ilures\x18\x04 \x01(\r\x12\x12\n\nlast_error\x18\x05 \x01(\t\"*\n\x0bPolicyEvent\x12\r\n\x05\x61t_ms\x18\x01 \x01(\x04\x12\x0c\n\x04text\x18\x02 \x01(\t\"L\n\x13\x43reatePolicyRequest\x12$\n\x04spec\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.PolicySpec\x12\x0f\n\x07\x63onfirm\x18\x02 \x01(\x08\"\xa6\x01\n\x13UpdatePolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x04spec\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.PolicySpec\x12*\n\x06\x66ields\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\x12\x13\n\x06paused\x18\x04 \x01(\x08H\x00\x88\x01\x01\x12\x0f\n\x07\x63onfirm\x18\x05 \x01(\x08\x42\t\n\x07_paused\"_\n\x14\x41pplyPoliciesRequest\x12%\n\x05specs\x18\x01 \x03(\x0b\x32\x16.quiesce.v1.PolicySpec\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x0f\n\x07\x63onfirm\x18\x03 \x01(\x08\"B\n\x15\x41pplyPoliciesResponse\x12)\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x18.quiesce.v1.PolicyChange\"\x94\x01\n\x0cPolicyChange\x12(\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32\x18.quiesce.v1.PolicyAction\x12\"\n\x06policy\x18\x02 \x01(\x0b\x32\x12.quiesce.v1.Policy\x12(\n\x08previous\x18\x03 \x01(\x0b\x32\x16.quiesce.v1.PolicySpec\x12\x0c\n\x04loss\x18\x04 \x01(\t\"E\n\x13ListPoliciesRequest\x12\x1a\n\x12max_response_bytes\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\"U\n\x14ListPoliciesResponse\x12$\n\x08policies\x18\x01 \x03(\x0b\x32\x12.quiesce.v1.Policy\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\" \n\x10GetPolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"#\n\x13\x44\x65letePolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x16\n\x14\x44\x65letePolicyResponse\"D\n\x13ListNextRunsRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\r\x12\x10\n\x08since_ms\x18\x03 \x01(\x04\"9\n\x14ListNextRunsResponse\x12!\n\x04runs\x18\x01 \x03(\x0b\x32\x13.quiesce.v1.NextRun\"(\n\x07NextRun\x12\x0e\n\x06policy\x18\x01 \x01(\t\x12\r\n\x05\x61t_ms\x18\x02 \x01(\x04*Z\n\x07Overlap\x12\x17\n\x13OVERLAP_UNSPECIFIED\x10\x00\x12\x10\n\x0cOVERLAP_SKIP\x10\x01\x12\x10\n\x0cOVERLAP_WAIT\x10\x02\x12\x12\n\x0eOVERLAP_CANCEL\x10\x03*F\n\x06Missed\x12\x16\n\x12MISSED_UNSPECIFIED\x10\x00\x12\x13\n\x0fMISSED_RUN_ONCE\x10\x01\x12\x0f\n\x0bMISSED_SKIP\x10\x02*\x80\x01\n\x0cPolicyAction\x12\x1d\n\x19POLICY_ACTION_UNSPECIFIED\x10\x00\x12\x19\n\x15POLICY_ACTION_CREATED\x10\x01\x12\x19\n\x15POLICY_ACTION_CHANGED\x10\x02\x12\x1b\n\x17POLICY_ACTION_UNCHANGED\x10\x03\x32\xc3\x04\n\x08Policies\x12G\n\x06\x43reate\x12\x1f.quiesce.v1.CreatePolicyRequest\x1a\x12.quiesce.v1.Policy\"\x08\xc8\xa5\x19\t\xe0\xa5\x19\x04\x12J\n\x06Update\x12\x1f.quiesce.v1.UpdatePolicyRequest\x1a\x12.quiesce.v1.Policy\"\x0b\x90\x02\x02\xc8\xa5\x19\t\xe0\xa5\x19\x04\x12Y\n\x05\x41pply\x12 .quiesce.v1.ApplyPoliciesRequest\x1a!.quiesce.v1.ApplyPoliciesResponse\"\x0b\x90\x02\x02\xc8\xa5\x19\t\xe0\xa5\x19\x04\x12R\n\x04List\x12\x1f.quiesce.v1.ListPoliciesRequest\x1a .quiesce.v1.ListPoliciesResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x12@\n\x03Get\x12\x1c.quiesce.v1.GetPolicyRequest\x1a\x12.quiesce.v1.Policy\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x12U\n\x06\x44\x65lete\x12\x1f.quiesce.v1.DeletePolicyRequest\x1a .quiesce.v1.DeletePolicyResponse\"\x08\xc8\xa5\x19\t\xe0\xa5\x19\x04\x12Z\n\x0cListNextRuns\x12\x1f.quiesce.v1.ListNextRunsRequest\x1a .quiesce.v1.ListNextRunsResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x42?\n\nquiesce.v1B\rPoliciesProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,20 +40,22 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_POLICIES'].methods_by_name['Create']._serialized_options = b'\310\245\031\t\340\245\031\004'
   _globals['_POLICIES'].methods_by_name['Update']._loaded_options = None
   _globals['_POLICIES'].methods_by_name['Update']._serialized_options = b'\220\002\002\310\245\031\t\340\245\031\004'
+  _globals['_POLICIES'].methods_by_name['Apply']._loaded_options = None
+  _globals['_POLICIES'].methods_by_name['Apply']._serialized_options = b'\220\002\002\310\245\031\t\340\245\031\004'
   _globals['_POLICIES'].methods_by_name['List']._loaded_options = None
   _globals['_POLICIES'].methods_by_name['List']._serialized_options = b'\220\002\001\310\245\031\006'
   _globals['_POLICIES'].methods_by_name['Get']._loaded_options = None
   _globals['_POLICIES'].methods_by_name['Get']._serialized_options = b'\220\002\001\310\245\031\006'
-  _globals['_POLICIES'].methods_by_name['Run']._loaded_options = None
-  _globals['_POLICIES'].methods_by_name['Run']._serialized_options = b'\310\245\031\007'
   _globals['_POLICIES'].methods_by_name['Delete']._loaded_options = None
   _globals['_POLICIES'].methods_by_name['Delete']._serialized_options = b'\310\245\031\t\340\245\031\004'
   _globals['_POLICIES'].methods_by_name['ListNextRuns']._loaded_options = None
   _globals['_POLICIES'].methods_by_name['ListNextRuns']._serialized_options = b'\220\002\001\310\245\031\006'
-  _globals['_OVERLAP']._serialized_start=2275
-  _globals['_OVERLAP']._serialized_end=2365
-  _globals['_MISSED']._serialized_start=2367
-  _globals['_MISSED']._serialized_end=2437
+  _globals['_OVERLAP']._serialized_start=2591
+  _globals['_OVERLAP']._serialized_end=2681
+  _globals['_MISSED']._serialized_start=2683
+  _globals['_MISSED']._serialized_end=2753
+  _globals['_POLICYACTION']._serialized_start=2756
+  _globals['_POLICYACTION']._serialized_end=2884
   _globals['_SCHEDULE']._serialized_start=158
   _globals['_SCHEDULE']._serialized_end=379
   _globals['_POLICYSPEC']._serialized_start=382
@@ -71,27 +73,31 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_POLICYEVENT']._serialized_start=1560
   _globals['_POLICYEVENT']._serialized_end=1602
   _globals['_CREATEPOLICYREQUEST']._serialized_start=1604
-  _globals['_CREATEPOLICYREQUEST']._serialized_end=1663
-  _globals['_UPDATEPOLICYREQUEST']._serialized_start=1666
-  _globals['_UPDATEPOLICYREQUEST']._serialized_end=1815
-  _globals['_LISTPOLICIESREQUEST']._serialized_start=1817
-  _globals['_LISTPOLICIESREQUEST']._serialized_end=1886
-  _globals['_LISTPOLICIESRESPONSE']._serialized_start=1888
-  _globals['_LISTPOLICIESRESPONSE']._serialized_end=1973
-  _globals['_GETPOLICYREQUEST']._serialized_start=1975
-  _globals['_GETPOLICYREQUEST']._serialized_end=2007
-  _globals['_RUNPOLICYREQUEST']._serialized_start=2009
-  _globals['_RUNPOLICYREQUEST']._serialized_end=2041
-  _globals['_DELETEPOLICYREQUEST']._serialized_start=2043
-  _globals['_DELETEPOLICYREQUEST']._serialized_end=2078
-  _globals['_DELETEPOLICYRESPONSE']._serialized_start=2080
-  _globals['_DELETEPOLICYRESPONSE']._serialized_end=2102
-  _globals['_LISTNEXTRUNSREQUEST']._serialized_start=2104
-  _globals['_LISTNEXTRUNSREQUEST']._serialized_end=2172
-  _globals['_LISTNEXTRUNSRESPONSE']._serialized_start=2174
-  _globals['_LISTNEXTRUNSRESPONSE']._serialized_end=2231
-  _globals['_NEXTRUN']._serialized_start=2233
-  _globals['_NEXTRUN']._serialized_end=2273
-  _globals['_POLICIES']._serialized_start=2440
-  _globals['_POLICIES']._serialized_end=2991
+  _globals['_CREATEPOLICYREQUEST']._serialized_end=1680
+  _globals['_UPDATEPOLICYREQUEST']._serialized_start=1683
+  _globals['_UPDATEPOLICYREQUEST']._serialized_end=1849
+  _globals['_APPLYPOLICIESREQUEST']._serialized_start=1851
+  _globals['_APPLYPOLICIESREQUEST']._serialized_end=1946
+  _globals['_APPLYPOLICIESRESPONSE']._serialized_start=1948
+  _globals['_APPLYPOLICIESRESPONSE']._serialized_end=2014
+  _globals['_POLICYCHANGE']._serialized_start=2017
+  _globals['_POLICYCHANGE']._serialized_end=2165
+  _globals['_LISTPOLICIESREQUEST']._serialized_start=2167
+  _globals['_LISTPOLICIESREQUEST']._serialized_end=2236
+  _globals['_LISTPOLICIESRESPONSE']._serialized_start=2238
+  _globals['_LISTPOLICIESRESPONSE']._serialized_end=2323
+  _globals['_GETPOLICYREQUEST']._serialized_start=2325
+  _globals['_GETPOLICYREQUEST']._serialized_end=2357
+  _globals['_DELETEPOLICYREQUEST']._serialized_start=2359
+  _globals['_DELETEPOLICYREQUEST']._serialized_end=2394
+  _globals['_DELETEPOLICYRESPONSE']._serialized_start=2396
+  _globals['_DELETEPOLICYRESPONSE']._serialized_end=2418
+  _globals['_LISTNEXTRUNSREQUEST']._serialized_start=2420
+  _globals['_LISTNEXTRUNSREQUEST']._serialized_end=2488
+  _globals['_LISTNEXTRUNSRESPONSE']._serialized_start=2490
+  _globals['_LISTNEXTRUNSRESPONSE']._serialized_end=2547
+  _globals['_NEXTRUN']._serialized_start=2549
+  _globals['_NEXTRUN']._serialized_end=2589
+  _globals['_POLICIES']._serialized_start=2887
+  _globals['_POLICIES']._serialized_end=3466
 # @@protoc_insertion_point(module_scope)

@@ -74,6 +74,25 @@ MISSED_SKIP: Missed.ValueType  # 2
 """The next backup runs when it is due."""
 Global___Missed: _TypeAlias = Missed  # noqa: Y015
 
+class _PolicyAction:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _PolicyActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PolicyAction.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    POLICY_ACTION_UNSPECIFIED: _PolicyAction.ValueType  # 0
+    POLICY_ACTION_CREATED: _PolicyAction.ValueType  # 1
+    POLICY_ACTION_CHANGED: _PolicyAction.ValueType  # 2
+    POLICY_ACTION_UNCHANGED: _PolicyAction.ValueType  # 3
+
+class PolicyAction(_PolicyAction, metaclass=_PolicyActionEnumTypeWrapper): ...
+
+POLICY_ACTION_UNSPECIFIED: PolicyAction.ValueType  # 0
+POLICY_ACTION_CREATED: PolicyAction.ValueType  # 1
+POLICY_ACTION_CHANGED: PolicyAction.ValueType  # 2
+POLICY_ACTION_UNCHANGED: PolicyAction.ValueType  # 3
+Global___PolicyAction: _TypeAlias = PolicyAction  # noqa: Y015
+
 @_typing.final
 class Schedule(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
@@ -298,15 +317,15 @@ class Policy(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     paused: _builtins.bool
     running: _builtins.bool
-    """Whether a backup is running or waiting to start."""
+    """Whether a scheduled backup is running or waiting to start."""
     job_id: _builtins.str
-    """The job id of the current or most recent backup."""
+    """The job id of the current or most recent scheduled backup."""
     next_ms: _builtins.int
     """When the next backup is due, or 0 if none is scheduled."""
     last_success_ms: _builtins.int
-    """When a backup last succeeded, or 0 if none has."""
+    """When a scheduled or requested backup last succeeded, or 0 if none has."""
     failures: _builtins.int
-    """Failures since the last success."""
+    """Failures of scheduled backups since the last success."""
     alarm: _builtins.bool
     """True if all retries failed, and the policy needs an operator's attention."""
     last_error: _builtins.str
@@ -324,7 +343,7 @@ class Policy(_message.Message):
     def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___PolicyCopies]: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Human-readable warnings about the new settings. Set only in responses to Create and Update."""
+        """Human-readable warnings about the new settings. Set only in responses to Create, Update and Apply."""
 
     def __init__(
         self,
@@ -455,16 +474,20 @@ class CreatePolicyRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SPEC_FIELD_NUMBER: _builtins.int
+    CONFIRM_FIELD_NUMBER: _builtins.int
+    confirm: _builtins.bool
+    """Accept that the policy deletes snapshots that an earlier policy with this name has left."""
     @_builtins.property
     def spec(self) -> Global___PolicySpec: ...
     def __init__(
         self,
         *,
         spec: Global___PolicySpec | None = ...,
+        confirm: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirm", b"confirm", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -478,11 +501,14 @@ class UpdatePolicyRequest(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     FIELDS_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
+    CONFIRM_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     paused: _builtins.bool
     """True pauses the schedule; a running backup continues. False resumes it, and backups that were due during the pause
     do not count as missed. If this field is set, `fields` may be empty.
     """
+    confirm: _builtins.bool
+    """Accept that the change shortens retention or the recovery window."""
     @_builtins.property
     def spec(self) -> Global___PolicySpec:
         """The new values of the fields in `fields`."""
@@ -500,16 +526,106 @@ class UpdatePolicyRequest(_message.Message):
         spec: Global___PolicySpec | None = ...,
         fields: _field_mask_pb2.FieldMask | None = ...,
         paused: _builtins.bool | None = ...,
+        confirm: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_paused", b"_paused", "fields", b"fields", "paused", b"paused", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_paused", b"_paused", "fields", b"fields", "name", b"name", "paused", b"paused", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_paused", b"_paused", "confirm", b"confirm", "fields", b"fields", "name", b"name", "paused", b"paused", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__paused: _TypeAlias = _typing.Literal["paused"]  # noqa: Y015
     _WhichOneofArgType__paused: _TypeAlias = _typing.Literal["_paused", b"_paused"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__paused) -> _WhichOneofReturnType__paused | None: ...
 
 Global___UpdatePolicyRequest: _TypeAlias = UpdatePolicyRequest  # noqa: Y015
+
+@_typing.final
+class ApplyPoliciesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SPECS_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    CONFIRM_FIELD_NUMBER: _builtins.int
+    dry_run: _builtins.bool
+    """Validate the request and return its changes, without making them. It needs no confirmation."""
+    confirm: _builtins.bool
+    """Accept that the changes shorten retention or the recovery window, or delete snapshots that exist."""
+    @_builtins.property
+    def specs(self) -> _containers.RepeatedCompositeFieldContainer[Global___PolicySpec]:
+        """The complete settings of each policy. A setting that is unset is reset to its default."""
+
+    def __init__(
+        self,
+        *,
+        specs: _abc.Iterable[Global___PolicySpec] | None = ...,
+        dry_run: _builtins.bool = ...,
+        confirm: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirm", b"confirm", "dry_run", b"dry_run", "specs", b"specs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ApplyPoliciesRequest: _TypeAlias = ApplyPoliciesRequest  # noqa: Y015
+
+@_typing.final
+class ApplyPoliciesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PolicyChange]:
+        """One change for each of `specs`, in the same order."""
+
+    def __init__(
+        self,
+        *,
+        changes: _abc.Iterable[Global___PolicyChange] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ApplyPoliciesResponse: _TypeAlias = ApplyPoliciesResponse  # noqa: Y015
+
+@_typing.final
+class PolicyChange(_message.Message):
+    """The effect of Apply on one policy."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTION_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
+    PREVIOUS_FIELD_NUMBER: _builtins.int
+    LOSS_FIELD_NUMBER: _builtins.int
+    action: Global___PolicyAction.ValueType
+    loss: _builtins.str
+    """A human-readable description of the backups that the change gives up. If it is set, the change needs `confirm`."""
+    @_builtins.property
+    def policy(self) -> Global___Policy:
+        """The policy after the change, without `events`."""
+
+    @_builtins.property
+    def previous(self) -> Global___PolicySpec:
+        """The settings before the change. Set only if they were changed."""
+
+    def __init__(
+        self,
+        *,
+        action: Global___PolicyAction.ValueType = ...,
+        policy: Global___Policy | None = ...,
+        previous: Global___PolicySpec | None = ...,
+        loss: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy", "previous", b"previous"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "loss", b"loss", "policy", b"policy", "previous", b"previous"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PolicyChange: _TypeAlias = PolicyChange  # noqa: Y015
 
 @_typing.final
 class ListPoliciesRequest(_message.Message):
@@ -577,25 +693,6 @@ class GetPolicyRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetPolicyRequest: _TypeAlias = GetPolicyRequest  # noqa: Y015
-
-@_typing.final
-class RunPolicyRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    def __init__(
-        self,
-        *,
-        name: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RunPolicyRequest: _TypeAlias = RunPolicyRequest  # noqa: Y015
 
 @_typing.final
 class DeletePolicyRequest(_message.Message):

@@ -27,7 +27,11 @@ if _version_not_supported:
 
 class PoliciesStub(object):
     """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the
-    backups. Responses are limited to 4 MiB, unless the request allows more.
+    backups. Responses are limited to 4 MiB, unless the request allows more. To take a policy's backup now, call
+    Backups.Create.
+
+    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would shorten retention
+    or the recovery window, or delete snapshots that exist. The error lists the snapshots if their repository responds.
     """
 
     def __init__(self, channel):
@@ -46,6 +50,11 @@ class PoliciesStub(object):
                 request_serializer=quiesce_dot_v1_dot_policies__pb2.UpdatePolicyRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_policies__pb2.Policy.FromString,
                 _registered_method=True)
+        self.Apply = channel.unary_unary(
+                '/quiesce.v1.Policies/Apply',
+                request_serializer=quiesce_dot_v1_dot_policies__pb2.ApplyPoliciesRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_policies__pb2.ApplyPoliciesResponse.FromString,
+                _registered_method=True)
         self.List = channel.unary_unary(
                 '/quiesce.v1.Policies/List',
                 request_serializer=quiesce_dot_v1_dot_policies__pb2.ListPoliciesRequest.SerializeToString,
@@ -54,11 +63,6 @@ class PoliciesStub(object):
         self.Get = channel.unary_unary(
                 '/quiesce.v1.Policies/Get',
                 request_serializer=quiesce_dot_v1_dot_policies__pb2.GetPolicyRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_policies__pb2.Policy.FromString,
-                _registered_method=True)
-        self.Run = channel.unary_unary(
-                '/quiesce.v1.Policies/Run',
-                request_serializer=quiesce_dot_v1_dot_policies__pb2.RunPolicyRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_policies__pb2.Policy.FromString,
                 _registered_method=True)
         self.Delete = channel.unary_unary(
@@ -75,7 +79,11 @@ class PoliciesStub(object):
 
 class PoliciesServicer(object):
     """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the
-    backups. Responses are limited to 4 MiB, unless the request allows more.
+    backups. Responses are limited to 4 MiB, unless the request allows more. To take a policy's backup now, call
+    Backups.Create.
+
+    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would shorten retention
+    or the recovery window, or delete snapshots that exist. The error lists the snapshots if their repository responds.
     """
 
     def Create(self, request, context):
@@ -93,6 +101,15 @@ class PoliciesServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Apply(self, request, context):
+        """Creates or replaces the settings of several policies in one transaction. Other policies are not changed, and no
+        policy is resumed. In a restored cluster, a new policy is paused if it could write into a repository of the
+        original cluster, until an operator has resumed backups to that repository.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def List(self, request, context):
         """Returns the policies, sorted by name, without `events`.
         """
@@ -102,14 +119,6 @@ class PoliciesServicer(object):
 
     def Get(self, request, context):
         """Returns one policy.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Run(self, request, context):
-        """Starts a backup now, or when the current one finishes. Its snapshot does not displace a scheduled one in
-        retention.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -142,6 +151,11 @@ def add_PoliciesServicer_to_server(servicer, server):
                     request_deserializer=quiesce_dot_v1_dot_policies__pb2.UpdatePolicyRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_policies__pb2.Policy.SerializeToString,
             ),
+            'Apply': grpc.unary_unary_rpc_method_handler(
+                    servicer.Apply,
+                    request_deserializer=quiesce_dot_v1_dot_policies__pb2.ApplyPoliciesRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_policies__pb2.ApplyPoliciesResponse.SerializeToString,
+            ),
             'List': grpc.unary_unary_rpc_method_handler(
                     servicer.List,
                     request_deserializer=quiesce_dot_v1_dot_policies__pb2.ListPoliciesRequest.FromString,
@@ -150,11 +164,6 @@ def add_PoliciesServicer_to_server(servicer, server):
             'Get': grpc.unary_unary_rpc_method_handler(
                     servicer.Get,
                     request_deserializer=quiesce_dot_v1_dot_policies__pb2.GetPolicyRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_policies__pb2.Policy.SerializeToString,
-            ),
-            'Run': grpc.unary_unary_rpc_method_handler(
-                    servicer.Run,
-                    request_deserializer=quiesce_dot_v1_dot_policies__pb2.RunPolicyRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_policies__pb2.Policy.SerializeToString,
             ),
             'Delete': grpc.unary_unary_rpc_method_handler(
@@ -177,7 +186,11 @@ def add_PoliciesServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Policies(object):
     """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the
-    backups. Responses are limited to 4 MiB, unless the request allows more.
+    backups. Responses are limited to 4 MiB, unless the request allows more. To take a policy's backup now, call
+    Backups.Create.
+
+    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would shorten retention
+    or the recovery window, or delete snapshots that exist. The error lists the snapshots if their repository responds.
     """
 
     @staticmethod
@@ -235,6 +248,33 @@ class Policies(object):
             _registered_method=True)
 
     @staticmethod
+    def Apply(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Policies/Apply',
+            quiesce_dot_v1_dot_policies__pb2.ApplyPoliciesRequest.SerializeToString,
+            quiesce_dot_v1_dot_policies__pb2.ApplyPoliciesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def List(request,
             target,
             options=(),
@@ -277,33 +317,6 @@ class Policies(object):
             target,
             '/quiesce.v1.Policies/Get',
             quiesce_dot_v1_dot_policies__pb2.GetPolicyRequest.SerializeToString,
-            quiesce_dot_v1_dot_policies__pb2.Policy.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Run(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quiesce.v1.Policies/Run',
-            quiesce_dot_v1_dot_policies__pb2.RunPolicyRequest.SerializeToString,
             quiesce_dot_v1_dot_policies__pb2.Policy.FromString,
             options,
             channel_credentials,

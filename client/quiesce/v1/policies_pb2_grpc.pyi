@@ -28,7 +28,11 @@ GRPC_VERSION: str
 
 class PoliciesStub:
     """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the
-    backups. Responses are limited to 4 MiB, unless the request allows more.
+    backups. Responses are limited to 4 MiB, unless the request allows more. To take a policy's backup now, call
+    Backups.Create.
+
+    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would shorten retention
+    or the recovery window, or delete snapshots that exist. The error lists the snapshots if their repository responds.
     """
 
     @_typing.overload
@@ -41,14 +45,15 @@ class PoliciesStub:
     """Atomically changes the specified settings, pauses or resumes the policy, or both. Other settings and the event
     log are preserved. Concurrent updates are all applied.
     """
+    Apply: _grpc.UnaryUnaryMultiCallable[_policies_pb2.ApplyPoliciesRequest, _policies_pb2.ApplyPoliciesResponse]
+    """Creates or replaces the settings of several policies in one transaction. Other policies are not changed, and no
+    policy is resumed. In a restored cluster, a new policy is paused if it could write into a repository of the
+    original cluster, until an operator has resumed backups to that repository.
+    """
     List: _grpc.UnaryUnaryMultiCallable[_policies_pb2.ListPoliciesRequest, _policies_pb2.ListPoliciesResponse]
     """Returns the policies, sorted by name, without `events`."""
     Get: _grpc.UnaryUnaryMultiCallable[_policies_pb2.GetPolicyRequest, _policies_pb2.Policy]
     """Returns one policy."""
-    Run: _grpc.UnaryUnaryMultiCallable[_policies_pb2.RunPolicyRequest, _policies_pb2.Policy]
-    """Starts a backup now, or when the current one finishes. Its snapshot does not displace a scheduled one in
-    retention.
-    """
     Delete: _grpc.UnaryUnaryMultiCallable[_policies_pb2.DeletePolicyRequest, _policies_pb2.DeletePolicyResponse]
     """Deletes a policy. Its snapshots are kept, and a running backup continues."""
     ListNextRuns: _grpc.UnaryUnaryMultiCallable[_policies_pb2.ListNextRunsRequest, _policies_pb2.ListNextRunsResponse]
@@ -57,7 +62,11 @@ class PoliciesStub:
 @_typing.type_check_only
 class PoliciesAsyncStub(PoliciesStub):
     """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the
-    backups. Responses are limited to 4 MiB, unless the request allows more.
+    backups. Responses are limited to 4 MiB, unless the request allows more. To take a policy's backup now, call
+    Backups.Create.
+
+    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would shorten retention
+    or the recovery window, or delete snapshots that exist. The error lists the snapshots if their repository responds.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -67,14 +76,15 @@ class PoliciesAsyncStub(PoliciesStub):
     """Atomically changes the specified settings, pauses or resumes the policy, or both. Other settings and the event
     log are preserved. Concurrent updates are all applied.
     """
+    Apply: _aio.UnaryUnaryMultiCallable[_policies_pb2.ApplyPoliciesRequest, _policies_pb2.ApplyPoliciesResponse]  # type: ignore[assignment]
+    """Creates or replaces the settings of several policies in one transaction. Other policies are not changed, and no
+    policy is resumed. In a restored cluster, a new policy is paused if it could write into a repository of the
+    original cluster, until an operator has resumed backups to that repository.
+    """
     List: _aio.UnaryUnaryMultiCallable[_policies_pb2.ListPoliciesRequest, _policies_pb2.ListPoliciesResponse]  # type: ignore[assignment]
     """Returns the policies, sorted by name, without `events`."""
     Get: _aio.UnaryUnaryMultiCallable[_policies_pb2.GetPolicyRequest, _policies_pb2.Policy]  # type: ignore[assignment]
     """Returns one policy."""
-    Run: _aio.UnaryUnaryMultiCallable[_policies_pb2.RunPolicyRequest, _policies_pb2.Policy]  # type: ignore[assignment]
-    """Starts a backup now, or when the current one finishes. Its snapshot does not displace a scheduled one in
-    retention.
-    """
     Delete: _aio.UnaryUnaryMultiCallable[_policies_pb2.DeletePolicyRequest, _policies_pb2.DeletePolicyResponse]  # type: ignore[assignment]
     """Deletes a policy. Its snapshots are kept, and a running backup continues."""
     ListNextRuns: _aio.UnaryUnaryMultiCallable[_policies_pb2.ListNextRunsRequest, _policies_pb2.ListNextRunsResponse]  # type: ignore[assignment]
@@ -82,7 +92,11 @@ class PoliciesAsyncStub(PoliciesStub):
 
 class PoliciesServicer(metaclass=_abc_1.ABCMeta):
     """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the
-    backups. Responses are limited to 4 MiB, unless the request allows more.
+    backups. Responses are limited to 4 MiB, unless the request allows more. To take a policy's backup now, call
+    Backups.Create.
+
+    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would shorten retention
+    or the recovery window, or delete snapshots that exist. The error lists the snapshots if their repository responds.
     """
 
     @_abc_1.abstractmethod
@@ -104,6 +118,17 @@ class PoliciesServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
+    def Apply(
+        self,
+        request: _policies_pb2.ApplyPoliciesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_policies_pb2.ApplyPoliciesResponse, _abc.Awaitable[_policies_pb2.ApplyPoliciesResponse]]:
+        """Creates or replaces the settings of several policies in one transaction. Other policies are not changed, and no
+        policy is resumed. In a restored cluster, a new policy is paused if it could write into a repository of the
+        original cluster, until an operator has resumed backups to that repository.
+        """
+
+    @_abc_1.abstractmethod
     def List(
         self,
         request: _policies_pb2.ListPoliciesRequest,
@@ -118,16 +143,6 @@ class PoliciesServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_policies_pb2.Policy, _abc.Awaitable[_policies_pb2.Policy]]:
         """Returns one policy."""
-
-    @_abc_1.abstractmethod
-    def Run(
-        self,
-        request: _policies_pb2.RunPolicyRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_policies_pb2.Policy, _abc.Awaitable[_policies_pb2.Policy]]:
-        """Starts a backup now, or when the current one finishes. Its snapshot does not displace a scheduled one in
-        retention.
-        """
 
     @_abc_1.abstractmethod
     def Delete(

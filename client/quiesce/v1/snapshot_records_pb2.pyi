@@ -75,11 +75,16 @@ class ReadableSnapshot(_message.Message):
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     DATABASES_FIELD_NUMBER: _builtins.int
     COMPLETE_FIELD_NUMBER: _builtins.int
+    REQUESTED_BY_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     cluster_id: _builtins.str
     cluster_name: _builtins.str
     complete: _builtins.bool
     """Whether the snapshot contains all of the cluster's databases."""
+    requested_by: _builtins.str
+    """As in SnapshotSummary."""
+    label: _builtins.str
     @_builtins.property
     def log_position(self) -> _node_pb2.CheckpointPosition: ...
     @_builtins.property
@@ -95,10 +100,12 @@ class ReadableSnapshot(_message.Message):
         cluster_name: _builtins.str = ...,
         databases: _abc.Iterable[_builtins.str] | None = ...,
         complete: _builtins.bool = ...,
+        requested_by: _builtins.str = ...,
+        label: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["log_position", b"log_position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "complete", b"complete", "databases", b"databases", "id", b"id", "log_position", b"log_position"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "complete", b"complete", "databases", b"databases", "id", b"id", "label", b"label", "log_position", b"log_position", "requested_by", b"requested_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -254,21 +254,25 @@ class ListSnapshotsRequest(_message.Message):
     REPOSITORY_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     max_response_bytes: _builtins.int
     """The maximum response size in bytes. Defaults to 4 MiB."""
     page_token: _builtins.str
     """To get the next page, pass `next_page_token` from the previous response. Keep the other fields unchanged."""
+    label: _builtins.str
+    """Return only the snapshots with this label."""
     def __init__(
         self,
         *,
         repository: _builtins.str = ...,
         max_response_bytes: _builtins.int = ...,
         page_token: _builtins.str = ...,
+        label: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_response_bytes", b"max_response_bytes", "page_token", b"page_token", "repository", b"repository"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["label", b"label", "max_response_bytes", b"max_response_bytes", "page_token", b"page_token", "repository", b"repository"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -320,6 +324,8 @@ class SnapshotSummary(_message.Message):
     COMPLETE_FIELD_NUMBER: _builtins.int
     VERIFIED_MS_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
+    REQUESTED_BY_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
     PINNED_FIELD_NUMBER: _builtins.int
     DAMAGE_FIELD_NUMBER: _builtins.int
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
@@ -349,7 +355,13 @@ class SnapshotSummary(_message.Message):
     verified_ms: _builtins.int
     """Time of the last successful restore drill, if no later one has failed, in Unix milliseconds. 0 if never verified."""
     policy: _builtins.str
-    """The policy that started the backup. Empty for a manual backup."""
+    """The policy whose retention and copies apply to the snapshot, if any."""
+    requested_by: _builtins.str
+    """Who requested the snapshot: a user name, `(schedule)`, `(coordinator)`, or `(anonymous)` in a cluster without
+    users. Empty for requests that were made before this was recorded.
+    """
+    label: _builtins.str
+    """The label of the request, if any."""
     pinned: _builtins.str
     """Why the snapshot is pinned. Retention never deletes a pinned snapshot. Empty if not pinned."""
     damage: _builtins.str
@@ -385,6 +397,8 @@ class SnapshotSummary(_message.Message):
         complete: _builtins.bool = ...,
         verified_ms: _builtins.int = ...,
         policy: _builtins.str = ...,
+        requested_by: _builtins.str = ...,
+        label: _builtins.str = ...,
         pinned: _builtins.str = ...,
         damage: _builtins.str = ...,
         cluster_name: _builtins.str = ...,
@@ -392,7 +406,7 @@ class SnapshotSummary(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["log_position", b"log_position", "protection", b"protection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_raw", b"bytes_raw", "bytes_uploaded", b"bytes_uploaded", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "complete", b"complete", "content_id", b"content_id", "damage", b"damage", "databases", b"databases", "delta_pages", b"delta_pages", "ended_ms", b"ended_ms", "id", b"id", "log_position", b"log_position", "node_id", b"node_id", "pages", b"pages", "pages_uploaded", b"pages_uploaded", "pinned", b"pinned", "policy", b"policy", "protection", b"protection", "records", b"records", "started_ms", b"started_ms", "verified_ms", b"verified_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_raw", b"bytes_raw", "bytes_uploaded", b"bytes_uploaded", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "complete", b"complete", "content_id", b"content_id", "damage", b"damage", "databases", b"databases", "delta_pages", b"delta_pages", "ended_ms", b"ended_ms", "id", b"id", "label", b"label", "log_position", b"log_position", "node_id", b"node_id", "pages", b"pages", "pages_uploaded", b"pages_uploaded", "pinned", b"pinned", "policy", b"policy", "protection", b"protection", "records", b"records", "requested_by", b"requested_by", "started_ms", b"started_ms", "verified_ms", b"verified_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,6 +30,7 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 from quiesce import reasons
 from quiesce.client.calls import LOST_ATTEMPT
 from quiesce.client.connections import ConnectionPool
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import (
     CoordinatorNotLeader,
     DeadlineExceeded,
@@ -49,7 +50,6 @@ from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.jobs_pb2 import Job, JobProgress, ListJobsResponse
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce_coordinator.api.jobs import stream_job
-from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.cluster_state.leadership import TTL_MS, LeaderLease, Leadership
 from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_core.server.calls import Context, build_forwarded_for
@@ -341,7 +341,7 @@ class _IncomingCall:
         self._wait_until_s = math.inf
         self._unreachable_term = None
         if isinstance(response, JobProgress) and response.HasField("job"):
-            self._running_job_id = response.job_id if is_running(response.job) else ""
+            self._running_job_id = response.job_id if is_unfinished(response.job) else ""
 
     def _handle_lost_connection(self, lost: _ConnectionLost) -> QuiesceError:
         """Update the retry state after a lost connection, and return the error to raise if no retry follows."""
@@ -390,5 +390,5 @@ def _ensure_request_id(request: Any) -> None:
 
 def _shows_running_job(response: Any) -> bool:
     if isinstance(response, ListJobsResponse):
-        return any(is_running(job) for job in response.jobs)
-    return isinstance(response, Job) and is_running(response)
+        return any(is_unfinished(job) for job in response.jobs)
+    return isinstance(response, Job) and is_unfinished(response)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.v1.jobs_pb2 import Job, JobProgress
-from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.jobs.progress import get_current_step
 
 # The minimum interval between two messages that differ only in their counters.
@@ -35,7 +35,7 @@ class ProgressMessages:
             progress=job.progress if job.HasField("progress") else None,
             events=job.events[self._sent_events :],
         )
-        if self._previous is None or not is_running(job):
+        if self._previous is None or not is_unfinished(job):
             message.job.CopyFrom(job)
             message.job.ClearField("events")
         elif not self._should_send(message, self._previous, now_s - self._previous_s):
@@ -49,6 +49,8 @@ class ProgressMessages:
     @staticmethod
     def _should_send(message: JobProgress, previous: JobProgress, elapsed_s: float) -> bool:
         if message.events or message.step != previous.step or message.progress.unit != previous.progress.unit:
+            return True
+        if message.progress.waiting_for != previous.progress.waiting_for:
             return True
         if message.progress.repository_wait.problem != previous.progress.repository_wait.problem:
             return True

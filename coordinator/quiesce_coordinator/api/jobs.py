@@ -113,11 +113,11 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
 
     async def Create(self, request: backup_job_pb2.CreateBackupRequest, context: Context) -> AsyncIterator[JobProgress]:
         """Start a backup job, and stream its progress. The docstring of `jobs.backup` traces the path from here."""
-        job_id = await self._jobs.start(build_backup_job(request))
+        job_id = await self._jobs.start(build_backup_job(request, get_caller_name()))
         async for progress in stream_job(self._jobs, job_id):
             yield progress
 
-    async def Preview(self, request: backups_pb2.PreviewBackupRequest, context: Context) -> backups_pb2.BackupPreview:
+    async def Preview(self, request: backup_job_pb2.CreateBackupRequest, context: Context) -> backups_pb2.BackupPreview:
         """Return which replica a backup would use, and whether it would be drained."""
         await self._jobs.wait_ready()
         candidates = [
@@ -129,7 +129,7 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
                 drained=candidate.drain,
                 drain_reason=candidate.drain_reason,
             )
-            for candidate in await self._handler.preview_candidates(request)
+            for candidate in await self._handler.preview_candidates(build_backup_job(request, get_caller_name()))
         ]
         return backups_pb2.BackupPreview(candidates=candidates)
 
@@ -178,6 +178,12 @@ async def stream_job(jobs: JobManager, job_id: str) -> AsyncGenerator[JobProgres
             yield message
         if job.HasField("error"):
             raise build_job_error(redact_job(job))
+
+
+def get_caller_name() -> str:
+    """Return the name of the calling user, or an empty string if the cluster has no users."""
+    caller = CALLER.get()
+    return "" if caller is None else caller.name
 
 
 def may_read_records() -> bool:

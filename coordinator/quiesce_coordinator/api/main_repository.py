@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from quiesce.errors import QuiesceError
+from quiesce.v1.backup_job_pb2 import CreateBackupRequest
 from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.snapshots_pb2 import ListRepositoriesRequest
@@ -75,6 +76,6 @@ def _means_main_repository(request: object) -> bool:
         return False
     if isinstance(request, RecoverRequest):
         return not request.upload_id
-    if isinstance(request, RunDrillRequest):
+    if isinstance(request, RunDrillRequest | CreateBackupRequest):
         return not request.policy
     return True

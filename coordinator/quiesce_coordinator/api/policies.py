@@ -5,23 +5,19 @@ from __future__ import annotations
 import asyncio
 import heapq
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 
-from quiesce.errors import InvalidRequest
-from quiesce.text import DAY_MS, format_amount, format_duration
+from quiesce import reasons
+from quiesce.text import DAY_MS, format_amount
 from quiesce.v1 import policies_pb2
 from quiesce.v1.access_pb2 import RIGHT_READ
+from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce.v1.policies_pb2_grpc import PoliciesServicer
-from quiesce_coordinator.jobs.drill.assertions import assertions_from_messages
 from quiesce_coordinator.policies.policies import BackupPolicy, RunKind
-from quiesce_coordinator.policies.spec import (
-    apply_spec_update,
-    estimate_retention_ms,
-    list_repository_names,
-    normalize_spec,
-)
+from quiesce_coordinator.policies.spec import apply_spec_update, estimate_retention_ms, normalize_spec
+from quiesce_coordinator.upkeep.policy_editor import PolicyEdit, PolicyEditor, SaveOptions, name_policy_in_errors
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.results import UpkeepResults
 from quiesce_coordinator.upkeep.scheduler import Scheduler
@@ -79,13 +75,14 @@ POLICIES_SERVICE = policies_pb2.DESCRIPTOR.services_by_name["Policies"].full_nam
 # The default and the maximum number of runs that `ListNextRuns` returns.
 _DEFAULT_RUNS = 10
 MAX_RUNS = 1_000
+# How long a change waits for a repository if the caller has set no deadline.
+_REPOSITORY_WAIT_S = 30.0
 
 
 class PoliciesService(PoliciesServicer):
     """Implements `Policies` of policies.proto.
 
-    `admit` is a context manager that wraps each write of new settings. The daemon uses it to enable the change log
-    before a policy with continuous backup is stored.
+    `admit` is passed to the `PolicyEditor`, which makes all changes of settings.
     """
 
     def __init__(
@@ -100,91 +97,109 @@ class PoliciesService(PoliciesServicer):
         self._clock = context.clock
         self._queue = queue
         self._scheduler = scheduler
-        self._admit = admit
+        self._editor = PolicyEditor(context, scheduler, admit)
 
-    async def Create(self, request: policies_pb2.CreatePolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: ARG002, N802
+    async def Create(self, request: policies_pb2.CreatePolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: N802
         """Validate and store a new policy. Its first backup runs at the next scheduled time."""
-        self._scheduler.check_can_wake()
-        now_ms = self._clock()
-        spec = normalize_spec(request.spec)
-        await self._validate_spec(spec)
-        policy = BackupPolicy.from_spec(spec, now_ms).with_event(now_ms, "created")
-        async with self._admit(spec):
-            await self._policies.add_policy(policy)
-        self._scheduler.wake()
-        return await self._to_message_with_warnings(policy, UpkeepResults())
 
-    async def Update(self, request: policies_pb2.UpdatePolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: ARG002, N802
-        """Update the settings listed in the field mask `request.fields`, and optionally pause or resume the policy.
+        def add_spec(stored: Mapping[str, PolicySpec]) -> list[PolicySpec]:
+            spec = normalize_spec(request.spec)
+            if spec.name in stored:
+                raise reasons.policy_exists(policy=spec.name)
+            return [spec]
 
-        The response includes a warning if the update shortens the recovery window.
-        """
-        # Refuse if another coordinator is the leader, because `wake` below would not reach its scheduler.
-        self._scheduler.check_can_wake()
+        [change] = await self._save(add_spec, SaveOptions(_compute_wait_s(context), confirm=request.confirm))
+        return change.policy
+
+    async def Update(self, request: policies_pb2.UpdatePolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: N802
+        """Update the settings listed in the field mask `request.fields`, and optionally pause or resume the policy."""
         changes_settings = bool(request.fields.paths or request.spec.ListFields())
         if request.HasField("paused") and not changes_settings:
             return await self._pause_or_resume(request)
 
-        old_spec = (await self._policies.find_policy(request.name)).value.spec
-        spec = apply_spec_update(old_spec, request)
-        await self._validate_spec(spec)
-        # Load the results first, because an error after the write would make a successful update look like a failure.
+        def update_spec(stored: Mapping[str, PolicySpec]) -> list[PolicySpec]:
+            if request.name not in stored:
+                raise reasons.unknown_policy(policy=request.name)
+            return [apply_spec_update(stored[request.name], request)]
+
+        paused = request.paused if request.HasField("paused") else None
+        options = SaveOptions(_compute_wait_s(context), confirm=request.confirm, paused=paused)
+        [change] = await self._save(update_spec, options)
+        return change.policy
+
+    async def Apply(  # noqa: N802
+        self, request: policies_pb2.ApplyPoliciesRequest, context: Context
+    ) -> policies_pb2.ApplyPoliciesResponse:
+        """Create or replace the settings of several policies, either all of them or none."""
+
+        def replace_specs(_stored: Mapping[str, PolicySpec]) -> list[PolicySpec]:
+            specs = []
+            for spec in request.specs:
+                with name_policy_in_errors(spec.name):
+                    specs.append(normalize_spec(spec))
+            return specs
+
+        options = SaveOptions(
+            _compute_wait_s(context), confirm=request.confirm, dry_run=request.dry_run, is_declarative=True
+        )
+        changes = await self._save(replace_specs, options)
+        for change in changes:
+            change.policy.ClearField("events")
+        return policies_pb2.ApplyPoliciesResponse(changes=changes)
+
+    async def _save(
+        self, edit: Callable[[Mapping[str, PolicySpec]], Sequence[PolicySpec]], options: SaveOptions
+    ) -> list[policies_pb2.PolicyChange]:
+        """Save the settings that `edit` returns, as `PolicyEditor.save` does, and describe the change of each."""
+        # Refuse if another coordinator is the leader, because its scheduler would not notice the change.
+        self._scheduler.check_can_wake()
+        # Load the results first, because an error after the write would make a successful change look like a failure.
         results = await self._queue.load_results()
-        changed_fields = ", ".join(request.fields.paths)
+        edits = await self._editor.save(edit, options)
 
-        def apply_update(policy: BackupPolicy) -> BackupPolicy:
-            # Apply the change to the stored policy, because another request may have changed other settings.
-            updated = policy.with_spec(apply_spec_update(policy.spec, request), self._clock(), changed_fields)
-            return self._apply_paused(updated, request)
+        names = list({name for edit in edits for name in edit.policy.repositories if edit.changes_settings})
+        # Query the repositories concurrently, so that the timeouts of unresponsive ones do not add up.
+        lock_days = await asyncio.gather(*(self._repositories.get(name).read_lock_days() for name in names))
+        return [self._describe_change(edit, results, dict(zip(names, lock_days, strict=True))) for edit in edits]
 
-        # For continuous backup, this enables the change log first, or refuses if another policy already uses it.
-        async with self._admit(spec):
-            entry = await self._policies.update_policy(request.name, apply_update)
-        self._scheduler.wake()
-
-        message = await self._to_message_with_warnings(entry.value, results)
-        if spec.continuous_ms < old_spec.continuous_ms:
-            old_window = format_duration(old_spec.continuous_ms / 1000)
-            new_window = format_duration(spec.continuous_ms / 1000)
-            effect = f"shrinks to {new_window}" if spec.continuous_ms else "is disabled"
-            message.warnings.append(
-                f"the recovery window of {old_window} {effect}. Retention will delete the snapshots and changes that "
-                "were kept only for the old window, so you will no longer be able to restore to those times"
-            )
-        return message
+    def _describe_change(
+        self, edit: PolicyEdit, results: UpkeepResults, lock_days: Mapping[str, int]
+    ) -> policies_pb2.PolicyChange:
+        change = policies_pb2.PolicyChange(policy=self._to_message(edit.policy, results), loss=edit.loss)
+        if not edit.changes_settings:
+            change.action = policies_pb2.POLICY_ACTION_UNCHANGED
+            return change
+        if edit.previous is None:
+            change.action = policies_pb2.POLICY_ACTION_CREATED
+        else:
+            change.action = policies_pb2.POLICY_ACTION_CHANGED
+            change.previous.CopyFrom(edit.previous)
+            _hide_assertions(change.previous)
+        change.policy.warnings.extend(self._list_warnings(edit.policy, lock_days))
+        return change
 
     async def _pause_or_resume(self, request: policies_pb2.UpdatePolicyRequest) -> policies_pb2.Policy:
         """Change only `paused`. The settings are not validated, because a broken policy must be pausable too."""
+        self._scheduler.check_can_wake()
         if not request.paused:
             # Raises UnknownRepository. After a restore, the policy's repositories may not all be configured.
             for repository in (await self._policies.find_policy(request.name)).value.repositories:
                 self._repositories.get(repository)
         results = await self._queue.load_results()
-        entry = await self._policies.update_policy(request.name, lambda policy: self._apply_paused(policy, request))
+        entry = await self._policies.update_policy(
+            request.name, lambda policy: policy.with_paused(request.paused, self._clock())
+        )
         self._scheduler.wake()
         return self._to_message(entry.value, results)
 
-    def _apply_paused(self, policy: BackupPolicy, request: policies_pb2.UpdatePolicyRequest) -> BackupPolicy:
-        if not request.HasField("paused"):
-            return policy
-        return policy.pause(self._clock()) if request.paused else policy.resume(self._clock())
-
-    async def _to_message_with_warnings(self, policy: BackupPolicy, results: UpkeepResults) -> policies_pb2.Policy:
-        """Convert a policy to its message, and add warnings about settings that are valid but probably unintended.
-
-        There are two: assertions without a drill schedule, and a retention period that outlasts the object lock.
-        """
-        message = self._to_message(policy, results)
-        retention_ms = estimate_retention_ms(policy.spec, self._clock())
+    def _list_warnings(self, policy: BackupPolicy, lock_days: Mapping[str, int]) -> Iterator[str]:
+        """Yield warnings about settings that are valid but probably unintended. `lock_days` is by repository name."""
         if policy.spec.assertions and not policy.spec.HasField("drill"):
-            message.warnings.append(
-                "only restore drills check assertions, but this policy has no drill schedule. Add --drill-every"
-            )
+            yield "only restore drills check assertions, but this policy has no drill schedule. Add --drill-every"
 
-        names = policy.repositories
-        # Query the repositories concurrently, so that the timeouts of unresponsive ones do not add up.
-        lock_days = await asyncio.gather(*(self._repositories.get(name).read_lock_days() for name in names))
-        for repository, days in zip(names, lock_days, strict=True):
+        retention_ms = estimate_retention_ms(policy.spec, self._clock())
+        for repository in policy.repositories:
+            days = lock_days[repository]
             if days and retention_ms > days * DAY_MS:
                 if retention_ms == math.inf:
                     retention_text = "forever"
@@ -192,30 +207,10 @@ class PoliciesService(PoliciesServicer):
                     retention_days = math.ceil(retention_ms / DAY_MS)
                     retention_text = f"for {format_amount(retention_days, 'days')}"
                 lock_text = f"repository `{repository}` locks it for {format_amount(days, 'days')}"
-                message.warnings.append(
+                yield (
                     f"this policy can keep a snapshot {retention_text}, but {lock_text}. After that, "
                     "an attacker could delete it"
                 )
-        return message
-
-    async def _validate_spec(self, spec: policies_pb2.PolicySpec) -> None:
-        """Validate a policy's databases and repositories up front, so that mistakes show before its first run.
-
-        Raises:
-            UnknownDatabase: a database does not exist.
-            UnknownRepository: a repository is not in the coordinator's configuration.
-            InvalidRequest: a database or repository is listed twice.
-        """
-        assertions_from_messages(spec.assertions)
-        locations = [self._repositories.get(name).location for name in list_repository_names(spec)]
-        if len(set(locations)) < len(locations):
-            raise InvalidRequest(
-                detail=f"two of the policy's repositories have the same address: {', '.join(locations)}"
-            )
-        if len(set(spec.databases)) < len(spec.databases):
-            raise InvalidRequest(detail="a database is listed twice")
-        for name in (*spec.databases, *(assertion.database for assertion in spec.assertions)):
-            await self._policies.check_database(name)
 
     async def List(  # noqa: N802
         self,
@@ -233,11 +228,6 @@ class PoliciesService(PoliciesServicer):
         """Return one policy."""
         results = await self._queue.load_results()
         return self._to_message((await self._policies.find_policy(request.name)).value, results)
-
-    async def Run(self, request: policies_pb2.RunPolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: ARG002, N802
-        """Start a backup for a policy now, outside its schedule."""
-        results = await self._queue.load_results()
-        return self._to_message(await self._scheduler.start_manual_backup(request.name), results)
 
     async def Delete(  # noqa: N802
         self,
@@ -281,9 +271,19 @@ class PoliciesService(PoliciesServicer):
 
     def _to_message(self, policy: BackupPolicy, results: UpkeepResults) -> policies_pb2.Policy:
         message = policy_to_message(policy, results, self._clock())
-        caller = CALLER.get()
-        for assertion in message.spec.assertions:
-            # A query can contain record values, so only callers who can read its database may see it.
-            if caller is not None and not (RIGHT_READ in caller.rights and caller.can_use_database(assertion.database)):
-                assertion.query = "hidden"
+        _hide_assertions(message.spec)
         return message
+
+
+def _hide_assertions(spec: PolicySpec) -> None:
+    """Replace the queries that the caller may not see. A query can contain record values from its database."""
+    caller = CALLER.get()
+    for assertion in spec.assertions:
+        if caller is not None and not (RIGHT_READ in caller.rights and caller.can_use_database(assertion.database)):
+            assertion.query = "hidden"
+
+
+def _compute_wait_s(context: Context) -> float:
+    """Return how long to wait for a repository, leaving most of the caller's time for the rest of the call."""
+    remaining_s = context.time_remaining()
+    return _REPOSITORY_WAIT_S if remaining_s is None else min(remaining_s / 3, _REPOSITORY_WAIT_S)

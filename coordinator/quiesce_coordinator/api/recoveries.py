@@ -15,6 +15,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
 
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import InvalidRequest
 from quiesce.limits import REQUEST_TEXT, UNDO_STATEMENTS, UPLOAD_S
 from quiesce.records.changes import ChangePosition, format_statement_id, format_statement_ids
@@ -26,9 +27,8 @@ from quiesce.v1.jobs_pb2 import Job, JobProgress
 from quiesce.v1.recoveries_pb2 import UploadRequest, UploadResponse
 from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_UNSPECIFIED, OnConflict, RecoverRequest
 from quiesce_coordinator.api.job_streams import ProgressMessages
-from quiesce_coordinator.api.jobs import may_read_records, redact_job, stream_job
+from quiesce_coordinator.api.jobs import get_caller_name, may_read_records, redact_job, stream_job
 from quiesce_coordinator.api.streams import FileCall
-from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_coordinator.jobs.progress import ProgressEstimator, count_recovered_records, get_current_step
 from quiesce_coordinator.jobs.recovery.recovery_handler import RecoveryHandler, build_recovery_job
@@ -36,7 +36,7 @@ from quiesce_coordinator.jobs.results import build_job_error
 from quiesce_core.recovery.hidden import get_target_database, is_whole_database
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.access import CALLER, require_right
+from quiesce_core.server.access import require_right
 from quiesce_core.server.calls import Context
 
 RECOVERIES_SERVICE = recoveries_pb2.DESCRIPTOR.services_by_name["Recoveries"].full_name
@@ -56,7 +56,7 @@ class RecoveriesService(recoveries_pb2_grpc.RecoveriesServicer):
     async def Run(self, request: RecoverRequest, context: Context) -> AsyncIterator[JobProgress]:
         """Start a recovery or a dry run, and stream its progress until it finishes."""
         _validate_request(request)
-        job = build_recovery_job(request, _get_user_name())
+        job = build_recovery_job(request, get_caller_name())
         if request.dry_run:
             events = self._stream_dry_run(job)
         else:
@@ -76,7 +76,7 @@ class RecoveriesService(recoveries_pb2_grpc.RecoveriesServicer):
             raise InvalidRequest(detail=f"the file name and passphrase together exceed {REQUEST_TEXT} bytes")
 
         file_name = header.file_name or "the file"
-        with self._processes.uploads.create(_get_user_name(), file_name, header.passphrase) as upload:
+        with self._processes.uploads.create(get_caller_name(), file_name, header.passphrase) as upload:
             await call.receive_file(upload.directory, Path(upload.source.file), UploadResponse)
             await call.send(UploadResponse(upload_id=upload.id))
             with contextlib.suppress(TimeoutError):
@@ -105,7 +105,7 @@ class RecoveriesService(recoveries_pb2_grpc.RecoveriesServicer):
                     # The child reports only a few fields, so merge them into the initial state.
                     job = copy.deepcopy(first_state)
                     job.MergeFrom(event.job)
-                    job.ended_ms = 0 if is_running(job) else clock_ms()
+                    job.ended_ms = 0 if is_unfinished(job) else clock_ms()
                     job = redact_job(job)
 
                     now_s = time.monotonic()
@@ -207,8 +207,3 @@ def _validate_undo(request: RecoverRequest) -> None:
     for field, _ in request.ListFields():
         if field.name in _FIELDS_NOT_ALLOWED_IN_UNDO:
             raise InvalidRequest(detail=f"`{field.name}` cannot be used with an undo")
-
-
-def _get_user_name() -> str:
-    caller = CALLER.get()
-    return "" if caller is None else caller.name

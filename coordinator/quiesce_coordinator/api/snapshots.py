@@ -106,7 +106,8 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         repository = self._repositories.get(request.repository)
         summaries = await repository.list_snapshots()
         missing = self._monitor.list_missing(repository.location, {summary.id for summary in summaries})
-        page_items, token = paginate(request, missing + summaries, lambda summary: summary.id)
+        matches = [summary for summary in missing + summaries if request.label in ("", summary.label)]
+        page_items, token = paginate(request, matches, lambda summary: summary.id)
         return snapshots_pb2.ListSnapshotsResponse(snapshots=page_items, next_page_token=token)
 
     async def Get(self, request: snapshots_pb2.GetSnapshotRequest, context: Context) -> snapshots_pb2.SnapshotDetails:

@@ -204,6 +204,26 @@ class DocumentStore(Generic[Value]):
         elif value != entry.value:
             await self.compare_and_set(entry, value)
 
+    async def put_all(self, changes: Sequence[tuple[StoredDocument[Value] | None, Value]]) -> None:
+        """Write several documents in one transaction. Each value comes with its stored document, or None if it is new.
+
+        Raises:
+            DuplicateKey, StaleVersion, UnknownRecord: another process created, changed or removed one of them.
+        """
+        operations = [
+            records.create(self._encode_document(value), class_name=self._class.name)
+            if entry is None
+            else self.build_update(entry, value)
+            for entry, value in changes
+        ]
+        try:
+            await self._write(operations)
+        except OutcomeUnknown:
+            with wrap_errors_after_change(_LOST_WRITE):
+                stored_values = [entry.value for entry in await self.load_all()]
+            if any(value not in stored_values for _, value in changes):
+                raise
+
     async def remove(self, entry: StoredDocument[Value]) -> None:
         """Remove a document if it has not changed since it was read.
 
@@ -241,7 +261,7 @@ class DocumentStore(Generic[Value]):
         return await scan_system_class(self._client, self._class.name)
 
     async def _write(self, operations: Sequence[Operation]) -> Sequence[WrittenRecord]:
-        """Commit a transaction. Only its first operation is on a document of this class."""
+        """Commit a transaction. Its first operation is on a document of this class."""
         return await self._client.database(SYSTEM).write(operations)
 
     def _decode_record(self, record: RawRecord) -> Value:
@@ -263,6 +283,11 @@ class CachedDocumentStore(DocumentStore[Value]):
 
     async def _read_records(self) -> list[RawRecord]:
         return await self._cache.read_records(self._class.name, needs_majority=self._needs_majority)
+
+    async def put_all(self, changes: Sequence[tuple[StoredDocument[Value] | None, Value]]) -> None:
+        """Write several documents in one transaction. The cache learns of all but the first when it is validated."""
+        await super().put_all(changes)
+        self._cache.invalidate()
 
     async def _write(self, operations: Sequence[Operation]) -> Sequence[WrittenRecord]:
         try:

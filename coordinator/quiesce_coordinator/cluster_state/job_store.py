@@ -9,9 +9,10 @@ from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import StaleVersion, UnknownRecord
 from quiesce.records import RID, RawRecord
-from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL, JOB_KIND_RECOVERY, JOB_STATE_RUNNING, Job, JobKind
+from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL, JOB_KIND_RECOVERY, Job, JobKind
 from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, DocumentClass, StoredDocument
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.shares import interleave_by_owner
@@ -19,11 +20,6 @@ from quiesce_core.server.shares import interleave_by_owner
 # How many finished jobs of each kind are kept in the history.
 MAX_ENDED_JOBS = {JOB_KIND_BACKUP: 1_000, JOB_KIND_RECOVERY: 100, JOB_KIND_DRILL: 200}
 JOB_CLASS_NAMES = {JOB_KIND_BACKUP: "Job", JOB_KIND_RECOVERY: "Recovery", JOB_KIND_DRILL: "Drill"}
-
-
-def is_running(job: Job) -> bool:
-    """Return whether a job is still running."""
-    return job.state == JOB_STATE_RUNNING
 
 
 def decode_job(document: Mapping[str, Any]) -> Job:
@@ -76,17 +72,18 @@ class JobStore(CachedDocumentStore[Job]):
 
     def find_prune_horizon_ms(self, entries: Sequence[StoredDocument[Job]]) -> int:
         """Return the time since which no backup job was pruned, or 0. `entries` must be sorted newest first."""
-        ended = [entry.value for entry in entries if not is_running(entry.value)]
+        ended = [entry.value for entry in entries if not is_unfinished(entry.value)]
         limit = MAX_ENDED_JOBS[self.kind]
         return ended[limit - 1].started_ms if len(ended) >= limit else 0
 
     async def prune(self, entries: Sequence[StoredDocument[Job]]) -> None:
         """Delete finished jobs beyond the history limit. `entries` must be sorted newest first.
 
-        For fairness, the oldest jobs of the user with the most jobs are deleted first.
+        For fairness, the oldest jobs of the user with the most jobs are deleted first. Backups are deleted strictly by
+        age instead, because a snapshot after `find_prune_horizon_ms` without a job indicates a rolled-back cluster.
         """
-        ended = [entry for entry in entries if not is_running(entry.value)]
-        ranked = interleave_by_owner(ended, lambda entry: entry.value.user)
+        ended = [entry for entry in entries if not is_unfinished(entry.value)]
+        ranked = ended if self.kind == JOB_KIND_BACKUP else interleave_by_owner(ended, lambda entry: entry.value.user)
         for entry in ranked[MAX_ENDED_JOBS[self.kind] :]:
             with contextlib.suppress(StaleVersion, UnknownRecord):
                 await self.remove(entry)

@@ -11,7 +11,7 @@ it is a command that could not get a report from any coordinator.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from quiesce import reasons
@@ -26,6 +26,7 @@ from quiesce.errors import (
 )
 from quiesce.text import DAY_MS, format_age, format_duration, format_size, format_time
 from quiesce.v1.conditions_pb2 import CoordinatorStatus
+from quiesce.v1.jobs_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus, SpaceHolder
 from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_coordinator.health.conditions import Condition, Severity
@@ -35,7 +36,9 @@ from quiesce_coordinator.health.state import OBSERVER, ClockOffset, HealthState,
 from quiesce_coordinator.health.store_rules import check_stores, list_diverged_nodes
 from quiesce_coordinator.health.upkeep_rules import check_upkeep
 from quiesce_coordinator.health.window_rules import check_inventories, check_windows, format_run_command
+from quiesce_coordinator.jobs.backup.queue import is_requested
 from quiesce_coordinator.jobs.restore_texts import format_finish_command
+from quiesce_coordinator.jobs.results import build_job_error
 from quiesce_coordinator.policies.policies import (
     BackupPolicy,
     RunKind,
@@ -604,7 +607,7 @@ def _check_policies(state: HealthState) -> Iterator[Condition]:
         )
 
     for policy in state.policies:
-        yield from _check_backups(policy, state.now_ms)
+        yield from _check_backups(policy, state.backups, state.now_ms)
         if policy.spec.continuous_ms:
             yield from _check_archive(policy, state)
         yield from _check_copies(policy, state.upkeep, state.now_ms)
@@ -634,12 +637,13 @@ def compute_backup_deadline_ms(schedule: Schedule, since_ms: int) -> int:
     return due_ms + max_delay_ms - min(max_delay_ms // 2, _DELIVERY_MARGIN_MS)
 
 
-def _check_backups(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
+def _check_backups(policy: BackupPolicy, jobs: Sequence[Job], now_ms: int) -> Iterator[Condition]:
     """Yield conditions if a policy's newest snapshot is too old or does not exist, or if its last backup failed."""
     name = policy.spec.name
     backups = policy.backups
     schedule = policy.get_schedule(RunKind.BACKUP)
     failures = backups.table.failures
+    last_error = backups.last_error if failures else _find_failed_request(policy, jobs)
     # Count from the last success, so that pausing or rescheduling the policy does not clear the condition. Before
     # the first success, count from when the schedule started. After a restore, both times are 0.
     since_ms = backups.last_success_ms or backups.since_ms
@@ -672,13 +676,18 @@ def _check_backups(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
             command=format_run_command(policy),
             detail=f"A backup was due at {format_time(schedule.find_next_ms(since_ms))}",
         )
-    elif not backups.last_success_ms and not policy.paused and not failures and not policy.spec.continuous_ms:
+    elif (
+        not backups.last_success_ms
+        and not policy.paused
+        and not (failures or last_error)
+        and not policy.spec.continuous_ms
+    ):
         # Other conditions cover a paused policy, a failed backup, and continuous backup without a snapshot.
         summary = f"Policy {name} has no snapshot yet."
         remedy = "Run its first backup now."
         yield Condition(Kind.NO_SNAPSHOT, name, _WARNING, summary, remedy, command=format_run_command(policy))
 
-    if failures:
+    if failures or last_error:
         # A failure is only a warning until the automatic retries are used up.
         severity = _ERROR if failures > schedule.retry.attempts else _WARNING
         yield Condition(
@@ -688,8 +697,21 @@ def _check_backups(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
             f"The last backup of policy {name} failed.",
             "Fix the cause, then run the backup again.",
             command=format_run_command(policy),
-            detail=backups.last_error,
+            detail=last_error,
         )
+
+
+def _find_failed_request(policy: BackupPolicy, jobs: Sequence[Job]) -> str:
+    """Return the error of a policy's last backup if a caller requested it and it failed. `jobs` is newest first.
+
+    Such failures are not counted in the policy, because they must not use up the retries of its schedule.
+    """
+    for job in jobs:
+        if job.policy == policy.spec.name and job.state in (JOB_STATE_SUCCEEDED, JOB_STATE_FAILED):
+            is_failed_request = job.state == JOB_STATE_FAILED and is_requested(job)
+            is_recent = job.ended_ms >= policy.backups.since_ms
+            return build_job_error(job).message() if is_failed_request and is_recent else ""
+    return ""
 
 
 def _check_paused_policies(state: HealthState) -> Iterator[Condition]:

@@ -24,7 +24,7 @@ _SIZE_ERROR_PERCENT = 90
 def format_run_command(policy: BackupPolicy) -> str:
     """Return the shell command that runs a policy's backup now, after resuming the policy if necessary."""
     resume = f"quiesce policies update {policy.spec.name} --resume && " if policy.paused else ""
-    return f"{resume}quiesce policies run {policy.spec.name} --wait"
+    return f"{resume}quiesce backup --policy {policy.spec.name}"
 
 
 def _format_accept_command(repository: str) -> str:

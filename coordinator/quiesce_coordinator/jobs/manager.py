@@ -5,7 +5,8 @@ creates a `JobRunner` for each running job, and the runner calls the `JobHandler
 
 **Takeover.** An orphan is a job that is stored as running, but has no runner on the leader. The leader increments its
 `attempts`, in the same transaction as a renewal of the leader lease, and runs it again. This fences the previous
-runner, whose next write fails with a version conflict.
+runner, whose next write fails with a version conflict. A queued job is taken over in the same way, but it has not
+begun an attempt yet.
 
 **Idempotency.** A request that repeats an earlier request id returns the job that the first request started.
 """
@@ -23,12 +24,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 import structlog
 
 from quiesce import reasons
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import InvalidRequest, JobTakenOver, QuiesceError, Unavailable, WrongCluster, is_error
 from quiesce.limits import REQUEST_ID_CHARACTERS
 from quiesce.text import clock_ms
-from quiesce.v1.jobs_pb2 import JOB_KIND_UNSPECIFIED, JOB_STATE_RUNNING, Job, JobKind
+from quiesce.v1.jobs_pb2 import JOB_KIND_UNSPECIFIED, JOB_STATE_QUEUED, JOB_STATE_RUNNING, Job, JobKind
 from quiesce_coordinator.cluster_state.documents import StoredDocument, retry_on_conflict
-from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
+from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.cluster_state.leadership import Leadership
 from quiesce_coordinator.jobs.runner import JobRunner, append_event
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Slot
@@ -58,7 +60,7 @@ class JobHandler(abc.ABC):
 
     @abc.abstractmethod
     def admit(self, job: Job, jobs: Sequence[Job]) -> None:
-        """Raise an error if a new job cannot run now. `jobs` lists the other jobs of its kind, newest first."""
+        """Accept a new job, mark it as queued, or raise an error. `jobs` lists the others of its kind, newest first."""
 
     def hold_resources(self, job: Job, resources: contextlib.ExitStack) -> None:  # noqa: B027 - it is optional
         """Acquire the local resources that a job needs, and add them to `resources`. Must not reject a takeover."""
@@ -165,13 +167,19 @@ class JobManager:
             # Copy the ids first, so that a local job that finishes during the read is not mistaken for an orphan.
             own_ids = set(self._runners)
             entries = await handler.store.list_newest_first()
-            for entry in entries:
-                if is_running(entry.value) and entry.value.id not in own_ids:
-                    job = copy.deepcopy(entry.value)
+            orphans = [
+                entry for entry in reversed(entries) if is_unfinished(entry.value) and entry.value.id not in own_ids
+            ]
+            # Start the running jobs first, so that a queued job does not take their turn.
+            for orphan in sorted(orphans, key=lambda entry: entry.value.state == JOB_STATE_QUEUED):
+                job = copy.deepcopy(orphan.value)
+                if job.state == JOB_STATE_QUEUED:
+                    append_event(job, "a coordinator took over the job")
+                else:
                     job.attempts += 1
                     append_event(job, f"a coordinator took over the job and started attempt {job.attempts}")
-                    await self._record_and_run(job, orphan=entry)
-                    log.warning("continuing an interrupted job", job=job.id, step=job.step)
+                await self._record_and_run(job, orphan=orphan)
+                log.warning("continuing an interrupted job", job=job.id, step=job.step)
             await handler.store.prune(entries)
             return [entry.value for entry in entries]
 
@@ -181,8 +189,7 @@ class JobManager:
     async def start(self, job: Job) -> str:
         """Validate and store a new job, start it in the background, and return its id.
 
-        If the request repeats an earlier one, return the id of the existing job instead. A job that is passed in with
-        a final state is only stored, which lets the scheduler record a backup that failed before it could start.
+        If the request repeats an earlier one, return the id of the existing job instead.
 
         Raises:
             RequestIdReused: a different request has the same id.
@@ -211,11 +218,10 @@ class JobManager:
             # Check again under the lock, in case the same request arrived concurrently.
             if earlier_id := _find_repeated_request(job, jobs):
                 return earlier_id
-            # Raises if the new job conflicts with the existing ones.
-            handler.admit(job, jobs)
-            job.state = job.state or JOB_STATE_RUNNING
-            job.started_ms = job.ended_ms or clock_ms()
+            job.state = JOB_STATE_RUNNING
+            job.started_ms = clock_ms()
             job.attempts = 1
+            handler.admit(job, jobs)
             await self._record_and_run(job, orphan=None)
         return job.id
 
@@ -234,10 +240,9 @@ class JobManager:
                 # The write may have been applied anyway, which would leave a running job without a runner.
                 self._may_have_orphans.set()
                 raise
-            if is_running(job):
-                # If `_abandon_jobs` ran during the write, nothing would ever stop a runner that starts now.
-                self._raise_unless_leading()
-                self._start_runner(handler, document, resources.pop_all())
+            # If `_abandon_jobs` ran during the write, nothing would ever stop a runner that starts now.
+            self._raise_unless_leading()
+            self._start_runner(handler, document, resources.pop_all())
 
     def _raise_unless_leading(self) -> None:
         if self._is_stopping or not self._is_leading:
@@ -255,7 +260,7 @@ class JobManager:
             del self._runners[runner.job.id]
             runner.feed.close()
             resources.close()
-            if is_running(runner.visible_job):
+            if is_unfinished(runner.visible_job):
                 # The runner stopped early, for example because another coordinator took the job over. That coordinator
                 # may have lost the leadership again, so look for running jobs that have no runner (orphans).
                 self._may_have_orphans.set()
@@ -317,7 +322,7 @@ class JobManager:
         return sorted(jobs, key=lambda job: job.started_ms, reverse=True)
 
     def _get_current_state(self, stored_job: Job) -> Job:
-        if is_running(stored_job):
+        if is_unfinished(stored_job):
             if runner := self.find_runner(stored_job.id):
                 return runner.visible_job
             # This may be an orphan, because a write whose response was lost can be applied at any later time.
@@ -343,7 +348,7 @@ class JobManager:
             CoordinatorNotLeader, JobTakenOver, Unavailable: the job is still running, but not on this coordinator.
         """
         job = await self.find_job(job_id)
-        if is_running(job) and self.find_runner(job_id) is None:
+        if is_unfinished(job) and self.find_runner(job_id) is None:
             # The job runs elsewhere, or its coordinator stopped. If this coordinator is the leader, take it over now.
             await self.wait_ready()
             with await self._lock_starts(job.kind):
@@ -359,7 +364,7 @@ class JobManager:
         else:
             yield job
 
-        if is_running(job):
+        if is_unfinished(job):
             # Raise an error, because the caller would interpret a normal end of the stream as a finished job.
             self._raise_unless_leading()
             raise JobTakenOver(job_id=job_id)

@@ -16,12 +16,13 @@ from typing import Any, TypeVar
 
 import structlog
 
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import DeadlineExceeded, JobTakenOver, QuiesceError, StaleVersion, UnknownRecord
 from quiesce.text import clock_ms
 from quiesce.v1.jobs_pb2 import Job, JobState, StepProgress
 from quiesce.v1.node_pb2 import RepositoryWait
 from quiesce_coordinator.cluster_state.documents import StoredDocument
-from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
+from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.jobs.feed import ProgressFeed
 from quiesce_coordinator.jobs.progress import ProgressEstimator, get_current_step
 from quiesce_coordinator.jobs.results import build_failure
@@ -128,7 +129,7 @@ class JobRunner:
 
     def cancel(self, reason: str) -> None:
         """Request cancellation. The job may still succeed if it is nearly finished."""
-        if is_running(self.job) and not self.job.cancelling:
+        if is_unfinished(self.job) and not self.job.cancelling:
             self.job.cancelling = True
             self.cancellation.set_result(reason)
             self.add_event(f"cancelled: {reason}")
@@ -177,7 +178,7 @@ class JobRunner:
         return self._repository_wait is not None
 
     def _publish_state(self) -> None:
-        if is_running(self.job):
+        if is_unfinished(self.job):
             self.visible_job = copy.deepcopy(self.job)
             if self._step_progress is not None:
                 self.visible_job.progress.CopyFrom(self._step_progress)
@@ -216,7 +217,7 @@ class JobRunner:
         Raises:
             JobTakenOver: another coordinator modified the stored job.
         """
-        while is_running(self.document.value):
+        while is_unfinished(self.document.value):
             await self._write_pending.wait()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_SAVE_DELAY_S):

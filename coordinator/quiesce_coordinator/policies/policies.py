@@ -15,7 +15,7 @@ from zoneinfo import ZoneInfo
 from quiesce.text import DAY_MS, format_time
 from quiesce.v1.changes_pb2 import Replication
 from quiesce.v1.policies_pb2 import PolicySpec
-from quiesce_coordinator.policies.spec import build_schedule, list_repository_names
+from quiesce_coordinator.policies.spec import build_schedule, list_changed_fields, list_repository_names
 from quiesce_coordinator.policies.timetable import (
     CancelRun,
     RaiseAlarm,
@@ -98,6 +98,8 @@ class BackupPolicy:
     # The latest snapshot that a backup wrote to the policy's first repository.
     last_snapshot_id: str = ""
     copies: tuple[CopyState, ...] = ()
+    # The lease epoch of the latest successful backup that is recorded here. Unlike times, epochs never go backwards.
+    last_epoch: int = 0
 
     @classmethod
     def from_spec(cls, spec: PolicySpec, now_ms: int) -> BackupPolicy:
@@ -188,10 +190,10 @@ class BackupPolicy:
         due_ms = self.get_schedule(kind).find_next_ms(max(runs.last_success_ms, runs.since_ms))
         return max(0, now_ms - due_ms)
 
-    def with_spec(self, spec: PolicySpec, now_ms: int, changed_fields: str) -> BackupPolicy:
+    def with_spec(self, spec: PolicySpec, now_ms: int) -> BackupPolicy:
         """Return the policy with new settings, keeping its event log and any running job.
 
-        A changed schedule restarts at `now_ms`, so earlier times do not count as missed. `changed_fields` is logged.
+        A changed schedule restarts at `now_ms`, so earlier times do not count as missed.
         """
         backups = self.backups
         drills = self.drills
@@ -208,7 +210,11 @@ class BackupPolicy:
         # Drills use the newest snapshot in the first repository. A new first repository has none yet.
         last_snapshot_id = self.last_snapshot_id if spec.repository == self.spec.repository else ""
         policy = replace(self, spec=spec, backups=backups, drills=drills, last_snapshot_id=last_snapshot_id)
-        return policy.with_event(now_ms, f"changed: {changed_fields}")
+        return policy.with_event(now_ms, f"changed: {', '.join(list_changed_fields(self.spec, spec))}")
+
+    def with_paused(self, paused: bool, now_ms: int) -> BackupPolicy:
+        """Return the policy paused or resumed."""
+        return self.pause(now_ms) if paused else self.resume(now_ms)
 
     def pause(self, now_ms: int) -> BackupPolicy:
         """Return the policy with its schedule stopped. A running backup continues."""
@@ -223,12 +229,12 @@ class BackupPolicy:
         backups = replace(self.backups, table=self.backups.table.resume(now_ms), since_ms=now_ms)
         return replace(self, backups=backups, drills=drills).with_event(now_ms, "resumed")
 
-    def reset_for_restored_cluster(self) -> BackupPolicy:
+    def reset_for_restored_cluster(self, cause: str = "restored with the cluster and paused") -> BackupPolicy:
         """Return the policy as a restored cluster should receive it: paused, and without any run history.
 
         Otherwise the restored cluster would write to the repositories of the original cluster, and delete from them.
         """
-        text = "restored with the cluster and paused. Check the policy's repositories, then resume it"
+        text = f"{cause}. Check the policy's repositories, then resume it"
         return BackupPolicy(
             self.spec,
             PolicyRuns(Timetable(decided_ms=0, paused=True)),

@@ -57,7 +57,7 @@ class RetentionCandidate:
     databases: frozenset[str] | None = None
     # The index of its log position, or 0 if it comes from another cluster's log.
     log_index: int = 0
-    # Whether it was created by `quiesce policies run` rather than by the schedule.
+    # Whether a caller or the coordinator requested it, rather than the schedule.
     manual: bool = False
     # The repositories to which it has not been copied yet.
     pending_copies: tuple[str, ...] = ()

@@ -8,12 +8,13 @@ from __future__ import annotations
 import copy
 import math
 import re
+from collections.abc import Iterator
 from typing import Any
 
 from google.protobuf import json_format
 
 from quiesce.errors import InvalidRequest
-from quiesce.text import DAY_MS, format_exact_duration
+from quiesce.text import DAY_MS, MAX_DURATION_MS, format_exact_duration
 from quiesce.v1 import backup_job_pb2, policies_pb2
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.policies.retention import PERIOD_RULES, keeps_all
@@ -45,8 +46,6 @@ def normalize_spec(requested: PolicySpec) -> PolicySpec:
     spec.drain = spec.drain or backup_job_pb2.DRAIN_AUTO
 
     repositories = list_repository_names(spec)
-    if spec.drain not in backup_job_pb2.Drain.values():
-        raise InvalidRequest(detail=f"this coordinator does not support the `drain` value {spec.drain}")
     if not is_policy_name(spec.name):
         detail = f"`{spec.name}` is not a valid policy name; use 1 to 64 letters, digits, `_` and `-`"
         raise InvalidRequest(detail=detail)
@@ -74,17 +73,47 @@ def normalize_spec(requested: PolicySpec) -> PolicySpec:
     return spec
 
 
+def check_new_spec(spec: PolicySpec) -> None:
+    """Apply the rules that normalized settings must meet to be saved. Raises InvalidRequest.
+
+    They are not part of `normalize_spec`, because policies that were stored before a rule existed must stay readable.
+    """
+    if spec.retention.minimum > 1 and keeps_all(spec.retention):
+        raise InvalidRequest(
+            detail=f"keeping at least {spec.retention.minimum} snapshots has no effect without another retention rule, "
+            "because all snapshots are kept. Add a rule such as --keep-last 7"
+        )
+    for name, period_ms in (("within", spec.retention.within_ms), ("continuous", spec.continuous_ms)):
+        if period_ms > MAX_DURATION_MS:
+            raise InvalidRequest(detail=f"`{name}` must be at most {format_exact_duration(MAX_DURATION_MS)}")
+
+
+def list_changed_fields(old: Any, new: Any) -> Iterator[str]:
+    """Yield the paths of the fields in which two messages differ, such as `schedule.cron`."""
+    for field in new.DESCRIPTOR.fields:
+        old_value = getattr(old, field.name)
+        new_value = getattr(new, field.name)
+        if old_value == new_value:
+            continue
+        if field.message_type is None or field.is_repeated:
+            yield field.name
+        else:
+            yield from (f"{field.name}.{path}" for path in list_changed_fields(old_value, new_value))
+
+
 def _normalize_schedule(schedule: policies_pb2.Schedule, zone: str, *, retries: int) -> None:
     """Fill in a schedule's defaults in place, and validate it. `zone` and `retries` apply if it sets none."""
     schedule.zone = schedule.zone or zone
     schedule.retry_pause_ms = schedule.retry_pause_ms or _DEFAULT_RETRY_PAUSE_MS
     if not schedule.HasField("retries"):
         schedule.retries = retries
-    if schedule.overlap not in (policies_pb2.OVERLAP_WAIT, policies_pb2.OVERLAP_CANCEL):
-        schedule.overlap = policies_pb2.OVERLAP_SKIP
-    if schedule.missed != policies_pb2.MISSED_SKIP:
-        schedule.missed = policies_pb2.MISSED_RUN_ONCE
+    schedule.overlap = schedule.overlap or policies_pb2.OVERLAP_SKIP
+    schedule.missed = schedule.missed or policies_pb2.MISSED_RUN_ONCE
 
+    if schedule.overlap not in policies_pb2.Overlap.values():
+        raise InvalidRequest(detail=f"this coordinator does not support the `overlap` value {schedule.overlap}")
+    if schedule.missed not in policies_pb2.Missed.values():
+        raise InvalidRequest(detail=f"this coordinator does not support the `missed` value {schedule.missed}")
     if not schedule.cron and not schedule.every_ms:
         raise InvalidRequest(detail="a schedule needs either a cron expression or an interval")
     if schedule.retries > _MAX_RETRIES:

@@ -10,7 +10,6 @@ import msgspec
 from google.protobuf.json_format import MessageToDict
 
 from quiesce import reasons
-from quiesce.errors import DuplicateKey, InvalidRequest
 from quiesce_coordinator.cluster_state.documents import (
     ConfirmedDocumentStore,
     DocumentClass,
@@ -51,25 +50,11 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
         policy = find_continuous_policy(await self.load_policies())
         return policy is not None and policy.paused
 
-    async def add_policy(self, policy: BackupPolicy) -> None:
-        """Write a new policy.
-
-        Raises:
-            PolicyExists: a policy with this name exists.
-            InvalidRequest: the cluster has `MAX_POLICIES` policies already.
-        """
+    async def put_all(self, changes: Sequence[tuple[StoredDocument[BackupPolicy] | None, BackupPolicy]]) -> None:
+        """Create and change several policies in one transaction."""
         await self.ensure_class()
-        if len(await self.load_all()) >= MAX_POLICIES:
-            raise InvalidRequest(detail=f"the limit of {MAX_POLICIES} policies has been reached; delete a policy first")
-        try:
-            await self.create(policy)
-        except DuplicateKey:
-            raise reasons.policy_exists(policy=policy.spec.name) from None
+        await super().put_all(changes)
         self.changed.set()
-
-    async def check_database(self, name: str) -> None:
-        """Raise UnknownDatabase if the cluster has no database with this name."""
-        await self._client.raw.get_definition(name)
 
     async def list_policies(self) -> list[StoredDocument[BackupPolicy]]:
         """Return all policies, sorted by name."""

@@ -114,9 +114,9 @@ class Timetable:
     waiting_ms: int = 0
     retry_at_ms: int = 0
     paused: bool = False
-    # Whether an operator started the latest run.
+    # Whether the latest run was started outside the schedule.
     manual: bool = False
-    # Whether an operator requested the queued run.
+    # Whether the queued run was requested outside the schedule.
     waiting_manual: bool = False
 
     def compute_wake_ms(self, schedule: Schedule) -> int | None:
@@ -216,7 +216,7 @@ def _handle_due_run(table: Timetable, schedule: Schedule, due_ms: int) -> tuple[
     decisions: list[ScheduleDecision] = []
     if table.waiting_ms:
         decisions.append(SkipRuns(table.waiting_ms, table.waiting_ms, "a later run replaced it in the queue"))
-    elif schedule.overlap == OVERLAP_CANCEL:
+    if schedule.overlap == OVERLAP_CANCEL:
         decisions.append(CancelRun("the next run is due"))
     return replace(table, waiting_ms=due_ms, waiting_manual=False), decisions
 

@@ -104,8 +104,8 @@ class Lane(Enum):
     UPKEEP = auto()
     # Drills, recoveries and verifications. Like backups and upkeep, they keep retrying during an outage.
     JOBS = auto()
-    # Scheduled backups that are waiting for an outage to end.
-    SCHEDULES = auto()
+    # Backups that are waiting for an outage to end before they join the queue.
+    WAITING_BACKUPS = auto()
     # Short operator commands.
     REQUESTS = auto()
     # Users who read records from snapshots.
@@ -119,12 +119,10 @@ class Lane(Enum):
 class SnapshotOrigin(NamedTuple):
     """The fields that the coordinator adds to a draft manifest: what started the backup, and when it was taken."""
 
-    policy: str = ""
-    manual_run: bool = False
     # Wall-clock time in Unix milliseconds, or 0 if unknown. The draft's log time stays ahead after a clock error.
     taken_ms: int = 0
-    # The manifest fields that identify the snapshot's lineage.
-    lineage_fields: Mapping[str, object] = {}
+    # The manifest fields that identify the snapshot's request and its lineage.
+    manifest_fields: Mapping[str, object] = {}
 
 
 class _Inspection(NamedTuple):
@@ -207,7 +205,7 @@ class RepositoryHandle:
         self._lane = lane
         # Retention can also be started by an operator, who should not have to wait through an outage.
         is_own_upkeep = lane is Lane.UPKEEP and PRINCIPAL.get() == OWN_WORK
-        self._outlasts_outages = is_own_upkeep or lane in (Lane.BACKUP, Lane.JOBS, Lane.SCHEDULES)
+        self._outlasts_outages = is_own_upkeep or lane in (Lane.BACKUP, Lane.JOBS, Lane.WAITING_BACKUPS)
 
     @property
     def name(self) -> str:
@@ -371,7 +369,7 @@ class RepositoryHandle:
         """
         if is_bucket_address(self.location):
             try:
-                await self.in_lane(Lane.SCHEDULES).read_protection()
+                await self.in_lane(Lane.WAITING_BACKUPS).read_protection()
             except QuiesceError as error:
                 if isinstance(error, RepositoryUnreachable):
                     return error
@@ -503,7 +501,7 @@ class RepositoryHandle:
             epoch: the epoch of the backup's lease, which the draft must match.
             impact: information about the backup job, which is stored in the manifest as it is.
             replica_content_ids: the content id that each replica reported, by node id.
-            origin: the snapshot's policy, time and lineage.
+            origin: the snapshot's request, time and lineage.
             on_progress: called from another thread after each repository operation.
 
         Raises:
@@ -521,7 +519,7 @@ class RepositoryHandle:
             clock if `taken_ms` is known, because the Raft log's time stays ahead after a clock error. The log time is
             stored separately, because it links the snapshot to the archive.
             """
-            manifest = msgspec.structs.replace(decode_draft(draft), **origin.lineage_fields)
+            manifest = msgspec.structs.replace(decode_draft(draft), **origin.manifest_fields)
             position = manifest.log_position
             if position.epoch != epoch:
                 raise LeaseLost(epoch=position.epoch)
@@ -535,8 +533,6 @@ class RepositoryHandle:
                 checkpoint_log_time_ms=position.time_ms,
                 impact=dict(impact),
                 replica_content_ids=content_ids or None,
-                policy=origin.policy,
-                manual_run=origin.manual_run,
                 policies=policies,
                 authority_fingerprints=self._owner.list_authority_fingerprints(),
             )

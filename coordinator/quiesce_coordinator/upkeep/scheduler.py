@@ -4,43 +4,52 @@ A "run" is one backup or drill of a policy. The policy's `Timetable` decides whe
 stores that decision in the cluster, together with the run's job id, before it acts. After a crash, the next coordinator
 looks up that job and starts it if it does not exist. Job ids are unique in the cluster, so two coordinators cannot
 start the same run.
+
+A caller can also request a backup with a policy. Such a job is no run of the timetable, so it is not retried, and it
+never causes a scheduled run to be skipped. The scheduler only records its snapshot, for copies and retention.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
-import time
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import NamedTuple
 
 import structlog
 
 from quiesce import reasons
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import (
     DuplicateKey,
-    LeaseInUse,
     QuiesceError,
-    RepositoryUnusable,
     StaleVersion,
     UnknownRecord,
     UnknownSnapshot,
     is_error,
 )
-from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.text import clock_ms
+from quiesce.v1.backup_job_pb2 import TRIGGER_COORDINATOR, TRIGGER_SCHEDULE, CreateBackupRequest
 from quiesce.v1.drills_pb2 import RunDrillRequest
-from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL, JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED
+from quiesce.v1.jobs_pb2 import (
+    JOB_KIND_BACKUP,
+    JOB_KIND_DRILL,
+    JOB_STATE_CANCELLED,
+    JOB_STATE_QUEUED,
+    JOB_STATE_SUCCEEDED,
+    Job,
+)
+from quiesce.v1.policies_pb2 import OVERLAP_WAIT
 from quiesce_coordinator.cluster_state.documents import StoredDocument
-from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.jobs.backup.backup_handler import build_backup_job
+from quiesce_coordinator.jobs.backup.queue import is_requested
 from quiesce_coordinator.jobs.drill.drill_handler import build_drill_job
 from quiesce_coordinator.jobs.manager import JobManager
-from quiesce_coordinator.jobs.results import build_failure, build_job_error
-from quiesce_coordinator.jobs.runner import end_job
+from quiesce_coordinator.jobs.results import build_job_error
 from quiesce_coordinator.policies.policies import BackupPolicy, PolicyRuns, RunKind
-from quiesce_coordinator.policies.timetable import CancelRun, RaiseAlarm, ScheduleDecision, Timetable
+from quiesce_coordinator.policies.timetable import CancelRun, RaiseAlarm, Schedule, ScheduleDecision, Timetable
 from quiesce_coordinator.upkeep.queue import UpkeepContext, run_periodically
+from quiesce_core.server.system_cache import share_validation
 
 log = structlog.get_logger("scheduler")
 
@@ -48,20 +57,11 @@ log = structlog.get_logger("scheduler")
 MAX_PAUSE_S = 30.0
 # The pause if a run cannot start yet or the cluster is unreachable.
 RETRY_PAUSE_S = 5.0
-# If a repository takes longer than this to respond, the scheduler moves on to the other policies.
-_REPOSITORY_WAIT_S = 0.5
 PolicyEntry = StoredDocument[BackupPolicy]
 
 
-class _RepositoryProbe(NamedTuple):
-    """The task that checks whether a repository responds before the backup `run_id` starts."""
-
-    run_id: str
-    task: asyncio.Task[RepositoryUnusable | None]
-
-
 class Scheduler:
-    """Starts the scheduled and manual runs of all policies.
+    """Starts the runs of all policies.
 
     `report_snapshot` is called with the policy name and the id of each new snapshot, possibly more than once.
     Methods that return a float return the seconds until the next check is needed.
@@ -73,11 +73,7 @@ class Scheduler:
         self._clock = context.clock
         self._jobs = jobs
         self._report_snapshot = report_snapshot
-        # The latest probe, by policy name and repository address.
-        self._probes: dict[tuple[str, str], _RepositoryProbe] = {}
         self._wake_event = asyncio.Event()
-        # When this coordinator last started each policy's backup, on the monotonic clock.
-        self._started_s: dict[str, float] = {}
         jobs.add_end_listener(lambda _: self.wake())
 
     def wake(self) -> None:
@@ -96,17 +92,22 @@ class Scheduler:
             QuiesceError: the cluster is unreachable.
         """
         wait_s = MAX_PAUSE_S
-        entries = await self._policies.list_policies()
-        # Only one backup runs at a time, so begin with the policy that has waited longest. Otherwise, a policy with
-        # slow backups could be due again after each run and starve the others.
-        for entry in sorted(entries, key=lambda entry: self._started_s.get(entry.value.spec.name, -math.inf)):
-            for kind in RunKind:
-                try:
+        with share_validation():
+            entries = await self._policies.list_policies()
+            jobs = await self._jobs.list_jobs(JOB_KIND_BACKUP) if entries else []
+        requested_jobs = defaultdict[str, list[Job]](list)
+        for job in jobs:
+            if is_requested(job) and job.state == JOB_STATE_SUCCEEDED:
+                requested_jobs[job.policy].append(job)
+
+        for entry in entries:
+            try:
+                await self._record_requested_snapshots(entry, requested_jobs[entry.value.spec.name])
+                for kind in RunKind:
                     wait_s = min(wait_s, await self._check_policy(entry, kind))
-                except (StaleVersion, UnknownRecord):
-                    # The policy was modified or deleted concurrently.
-                    wait_s = min(wait_s, RETRY_PAUSE_S)
-                    break
+            except (StaleVersion, UnknownRecord):
+                # The policy was modified or deleted concurrently.
+                wait_s = min(wait_s, RETRY_PAUSE_S)
         return max(0.0, wait_s)
 
     def check_can_wake(self) -> None:
@@ -117,10 +118,15 @@ class Scheduler:
         """
         self._jobs.check_no_other_leader()
 
-    async def start_manual_backup(self, policy_name: str, reason: str = "") -> BackupPolicy:
-        """Start a manual backup. If the policy is already running a backup, the new one is queued behind it.
+    async def find_last_epoch(self) -> int:
+        """Return the `last_epoch` for a new policy, so that it ignores the jobs of an earlier one with its name."""
+        jobs = await self._jobs.list_jobs(JOB_KIND_BACKUP)
+        return max((job.backup.epoch for job in jobs if job.state == JOB_STATE_SUCCEEDED), default=0)
 
-        `reason` is added to the policy's event log.
+    async def start_extra_backup(self, policy_name: str, reason: str) -> None:
+        """Start a backup that the coordinator needs. Like a scheduled one, it is retried and can raise the alarm.
+
+        If the policy is already running a backup, the new one follows it. `reason` is added to the policy's event log.
 
         Raises:
             UnknownPolicy: no policy has this name.
@@ -130,14 +136,12 @@ class Scheduler:
         now_ms = self._clock()
 
         def add_manual_run(policy: BackupPolicy) -> BackupPolicy:
-            if reason:
-                policy = policy.with_event(now_ms, reason)
+            policy = policy.with_event(now_ms, reason)
             table, decisions = policy.backups.table.start_manual_run(now_ms)
             return policy.apply_decisions(RunKind.BACKUP, table, decisions, now_ms)
 
-        entry = await self._policies.update_policy(policy_name, add_manual_run)
+        await self._policies.update_policy(policy_name, add_manual_run)
         self.wake()
-        return entry.value
 
     async def start_manual_drill(self, policy_name: str) -> str:
         """Record a manual restore drill in the policy, wake the scheduler to start it, and return the drill's id.
@@ -167,6 +171,35 @@ class Scheduler:
         self.wake()
         return entry.value.drills.run_id if entry.value.drills else ""
 
+    async def _record_requested_snapshots(self, entry: PolicyEntry, jobs: Sequence[Job]) -> None:
+        """Record the snapshots of the successful `jobs` that callers requested with a policy, unless already done."""
+        policy = entry.value
+        for job in sorted(jobs, key=lambda job: job.backup.epoch):
+            if job.backup.epoch > policy.last_epoch:
+                policy = self._add_snapshot(policy, job)
+                # The snapshot ends an alarm, because it proves that the policy's backups work again.
+                policy = policy.with_runs(RunKind.BACKUP, table=replace(policy.backups.table, failures=0))
+        if policy is not entry.value:
+            await self._policies.compare_and_set(entry, policy)
+
+    def _add_snapshot(self, policy: BackupPolicy, job: Job) -> BackupPolicy:
+        """Return the policy with the snapshot of a successful backup. Storing it starts the copies and retention."""
+        event = f"snapshot {job.snapshot_id} published"
+        if is_requested(job):
+            event += f", as requested by {job.backup.requested_by}"
+        policy = policy.with_event(self._clock(), event).with_runs(RunKind.BACKUP, last_error="")
+        if job.backup.epoch < policy.last_epoch:
+            return policy
+
+        # Send the heartbeat before storing the result, so that a crash in between repeats it instead of losing it.
+        self._report_snapshot(policy.spec.name, job.snapshot_id)
+        policy = replace(policy.with_runs(RunKind.BACKUP, last_success_ms=job.ended_ms), last_epoch=job.backup.epoch)
+        # The policy's repository may have changed during the backup. An unknown name must not raise here, because
+        # that would stop the other policies too. It fails the next run instead.
+        if job.repository == self._repositories.find_location(policy.spec.repository):
+            policy = replace(policy, last_snapshot_id=job.snapshot_id)
+        return policy
+
     async def _check_policy(self, entry: PolicyEntry, kind: RunKind) -> float:
         """Record the result of a finished run, and start a run that is due. Return the seconds until the next check."""
         wait_s = MAX_PAUSE_S
@@ -179,12 +212,28 @@ class Scheduler:
         if runs is None or not entry.value.is_scheduled(kind):
             return wait_s
         schedule = entry.value.get_schedule(kind)
+        if kind is RunKind.BACKUP and self._is_late_because_of_queue(runs, schedule):
+            schedule = replace(schedule, overlap=OVERLAP_WAIT)
         table, decisions = runs.table.tick(schedule, self._clock())
         if table != runs.table:
             wait_s = min(wait_s, await self._apply_decisions(entry, kind, table, decisions))
             runs = entry.value.get_runs(kind) or runs
         wake_ms = runs.table.compute_wake_ms(schedule)
         return wait_s if wake_ms is None else min(wait_s, (wake_ms - self._clock()) / 1000)
+
+    def _is_late_because_of_queue(self, runs: PolicyRuns, schedule: Schedule) -> bool:
+        """Return whether the current backup would not overlap the next one if it had not waited for other backups.
+
+        In that case, neither of the two runs may be skipped or cancelled, or callers could cost the policy a run.
+        """
+        runner = self._jobs.find_runner(runs.run_id) if runs.table.running else None
+        if runner is None:
+            return False
+        job = runner.job
+        if job.state == JOB_STATE_QUEUED:
+            return True
+        interval_ms = schedule.find_next_ms(runs.table.moment_ms) - runs.table.moment_ms
+        return job.started_ms > job.backup.requested_ms and clock_ms() - job.started_ms < interval_ms
 
     async def _apply_decisions(
         self, entry: PolicyEntry, kind: RunKind, table: Timetable, decisions: list[ScheduleDecision]
@@ -227,7 +276,7 @@ class Scheduler:
             if not is_error(error, reasons.unknown_job):
                 raise
             return await self._start_run(entry, kind)
-        if is_running(job):
+        if is_unfinished(job):
             return MAX_PAUSE_S
 
         is_cancelled = job.state == JOB_STATE_CANCELLED
@@ -237,17 +286,11 @@ class Scheduler:
         if job.state != JOB_STATE_SUCCEEDED:
             return await self._record_failure(entry, kind, build_job_error(job), interrupted=is_cancelled)
 
-        policy = entry.value.with_runs(kind, last_success_ms=job.ended_ms, last_error="")
-        outcome = "is verified"
         if kind is RunKind.BACKUP:
-            outcome = "published"
-            # Send the heartbeat before storing the result, so that a crash in between repeats it instead of losing it.
-            self._report_snapshot(policy.spec.name, job.snapshot_id)
-            # The policy's repository may have changed during the backup. An unknown name must not raise here, because
-            # that would stop the other policies too. It fails the next run instead.
-            if job.repository == self._repositories.find_location(policy.spec.repository):
-                policy = replace(policy, last_snapshot_id=job.snapshot_id)
-        entry.value = policy.with_event(self._clock(), f"snapshot {job.snapshot_id} {outcome}")
+            entry.value = self._add_snapshot(entry.value, job)
+        else:
+            policy = entry.value.with_runs(kind, last_success_ms=job.ended_ms, last_error="")
+            entry.value = policy.with_event(self._clock(), f"snapshot {job.snapshot_id} is verified")
         return await self._end_run(entry, kind, succeeded=True)
 
     async def _record_failure(
@@ -300,14 +343,9 @@ class Scheduler:
             # Another coordinator has started this run.
             return RETRY_PAUSE_S
         except QuiesceError as error:
-            if not is_error(error, LeaseInUse, reasons.drill_running) and not error.retryable:
+            if not is_error(error, reasons.drill_running) and not error.retryable:
                 return await self._record_failure(entry, kind, error)
-            if isinstance(error, LeaseInUse):
-                # Omit the owner's current step, so that the text stays the same and is recorded only once.
-                event = f"the {kind} is waiting for {error.fields['owner']}"
-            else:
-                event = f"the {kind} is waiting to start: {error.message()}"
-            waiting = policy.with_event(self._clock(), event)
+            waiting = policy.with_event(self._clock(), f"the {kind} is waiting to start: {error.message()}")
             # `with_event` returns the same object for a repeated event, which saves a write.
             if waiting is not policy:
                 await self._policies.compare_and_set(entry, waiting)
@@ -315,51 +353,11 @@ class Scheduler:
         return MAX_PAUSE_S
 
     async def _start_backup(self, policy: BackupPolicy) -> None:
-        """Start the job for a policy's pending backup, once a probe of its repository has finished.
-
-        Only one backup runs at a time, so without the probe, a hung repository would delay all other backups.
-        While the probe is running, do nothing: it wakes the scheduler when it is done. If the repository turns out
-        to be unresponsive, the job is stored as already failed, and the scheduler is woken to record that result.
-        """
-        spec = policy.spec
-        request = CreateBackupRequest(
-            repository=spec.repository,
-            databases=spec.databases,
-            rate_limit=spec.rate_limit,
-            lease_ms=spec.lease_ms,
-            drain=spec.drain,
-        )
         runs = policy.backups
-        probe = await self._get_or_start_probe(policy)
-        if not probe.done():
-            return
-
-        job = build_backup_job(request)
+        trigger = TRIGGER_COORDINATOR if runs.table.manual else TRIGGER_SCHEDULE
+        job = build_backup_job(CreateBackupRequest(policy=policy.spec.name), trigger=trigger)
         job.id = runs.run_id
-        job.policy = spec.name
-        job.backup.manual_run = runs.table.manual
-        if (stall := probe.result()) is not None:
-            end_job(job, build_failure(stall))
         await self._jobs.start(job)
-        self._started_s[spec.name] = time.monotonic()
-        if stall is not None:
-            self.wake()
-
-    async def _get_or_start_probe(self, policy: BackupPolicy) -> asyncio.Task[RepositoryUnusable | None]:
-        """Return the repository probe for the policy's pending backup, starting it if necessary.
-
-        Only one backup runs at a time, so a job that waited for a hung repository would delay all other backups.
-        """
-        repository = self._repositories.get(policy.spec.repository)
-        key = (policy.spec.name, repository.location)
-        run_id = policy.backups.run_id
-        if key not in self._probes or self._probes[key].run_id != run_id:
-            task = asyncio.create_task(repository.find_stall())
-            self._probes[key] = _RepositoryProbe(run_id, task)
-            done, _pending = await asyncio.wait([task], timeout=_REPOSITORY_WAIT_S)
-            if not done:
-                task.add_done_callback(lambda _: self.wake())
-        return self._probes[key].task
 
     async def _start_drill(self, policy: BackupPolicy) -> None:
         spec = policy.spec

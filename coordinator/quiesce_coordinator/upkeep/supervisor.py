@@ -130,7 +130,6 @@ class ArchiveSupervisor:
         Enabling it first guarantees that the change log captures every write made after the request returns.
 
         Raises:
-            ContinuousPolicyExists: another policy has continuous backup.
             CoordinatorNotLeader: another coordinator is the leader.
         """
         if not spec.continuous_ms:
@@ -138,10 +137,7 @@ class ArchiveSupervisor:
             return
         self._leadership.check_is_leader()
         async with self._switch_lock:
-            other = await self._load_policy()
-            if other is not None and other.spec.name != spec.name:
-                raise reasons.continuous_policy_exists(policy=other.spec.name)
-            if other is None:
+            if await self._load_policy() is None:
                 # Store the archive state first. After a crash, it tells the next leader to disable the change log.
                 await self._load_or_begin_state(spec)
                 await self._client.admin.set_change_log(enabled=True)

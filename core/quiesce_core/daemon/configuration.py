@@ -17,7 +17,7 @@ import click
 
 from quiesce.addresses import is_loopback
 from quiesce.errors import InvalidConfiguration, UnsupportedAddress
-from quiesce.text import DAY_MS, parse_size_bytes
+from quiesce.text import DAY_MS, parse_rate_bytes, parse_size_bytes
 from quiesce.text import parse_duration_ms as parse_milliseconds
 from quiesce_core.base import event_log
 from quiesce_core.base.advanced_option import AdvancedOption
@@ -25,6 +25,7 @@ from quiesce_core.base.paths import is_relative_path, resolve_local_path
 
 # Metavars: the placeholders that the help shows for option values.
 DURATION = "DURATION"
+RATE = "RATE"
 SIZE = "SIZE"
 FLAG = ""
 
@@ -139,12 +140,14 @@ def make_integer_parser(minimum: int, maximum: int) -> Callable[[str, object], i
     return parse_integer
 
 
-def make_duration_parser(min_ms: int, max_ms: int) -> Callable[[str, object], int]:
+def make_duration_parser(
+    min_ms: int, max_ms: int, parse: Callable[[str, int, int], int] = parse_milliseconds
+) -> Callable[[str, object], int]:
     """Return a parser that converts a duration to milliseconds, and requires it to be from `min_ms` to `max_ms`."""
 
     def parse_duration_ms(key: str, value: object) -> int:
         try:
-            return parse_milliseconds(str(value), min_ms, max_ms)
+            return parse(str(value), min_ms, max_ms)
         except ValueError as error:
             raise InvalidConfiguration(detail=f"{key}: {error}") from None
 
@@ -155,6 +158,14 @@ def parse_size_setting(key: str, value: object) -> int:
     """Parse a size such as 512MiB into bytes."""
     try:
         return parse_size_bytes(str(value))
+    except ValueError as error:
+        raise InvalidConfiguration(detail=f"{key}: {error}") from None
+
+
+def parse_rate_setting(key: str, value: object) -> int:
+    """Parse a rate such as 50M into bytes per second. 0 means unlimited."""
+    try:
+        return parse_rate_bytes(str(value))
     except ValueError as error:
         raise InvalidConfiguration(detail=f"{key}: {error}") from None
 

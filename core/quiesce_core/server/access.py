@@ -81,7 +81,7 @@ from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS, AuditCha
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
 from quiesce.v1.drill_job_pb2 import Assertion
 from quiesce.v1.drills_pb2 import RunDrillRequest
-from quiesce.v1.policies_pb2 import CreatePolicyRequest, UpdatePolicyRequest
+from quiesce.v1.policies_pb2 import ApplyPoliciesRequest, CreatePolicyRequest, UpdatePolicyRequest
 from quiesce.v1.records_pb2 import CombineRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.users_pb2 import User
@@ -219,6 +219,8 @@ def _list_assertions(request: Message) -> Sequence[Assertion]:
     """Return the restore drill assertions in a request, if any."""
     if isinstance(request, CreatePolicyRequest | UpdatePolicyRequest):
         return request.spec.assertions
+    if isinstance(request, ApplyPoliciesRequest):
+        return [assertion for spec in request.specs for assertion in spec.assertions]
     return request.assertions if isinstance(request, RunDrillRequest) else ()
 
 

@@ -69,6 +69,9 @@ MAX_KNOWN_REPOSITORIES = 1_000
 MAX_USER_TABLE_BYTES = 128 << 20
 # The number of packs that always fit in a manifest of MAX_SEALED_BYTES, along with its other fields.
 GUARANTEED_PACKS = 140_000
+# The parentheses keep it apart from user names.
+SCHEDULE_REQUESTER = "(schedule)"
+
 Name = Annotated[str, msgspec.Meta(max_length=512)]
 NodeId = Annotated[str, msgspec.Meta(pattern="^[0-9]{1,20}$")]
 
@@ -294,10 +297,20 @@ class Manifest(SnapshotState, frozen=True, kw_only=True):
     # The content id that each replica has confirmed or computed at the log position, by node id.
     replica_content_ids: dict[NodeId, Name] | None = None
     software: str = ""
-    # The policy in cluster `cluster_id` that started the backup. Empty if a user started it.
+    # The policy in cluster `cluster_id` whose retention and copies apply to the snapshot, if any.
     policy: Name = ""
-    # True if this run of the policy was started by an operator instead of the schedule.
+    # True if the snapshot belongs to a policy, but was not started by its schedule.
     manual_run: bool = False
+    # A user name, or a word in parentheses such as `(schedule)`. Empty in older snapshots.
+    requested_by: Name = ""
+    # The label that the request specified, if any.
+    label: Name = ""
+
+    @property
+    def requester(self) -> str:
+        """Who requested the snapshot, or an empty string if that is unknown."""
+        is_scheduled = self.policy and not self.manual_run
+        return self.requested_by or (SCHEDULE_REQUESTER if is_scheduled else "")
 
 
 def summarise_databases(table: PageTable) -> list[DatabaseSummary]:
@@ -334,6 +347,8 @@ def reduce_manifest(manifest: Manifest, name: str) -> Manifest:
         started_ms=manifest.started_ms,
         ended_ms=manifest.ended_ms,
         software=manifest.software,
+        requested_by=manifest.requester,
+        label=manifest.label,
         source=source,
         databases=[database for database in manifest.databases if database.name == name],
         complete=False,

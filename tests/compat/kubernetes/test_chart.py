@@ -164,7 +164,7 @@ def destroy_volumes(box: Box, *pods: str) -> None:
 
 def back_up(box: Box) -> None:
     # The policy may be taking its first snapshot.
-    box.wait_for(f"{QUIESCE} policies run nightly --wait")
+    box.wait_for(f"{QUIESCE} backup --policy nightly")
 
 
 def wait_for_archived_writes(box: Box) -> None:
@@ -231,7 +231,7 @@ def test_power_cut_fails_no_write_and_no_command(box: Box, app: str) -> None:
         # Kubernetes has not noticed the loss yet, so its Services still lead to the dead pods.
         for _ in range(3):
             box.run(f"kubectl exec {pod} -- quiesce policies")
-            box.run(f"kubectl exec {pod} -- quiesce policies run nightly --wait")
+            box.run(f"kubectl exec {pod} -- quiesce backup --policy nightly")
         box.run("/lab/kubernetes.sh 5")
 
 

@@ -105,13 +105,13 @@ def test_status_has_the_cause_of_an_unexpected_failure(cluster: Cluster) -> None
 @pytest.mark.long
 def test_completely_full_repository_can_be_pruned(cluster: Cluster) -> None:
     # Otherwise the other databases would share the pack of `bulk`, and keep it.
-    run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")
+    run(cluster, "backup", "--policy", CONTINUOUS_POLICY)
     with cluster.client() as client:
         client.create_database("bulk")
         client.database("bulk").write([create({"noise": os.urandom(3 << 20)}, class_name="V")])
-        run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")
+        run(cluster, "backup", "--policy", CONTINUOUS_POLICY)
         client.drop_database("bulk")
-    run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")
+    run(cluster, "backup", "--policy", CONTINUOUS_POLICY)
     # The window counts back from the end of the archive, which must pass the snapshot by more than its one second.
     time.sleep(1.5)
     write_vertex(cluster, "mine")
@@ -126,5 +126,5 @@ def test_completely_full_repository_can_be_pruned(cluster: Cluster) -> None:
     use_all_space(cluster.repository)
     run(cluster, "snapshots", "prune", "--grace", "0s")
     wait_until_restorable(cluster)
-    run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")
+    run(cluster, "backup", "--policy", CONTINUOUS_POLICY)
     assert "recovery window" in run(cluster, *update, "--no-continuous").error

@@ -93,7 +93,7 @@ def test_a_cluster_with_a_dead_node_is_backed_up_also_on_schedule(
         )
         _restores(cluster, job.snapshot_id, tmp_path)
         assert quiesce("policies", "create", "often", "--cron", "@yearly", *coordinator).code == 0
-        assert quiesce("policies", "run", "often", *coordinator).code == 0
+        assert quiesce("backup", "--policy", "often", "--detach", *coordinator).code == 0
         until(
             lambda: backups.list()[0].policy == "often" and backups.list()[0].proto.ended_ms, 60, "the scheduled backup"
         )

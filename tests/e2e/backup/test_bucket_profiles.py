@@ -41,6 +41,6 @@ def test_profile_reaches_backups_drills_and_copies(tmp_path: Path, monkeypatch: 
             assert {*list_snapshot_objects(first_manifest)}.isdisjoint(list_snapshot_objects(full_manifest))
             assert all("profile" not in document.location for document in full_manifest.repositories)
             assert run(["policies", "create", "nightly", "--cron", "@midnight", "--copy-to", "offsite"]) == 0
-            assert run(["policies", "run", "nightly"]) == 0
+            assert run(["backup", "--policy", "nightly", "--detach"]) == 0
             verify = ["repository", "check", second, "--snapshot", "latest", "--locks"]
             until(lambda: run(verify) == 0, 60, "the copy is complete and locked")

@@ -52,7 +52,7 @@ def snapshots(cluster: Cluster) -> list[str]:
 
 def run(cluster: Cluster, policy: str) -> None:
     with Coordinator(cluster.coordinator_address) as coordinator:
-        coordinator.policies.run(policy)
+        coordinator.backups.create(policy=policy)
         until(lambda: not coordinator.policies.get(policy).running, 60, "the run has ended")
 
 

@@ -97,7 +97,7 @@ class ExampleSite:
             policies.update("nightly", paused=False)
         target = f"--coordinator={self.cluster.coordinator_address}"
         if not self._snapshot_id or all(kept.id != self._snapshot_id for kept in self.coordinator.snapshots.list()):
-            self._snapshot_id = run_json("policies", "run", "nightly", "--wait", target)["snapshot"]["id"]
+            self._snapshot_id = run_json("backup", "--policy", "nightly", target)["snapshot"]["id"]
 
 
 @pytest.fixture(scope="module")

@@ -645,7 +645,7 @@ def wait_behind_slow_backup(site: Production) -> Case:
     with site.connect_application() as client:
         make_database(client, people=10_000, database="large")
     create_extra_policy(site, "--database", "orders", schedule=("--every", "1m"))
-    site.run("policies", "run", _EXTRA_POLICY, "--wait")
+    site.run("backup", "--policy", _EXTRA_POLICY)
 
     def list_manual_jobs() -> list[dict[str, str]]:
         backups = site.run_json("jobs", "list", "--kind=backup")["jobs"]
@@ -672,7 +672,7 @@ def drop_database_of_policy(site: Production) -> Case:
     site.run("databases", "create", "scratch")
     create_extra_policy(site, "--database", "scratch")
     site.run("databases", "drop", "scratch", "--yes")
-    assert site.try_run("policies", "run", _EXTRA_POLICY, "--wait").code
+    assert site.try_run("backup", "--policy", _EXTRA_POLICY).code
     condition = yield
     assert "scratch" in condition.detail
     site.run("databases", "create", "scratch")
@@ -688,7 +688,7 @@ def unmount_copy_target(site: Production) -> Case:
     site.run("repository", "accept", LOCAL, "--yes")
     repository = get_local_repository(site)
     hidden = repository.rename(repository.with_name("hidden"))
-    site.run("policies", "run", _EXTRA_POLICY, "--wait")
+    site.run("backup", "--policy", _EXTRA_POLICY)
     condition = yield
     hidden.rename(repository)
     run_command(site, condition)
@@ -746,7 +746,7 @@ def overflow_change_log(site: Production) -> Case:
 def delete_first_snapshot_of_window(site: Production) -> Case:
     create_continuous_policy(site)
     first_id = site.read_status()["archive"]["snapshot_id"]
-    site.run("policies", "run", _EXTRA_POLICY, "--wait")
+    site.run("backup", "--policy", _EXTRA_POLICY)
     until(lambda: site.read_status()["archive"]["snapshot_id"] != first_id, 30, "the window has a second snapshot")
     site.run("snapshots", "delete", first_id, "--yes")
     run_printed(site, (yield).command, "--yes")
@@ -801,7 +801,7 @@ def advance_most_clocks_for_a_moment(site: Production) -> Case:
 @provokes(ConditionKind.DRILL_FAILED, _EXTRA_POLICY)
 def damage_snapshot(site: Production) -> Case:
     create_extra_policy(site, "--repository", LOCAL)
-    site.run("policies", "run", _EXTRA_POLICY, "--wait")
+    site.run("backup", "--policy", _EXTRA_POLICY)
     packs = {file: file.read_bytes() for file in (get_local_repository(site) / "packs").rglob("*") if file.is_file()}
     for file, content in packs.items():
         file.write_bytes(bytes(len(content)))
@@ -816,7 +816,7 @@ def damage_snapshot(site: Production) -> Case:
 @provokes(ConditionKind.DRILL_OVERDUE, _EXTRA_POLICY)
 def back_up_without_drill(site: Production) -> Case:
     create_extra_policy(site)
-    site.run("policies", "run", _EXTRA_POLICY, "--wait")
+    site.run("backup", "--policy", _EXTRA_POLICY)
     run_command(site, (yield))
     yield
     delete_policy(site)
@@ -828,7 +828,7 @@ def back_up_without_drill(site: Production) -> Case:
 @provokes(ConditionKind.REPOSITORY_UNUSABLE, "offsite")
 def suspend_repository(site: Production) -> Case:
     site.offsite_s3.send_signal(signal.SIGSTOP)
-    site.run("policies", "run", POLICY, "--wait")
+    site.run("backup", "--policy", POLICY)
     condition = yield
     assert "Check the mount or the storage server" in condition.remedy
     site.offsite_s3.send_signal(signal.SIGCONT)

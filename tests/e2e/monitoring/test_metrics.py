@@ -29,7 +29,7 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
             until(lambda: value(coordinator, "coordinator_leads") == 1, 30, "that it leads among the metrics")
             # The age of the policy itself: a new one raises no alert.
             assert math.isfinite(value(coordinator, "policy_success_age_seconds", "yearly"))
-            coordinator_client.policies.run("yearly")
+            coordinator_client.backups.create(policy="yearly")
             until(lambda: coordinator_client.policies.get("yearly").proto.last_success_ms, 60, "a run")
         until(lambda: value(coordinator, "jobs", "succeeded") == 1, 30, "the run among the metrics")
         shown = scrape(coordinator)

@@ -81,7 +81,7 @@ def paste_into_shell(page: Page, site: Production, parent: Locator, *, confirm: 
 
 def test_every_control_works_and_each_fault_appears_once(site: Production, page: Page) -> None:
     snapshot_id = site.back_up()
-    offsite_job = site.run_json("policies", "run", SECOND_POLICY, "--wait")
+    offsite_job = site.run_json("backup", "--policy", SECOND_POLICY)
     submit_password(page, "wrong")
     page.get_by_role("alert").wait_for()
     log_in(page)
@@ -144,7 +144,7 @@ def test_time_line_shows_gaps_and_a_click_opens_its_time(site: Production, page:
 
 
 def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Production, page: Page) -> None:
-    site.run("policies", "run", SECOND_POLICY, "--wait")
+    site.run("backup", "--policy", SECOND_POLICY)
     with site.connect_application() as client:
         for statement in (
             "UPDATE Person SET name = 'Oops' WHERE number < 3",

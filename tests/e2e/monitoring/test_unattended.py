@@ -34,8 +34,8 @@ def test_hanging_repository_does_not_stop_retention_in_another(production: Produ
     try:
         production.run("policies", "update", POLICY, "--keep-last", "4")
         for _ in range(3):
-            snapshot_id = production.run_json("policies", "run", POLICY, "--wait")["snapshot"]["id"]
-            production.run("policies", "run", "local", "--wait")
+            snapshot_id = production.run_json("backup", "--policy", POLICY)["snapshot"]["id"]
+            production.run("backup", "--policy", "local")
             # The deadline of the other repository is longer than this wait.
             until(lambda: count_local_snapshots() == 1, 10, "retention in the healthy repository")
     finally:
@@ -45,13 +45,13 @@ def test_hanging_repository_does_not_stop_retention_in_another(production: Produ
 
 def test_backups_continue_beside_a_hanging_repository(production: Production) -> None:
     production.run("policies", "create", "distant", *DAILY, "--repository", "offsite", "--retry-pause", "1s")
-    production.run("policies", "run", "distant", "--wait")
+    production.run("backup", "--policy", "distant")
     production.offsite_s3.send_signal(signal.SIGSTOP)
     try:
-        production.run("policies", "run", "distant")
+        production.run("backup", "--policy", "distant", "--detach")
         # This would fail with LeaseInUse if a job waited for the other repository.
         production.run("backup")
-        production.run("policies", "run", POLICY, "--wait")
+        production.run("backup", "--policy", POLICY)
         # The run waits through the outage limit, and each attempt waits for the silence timeout.
         until(lambda: "is not available" in production.run("policies", "show", "distant"), 150, "the backup fails")
         until(lambda: "Repository offsite is not responding" in production.try_run("status").output, 60, "a condition")

@@ -188,7 +188,7 @@ def key_leaked(reader: ProductionReader) -> None:
         for directory in site.operator.parent.glob("*/etc/quiesce/certs/*"):
             shutil.copytree(authority / directory.name, directory, dirs_exist_ok=True)
         wait_for_certificate_reload()
-        follow_up_to("policies run")
+        follow_up_to("backup --policy")
         distribute_authority()
         for daemon in site.daemons:
             daemon.stop()
@@ -271,5 +271,5 @@ def test_production_guide_then_runbook_keeps_writes_users_and_alarms(tmp_path: P
         # A failed backup is reported at once. Most other failures must last for 30 s.
         site.run("policies", "create", "failing", *DAILY, "--retries", "0", "--database", "orders")
         site.run("databases", "drop", "orders", "--yes")
-        site.run("policies", "run", "failing")
+        site.run("backup", "--policy", "failing", "--detach")
         until(lambda: "backup-failed" in str(receiver.reports), 60, "the webhook gets the next failure")

@@ -41,7 +41,7 @@ def test_retention_explains_its_plan_and_deletes_nothing_else(tmp_path: Path) ->
         run = Shop(cluster).run
         run("policies", "create", POLICY, *DAILY)
         pinned, _, newest = (
-            json.loads(run("policies", "run", POLICY, "--wait", "-o", "json").splitlines()[-1])["snapshot"]["id"]
+            json.loads(run("backup", "--policy", POLICY, "-o", "json").splitlines()[-1])["snapshot"]["id"]
             for _ in range(3)
         )
         run("snapshots", "pin", pinned, "--reason", "an audit")

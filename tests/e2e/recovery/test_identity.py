@@ -122,7 +122,7 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
     with Cluster(tmp_path) as cluster:
 
         def run_policy(expected: str, count: int = 1) -> None:
-            run(cluster, "policies", "run", "nightly")
+            run(cluster, "backup", "--policy", "nightly", "--detach")
             until(lambda: run(cluster, "policies", "show", "nightly").count(expected) >= count, 60, expected)
 
         write(cluster, "shop")

@@ -153,7 +153,7 @@ def test_staging_shares_data_but_no_credentials(production: Production) -> None:
     refused(production.try_run("policies", "update", POLICY, "--resume"), reasons.unknown_repository, "offsite")
     production.run("policies", "update", POLICY, "--no-copies")
     production.run("policies", "update", POLICY, "--resume")
-    production.run("policies", "run", POLICY, "--wait")
+    production.run("backup", "--policy", POLICY)
     assert len(production.run_json("snapshots", "--context", NAME)["snapshots"]) == 1
 
 

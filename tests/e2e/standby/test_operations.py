@@ -77,7 +77,7 @@ def check_refusals(site: Production, context: str, primary_id: str) -> None:
     for command in (
         "users tokens revoke --user web",
         f"policies update {POLICY} --keep-last 1",
-        f"policies run {POLICY} --wait",
+        f"backup --policy {POLICY}",
         f"snapshots delete {snapshot_id} --force --yes",
         "drill",
         "backup",

@@ -40,10 +40,10 @@ async def test_backups_of_a_policy_are_copied_and_pruned(tmp_path: Path, monkeyp
             async def count_events(word: str) -> int:
                 return sum(word in event.text for event in (await coordinator_client.policies.get("nightly")).events)
 
-            await coordinator_client.policies.run("nightly")
+            await coordinator_client.backups.create(policy="nightly")
             await async_until(lambda: count_events("copied"), 60)
             first_ids = open_repository(there).list_snapshot_ids()
-            await coordinator_client.policies.run("nightly")
+            await coordinator_client.backups.create(policy="nightly")
             await async_until(
                 lambda: not any(first_ids & open_repository(site).list_snapshot_ids() for site in (here, there)), 60
             )

@@ -21,9 +21,10 @@ import structlog
 
 from dev.harness.waiting import async_until
 from quiesce import errors
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.v1 import policies_pb2
 from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JobState
-from quiesce_coordinator.cluster_state.job_store import MAX_ENDED_JOBS, is_running
+from quiesce_coordinator.cluster_state.job_store import MAX_ENDED_JOBS
 from quiesce_coordinator.jobs.backup import impact as impact_module
 from quiesce_coordinator.jobs.backup.steps import JobTimeouts
 from quiesce_coordinator.policies.policies import EVENT_LIMIT, BackupPolicy, PolicyEvent
@@ -140,12 +141,12 @@ async def simulate_week(
 
     async def count() -> None:
         for job in await jobs.list_jobs():
-            if not is_running(job) and job.id not in seen:
+            if not is_unfinished(job) and job.id not in seen:
                 seen.add(job.id)
                 ended[JobState.Name(job.state).removeprefix("JOB_STATE_").lower()] += 1
 
     async def is_idle() -> bool:
-        return not any(is_running(job) or jobs.find_runner(job.id) for job in await jobs.list_jobs())
+        return not any(is_unfinished(job) or jobs.find_runner(job.id) for job in await jobs.list_jobs())
 
     running = asyncio.create_task(scheduler.run())
     daily_usage = []

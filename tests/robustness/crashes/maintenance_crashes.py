@@ -35,7 +35,7 @@ class MaintenanceCrashes:
         field.restart(field.cluster.coordinator, point)
         field.expect(field.answers, 30, "a coordinator answers")
         with Coordinator(field.cluster.coordinator_address) as coordinator:
-            coordinator.policies.run(POLICY)
+            coordinator.backups.create(policy=POLICY)
         self._dead(point)
         field.start(field.cluster.coordinator)
         return field.expect(self._kept, RUN_S, f"{KEPT} snapshots of the policy, each whole")
@@ -71,7 +71,7 @@ class MaintenanceCrashes:
         """Have the policy make one more snapshot."""
         before = len(self._mine())
         with Coordinator(self._field.cluster.coordinator_address) as coordinator:
-            coordinator.policies.run(POLICY)
+            coordinator.backups.create(policy=POLICY)
         self._field.expect(lambda: len(self._mine()) > before, RUN_S, "a run of the policy")
 
     def _mine(self) -> list[str]:

@@ -274,7 +274,7 @@ def _compare_content_ids(
 ) -> None:
     """Take a backup, and compare it with the standby. After more writes, restore the position before the backup."""
     position = ChangePosition.from_message(read_newest_status(site).change_log.last)
-    snapshot = site.run_json("policies", "run", POLICY, "--wait")["snapshot"]
+    snapshot = site.run_json("backup", "--policy", POLICY)["snapshot"]
     content_id = snapshot["content_id"]
 
     wait_for_standby(site, standby)

@@ -145,7 +145,7 @@ class _Scenario:
         self._application = Application(self._client, plan.seed)
         self._coordinator.policies.create(_POLICY, cron="0 0 1 1 *", retry_pause=1, continuous=timedelta(days=1))
         # The scheduler would start it some seconds later.
-        self._coordinator.policies.run(_POLICY)
+        self._coordinator.backups.create(policy=_POLICY)
         first_job = self._wait_for_policy_backup(previous_job_id="")
         self._first_restorable_index = self._read_log_index(_PRIMARY, first_job.snapshot_id)
 
@@ -240,7 +240,7 @@ class _Scenario:
     def _copy_by_policy(self) -> None:
         policies = self._coordinator.policies
         previous_job_id = policies.get(_POLICY).job_id
-        policies.run(_POLICY)
+        backups.create(policy=_POLICY)
         snapshot_id = self._wait_for_policy_backup(previous_job_id).snapshot_id
         policies.update(_POLICY, copy_to=[_COPY])
         copy = self._open_directly(_COPY)

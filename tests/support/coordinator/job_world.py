@@ -12,6 +12,7 @@ from typing import Any
 from unittest.mock import patch
 
 from quiesce import errors, reasons
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import ErrorKind
 from quiesce.internal.v1.change_log_pb2 import SystemState
 from quiesce.internal.v1.checkpoints_pb2 import ContentIdProgress, GetClientLatencyResponse, SnapshotProgress
@@ -23,7 +24,6 @@ from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY
 from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import CheckpointPosition, Member, NodeStatus, ReplicaLease
 from quiesce_coordinator.cluster_state.documents import StoredDocument
-from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.jobs.backup.backup_handler import BackupHandler, build_backup_job
 from quiesce_coordinator.jobs.backup.steps import JobTimeouts
 from quiesce_coordinator.jobs.manager import JobManager
@@ -131,7 +131,7 @@ class World:
         times = [event.at_ms for event in job.events]
         self.require(times == sorted(times), "history out of order")
         self.require(job.events[: len(self.job.events)] == self.job.events[:], "history was rewritten")
-        self.require(not self.version or is_running(self.job), "a job that ended came back")
+        self.require(not self.version or is_unfinished(self.job), "a job that ended came back")
         self.require(job.backup.failed_attempts <= TIMEOUTS.attempts, "too many attempts")
         self.require(
             job.state != JOB_STATE_SUCCEEDED or self.published == [job.snapshot_id], "success without snapshot"
@@ -191,7 +191,7 @@ class World:
 
     async def _run_job(self) -> None:
         def inject(fault: Callable[[], None]) -> None:
-            if is_running(self.job):
+            if is_unfinished(self.job):
                 self.faults.add(fault.__name__)
                 fault()
 
@@ -207,7 +207,7 @@ class World:
         ):
             for _ in range(count):
                 self.loop.call_later(self.random.uniform(0, 10 + count), inject, fault)
-        while is_running(self.job):
+        while is_unfinished(self.job):
             assert self.loop.time() < 1_000, "the job does not end"
             await asyncio.sleep(5)
         # Late requests still arrive.
@@ -238,7 +238,7 @@ class Coordinator:
         self.step = ""
         seam: Any = self
         self.manager = JobManager(
-            [BackupHandler(seam, seam, seam, seam, TIMEOUTS)], seam, AdmissionController(""), self.load, ""
+            [BackupHandler(seam, seam, seam, seam, seam, TIMEOUTS)], seam, AdmissionController(""), self.load, ""
         )
         self.task = asyncio.create_task(self._lead(start_delay_s))
 
@@ -249,7 +249,7 @@ class Coordinator:
     async def load(self, *_: object, **__: object) -> None:
         """Succeed at once."""
 
-    ensure_class = prune = check_lineage_conflicts = build_manifest_fields = check_repository = load
+    ensure_class = find_stall = prune = check_lineage_conflicts = build_manifest_fields = check_repository = load
 
     async def read_state(self) -> SystemState:
         return SystemState(role=CLUSTER_ROLE_PRIMARY)

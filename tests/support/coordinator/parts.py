@@ -147,7 +147,12 @@ class LeadingJobs:
         self.snapshots = repositories or AnyRepositories(repository)
         client = cluster.async_client
         self.backups = BackupHandler(
-            client, JobStore(client, JOB_KIND_BACKUP), self.snapshots, make_lineage_checker(cluster), timeouts
+            client,
+            JobStore(client, JOB_KIND_BACKUP),
+            self.snapshots,
+            make_lineage_checker(cluster),
+            PolicyStore(client),
+            timeouts,
         )
         self.jobs = JobManager(
             [self.backups, *other_handlers], self.leadership, AdmissionController(""), self.snapshots.known.load, "n:1"

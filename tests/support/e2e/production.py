@@ -196,7 +196,7 @@ class Production(RunningCluster):
 
     def back_up(self) -> str:
         """Run the policy, wait for the copy, and return the id of the snapshot."""
-        snapshot_id: str = self.run_json("policies", "run", POLICY, "--wait")["snapshot"]["id"]
+        snapshot_id: str = self.run_json("backup", "--policy", POLICY)["snapshot"]["id"]
         until(lambda: snapshot_id in self.run("snapshots", "--repository", "offsite"), 60, "the copy is made")
         return snapshot_id
 

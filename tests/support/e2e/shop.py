@@ -60,7 +60,7 @@ class Shop:
         return self.run(*shlex.split(re.findall(r"quiesce (restore \S+ --at [^`\n]+)", text)[-1]), "--nodes", "1")
 
     def back_up(self) -> None:
-        self.run("policies", "run", CONTINUOUS_POLICY, "--wait")
+        self.run("backup", "--policy", CONTINUOUS_POLICY)
         wait_until_restorable(self.cluster)
 
     def wait_for_status(self, is_expected: Callable[[dict[str, Any]], object]) -> dict[str, Any]:

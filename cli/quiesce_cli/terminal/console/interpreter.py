@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import shlex
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -611,7 +610,7 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
     then also saved to that file. OrientDB's own backup options are accepted, but ignored with a notice.
     """
     from quiesce_cli.terminal.commands.backups.backup import follow_backup
-    from quiesce_cli.terminal.commands.backups.snapshot_save import save_snapshot
+    from quiesce_cli.terminal.commands.backups.snapshot_save import save_new_snapshot
 
     file, options = split_file_and_options(arguments)
     flags = options.lower().split()
@@ -635,19 +634,11 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
     session.fetch_schema()
     backups = connect_coordinator(session.coordinator).backups
     backup = backups.create(databases=[session.database_name], cluster_id=session.client.cluster_id or "")
-    snapshot_id = follow_backup(output, session.coordinator, stream_protos(backup.watch()))
+    snapshot_id = follow_backup(output, session.coordinator, stream_protos(backup.watch())).snapshot_id
 
     if file:
         source = Source(coordinator=session.coordinator, passphrase_file=session.passphrase_file, snapshot=snapshot_id)
-        names = [session.database_name]
-        try:
-            save_snapshot(output, source, Path(file), names, plain=plain, overwrite=overwrite)
-        except QuiesceError:
-            command = shlex.join(("quiesce", "snapshots", "save", snapshot_id, file, "--database", *names))
-            output.print_message(
-                f"The snapshot is in the repository, but the file could not be written. To retry, run: {command}"
-            )
-            raise
+        save_new_snapshot(output, source, Path(file), [session.database_name], plain=plain, overwrite=overwrite)
 
 
 def restore_database(session: ConsoleSession, output: Output, arguments: str) -> None:

@@ -3,8 +3,8 @@
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { TimeChart } from "./chart.js";
 import {
-  Details, Headline, JobState, Message, StatusIcon, TableHead, Time, fetchJson, formatDuration, formatNumber,
-  getServerTime, usePolling,
+  Details, Headline, JobState, Message, Origin, StatusIcon, TableHead, Time, fetchJson, formatDuration,
+  formatNumber, getServerTime, usePolling,
 } from "./common.js";
 
 // The number of node colours that the style sheet defines.
@@ -154,9 +154,10 @@ const JobRow = ({ job }) => html`<tr>
   <th scope="row">${job.ended_ms
     ? html`<a href=${`#/cost/${encodeURIComponent(job.id)}`} title="Steps and cost">
       <${Time} unixMs=${job.started_ms} withSeconds withoutAge /></a>`
-    : html`<${Time} unixMs=${job.started_ms} withSeconds withoutAge />`}${" "}<small>${job.policy || "manual"}</small>
+    : html`<${Time} unixMs=${job.started_ms} withSeconds withoutAge />`}${" "}<${Origin} of=${job} />
     <code class="id">${job.id}</code></th>
-  <td><${JobState} state=${job.state} />${job.state === "failed" && html`<${Details} text=${job.error} />`}</td>
+  <td><${JobState} state=${job.state} />${job.state === "failed" && html`<${Details} text=${job.error} />`}
+    ${job.waiting_for && html`<small class="reason">waiting for ${job.waiting_for}</small>`}</td>
   <td class="number">${job.ended_ms ? formatDuration(job.ended_ms - job.started_ms) : "–"}</td>
   <td class="nowrap">${job.node_id ? `node ${job.node_id}, ${job.drained ? "drained" : "not drained"}` : "–"}</td>
   <td>${job.state === "succeeded" ? html`<code>${job.snapshot_id}</code>` : "–"}</td></tr>`;
@@ -176,6 +177,6 @@ export function BackupsView({ jobs, nodes }) {
       ${data?.may_start && html`<${StartButton} jobs=${jobs} isRunning=${Boolean(runningJob)} />`}
     <//>
     ${runningJob && html`<${RunningBackup} key=${runningJob.id} jobId=${runningJob.id} jobs=${jobs} />`}
-    <${Traffic} key="traffic" jobs=${data?.jobs ?? []} nodes=${nodes} />
+    <${Traffic} key="traffic" jobs=${data?.jobs.filter(({ state }) => state !== "queued") ?? []} nodes=${nodes} />
     ${data && html`<${Schedules} schedules=${data.schedules} hidden=${data.hidden} /><${Jobs} jobs=${data.jobs} />`}`;
 }

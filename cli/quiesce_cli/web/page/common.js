@@ -192,9 +192,16 @@ export const StatusIcon = ({ status }) =>
   html`<svg class="status-icon" data-status=${status} viewBox="0 0 12 12" aria-hidden="true">
     <path d=${ICON_PATHS[status]} /></svg>`;
 
-const ICON_BY_JOB_STATE = { running: "running", succeeded: "verified", failed: "failed", cancelled: "deleted" };
+const ICON_BY_JOB_STATE = {
+  queued: "running", running: "running", succeeded: "verified", failed: "failed", cancelled: "deleted",
+};
 export const JobState = ({ state }) =>
   html`<span class="nowrap"><${StatusIcon} status=${ICON_BY_JOB_STATE[state]} /> ${state}</span>`;
+
+/** Who requested a backup or snapshot, with its policy and label. */
+export const Origin = ({ of: { policy, requested_by, label } }) => html`<small>
+  ${[policy, requested_by && `by ${requested_by}`].filter(Boolean).join(" ") || "manual"}</small>
+  ${label && html`${" "}<small><strong>${label}</strong></small>`}`;
 
 /** A message from the server. Text between backticks is shown as code. */
 export const Message = ({ text }) =>

@@ -2,8 +2,8 @@
 
 import { html, useState } from "./vendor/preact.js";
 import {
-  CopyableCommand, Details, Headline, Message, StatusIcon, TableHead, Time, formatDate, formatMonth, formatNumber,
-  formatSize, usePolling,
+  CopyableCommand, Details, Headline, Message, Origin, StatusIcon, TableHead, Time, formatDate, formatMonth,
+  formatNumber, formatSize, usePolling,
 } from "./common.js";
 import { ArchiveTimeline } from "./timeline.js";
 
@@ -129,7 +129,7 @@ export function SnapshotsView({ route, backups }) {
         return html`<tr key=${snapshot.id}>
           <th scope="row"><a href=${expanded ? "#/snapshots" : `#/snapshots/${snapshot.id}`} aria-expanded=${expanded}>
             <${Time} unixMs=${snapshot.log_position.time_ms} withoutAge /></a>${" "}
-              <small>${snapshot.policy || "manual"}</small>
+              <${Origin} of=${snapshot} />
             <code class="id">${snapshot.id}</code></th>
           <td>${snapshot.complete ? "all" : snapshot.databases.join(", ")}</td>
           <td class="number">${formatNumber(snapshot.records)}</td>

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 from quiesce import models
 from quiesce.client.blocking import base
-from quiesce.client.coordinator.backups import AsyncBackups, AsyncDrills, DrainMode
+from quiesce.client.coordinator.backups import AsyncBackups, AsyncDrills, BackupRequest
 from quiesce.client.coordinator.client import AsyncCoordinator
 from quiesce.client.coordinator.orientdb_files import AsyncOrientDbFiles
 from quiesce.client.coordinator.policies import AsyncPolicies, AsyncRetention, PolicySettings
@@ -23,6 +23,7 @@ from quiesce.records import RID
 from quiesce.records.arguments import Duration
 from quiesce.records.changes import ChangePosition
 from quiesce.rpc.credentials import TokenSource
+from quiesce.v1.policies_pb2 import PolicySpec
 
 if TYPE_CHECKING:
     from quiesce.v1.recovery_target_pb2 import RecoveryTarget
@@ -239,7 +240,7 @@ class Backups(base.Blocking[AsyncBackups]):
             job_id: the job id.
 
         Returns:
-            The job. Its `state` is `"running"`, `"succeeded"`, `"failed"` or `"cancelled"`.
+            The job. Its `state` is `"queued"`, `"running"`, `"succeeded"`, `"failed"` or `"cancelled"`.
 
         Raises:
             UnknownJob: there is no such job.
@@ -251,40 +252,41 @@ class Backups(base.Blocking[AsyncBackups]):
         """
         return self._thread.run(self._async_client.get(job_id))
 
-    def create(
-        self,
-        *,
-        repository: str = "",
-        databases: Sequence[str] = (),
-        node_id: int = 0,
-        lease: Duration | None = None,
-        rate_limit: int = 0,
-        cluster_id: str = "",
-        drain: DrainMode = "auto",
-        create_repository: bool = False,
-        full: bool = False,
-    ) -> JobHandle:
+    def create(self, **options: Unpack[BackupRequest]) -> JobHandle:
         """Start a backup, and return as soon as the cluster has recorded the job.
 
-        The backup continues even if your program exits. Call `wait` on the result to find out whether it succeeded.
+        The snapshot contains every write that was acknowledged before this call. If another backup is running, the
+        job is queued until it is its turn. It continues even if your program exits. Call `wait` on the result to find
+        out whether it succeeded.
 
         Args:
+            **options: the keyword arguments below. With `policy`, they default to the policy's settings.
+
+        Keyword Args:
+            policy: the policy whose repository, copies and retention apply to the snapshot. Without one, the snapshot
+                is kept until you delete it, and is not copied.
+            label: a name for the snapshot in lists, such as `"before-migration"`. It does not protect the snapshot
+                from retention; `snapshots.pin` does.
+            request_id: an idempotency key. A call that repeats it returns the job of the first call, even if that
+                call came from an earlier run of your program (default: a new key).
+            fail_if_busy: raise BackupRunning instead of waiting for another backup.
             repository: the target repository (default: the main repository).
             databases: the databases to back up (default: all).
             node_id: the replica to read (default: the coordinator chooses).
             lease: how long the replica stays drained if the lease is not renewed (default: the coordinator's setting).
             rate_limit: the maximum number of bytes read per second (default: no limit).
             cluster_id: if set, reject the backup unless the coordinator belongs to this cluster.
-            drain: whether to drain the replica: `"always"`, `"never"`, or `"auto"` (only if the cluster can spare it).
+            drain: whether to drain the replica: `"always"`, `"never"`, or `"auto"` (the default: only if the cluster
+                can spare it).
             create_repository: recreate a missing repository even if it previously held snapshots of this cluster.
             full: read and upload all records, without reusing objects from other snapshots.
 
         Returns:
-            A handle to the running job. Its `wait` returns the finished job, with `state` and `snapshot_id`.
+            A handle to the job. Its `wait` returns the finished job, with `state` and `snapshot_id`.
 
         Raises:
-            InvalidRequest, WrongCluster, LeaseInUse, ...: the job was not started. Errors that occur while it runs,
-                such as ClusterDegraded or RepositoryUnusable, are raised by `wait`.
+            InvalidRequest, UnknownPolicy, BackupRunning, ...: the job was not started. Errors that occur while it
+                runs, such as ClusterDegraded or RepositoryUnusable, are raised by `wait`.
 
         Example:
             >>> job = coordinator.backups.create().wait(timeout=timedelta(minutes=5))
@@ -293,44 +295,25 @@ class Backups(base.Blocking[AsyncBackups]):
             >>> coordinator.snapshots.get(job.snapshot_id).databases
             ['shop']
         """
-        return JobHandle(
-            self._thread,
-            self._thread.run(
-                self._async_client.create(
-                    repository=repository,
-                    databases=databases,
-                    node_id=node_id,
-                    lease=lease,
-                    rate_limit=rate_limit,
-                    cluster_id=cluster_id,
-                    drain=drain,
-                    create_repository=create_repository,
-                    full=full,
-                )
-            ),
-        )
+        return JobHandle(self._thread, self._thread.run(self._async_client.create(**options)))
 
-    def preview(
-        self, *, databases: Sequence[str] = (), node_id: int = 0, drain: DrainMode = "auto"
-    ) -> builtins.list[models.BackupCandidate]:
+    def preview(self, **options: Unpack[BackupRequest]) -> builtins.list[models.BackupCandidate]:
         """Return the replicas that a backup would consider right now, in order of preference, with the reasons.
 
         Args:
-            databases: see `create`.
-            node_id: see `create`.
-            drain: see `create`.
+            **options: the keyword arguments of `create`.
 
         Returns:
             One candidate for each replica, with `node_id`, `eligible` and `reason`.
 
         Raises:
-            LeaseInUse, ClusterDegraded, UnknownNode, ...: a backup would be refused.
+            InvalidRequest, ClusterDegraded, UnknownNode, ...: a backup would be refused.
 
         Example:
             >>> coordinator.backups.preview()[0].eligible
             True
         """
-        return self._thread.run(self._async_client.preview(databases=databases, node_id=node_id, drain=drain))
+        return self._thread.run(self._async_client.preview(**options))
 
     def list(self, *, limit: int = 0) -> builtins.list[models.Job]:
         """Return the jobs of this kind that the caller may see, newest first.
@@ -697,15 +680,16 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """
         return self._thread.run(self._async_client.accept_repository(repository, actual))
 
-    def list(self, repository: str = "") -> builtins.list[models.SnapshotSummary]:
+    def list(self, repository: str = "", *, label: str = "") -> builtins.list[models.SnapshotSummary]:
         """Return the snapshots in a repository.
 
         Args:
             repository: the repository name (default: the main repository).
+            label: return only the snapshots with this label.
 
         Returns:
-            The snapshots, each with `id`, `started`, `ended`, `databases`, `records`, `bytes_raw`, `policy`, `verified`
-            (a time or None) and `pinned` (the reason, or empty).
+            The snapshots, each with `id`, `started`, `ended`, `databases`, `records`, `bytes_raw`, `policy`,
+            `requested_by`, `label`, `verified` (a time or None) and `pinned` (the reason, or empty).
 
         Raises:
             RepositoryUnreachable: the repository cannot be reached.
@@ -715,7 +699,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
             >>> newest.databases
             ['shop']
         """
-        return self._thread.run(self._async_client.list(repository))
+        return self._thread.run(self._async_client.list(repository, label=label))
 
 
 class SnapshotRecords(base.SnapshotRecordsBase):
@@ -847,7 +831,7 @@ class SnapshotRecords(base.SnapshotRecordsBase):
 class Policies(base.Blocking[AsyncPolicies]):
     """Manages backup policies. Methods raise UnknownPolicy if there is no policy with the given name."""
 
-    def create(self, name: str, **settings: Unpack[PolicySettings]) -> models.Policy:
+    def create(self, name: str, *, confirm: bool = False, **settings: Unpack[PolicySettings]) -> models.Policy:
         """Create a policy, which takes backups on a schedule. Either `cron` or `every` is required.
 
         A snapshot is kept if it matches any of the `keep_` rules. Without any such rule, all snapshots are kept.
@@ -855,6 +839,7 @@ class Policies(base.Blocking[AsyncPolicies]):
 
         Args:
             name: the name of the policy: 1 to 64 letters, digits, `_` and `-`.
+            confirm: accept that the policy deletes snapshots that an earlier policy with this name has left.
             **settings: the keyword arguments below.
 
         Keyword Args:
@@ -869,7 +854,7 @@ class Policies(base.Blocking[AsyncPolicies]):
             continuous: archive all changes, to allow point-in-time recovery this far back. Only one policy per
                 cluster can have this setting.
             databases: the names of the databases to back up (default: all).
-            repository: the repository name (default: the main repository).
+            repository: the repository name (default: `default`).
             copy_to: the names of other repositories to copy the snapshots to.
             drill_cron: the schedule of restore drills. `drill_every` takes an interval instead.
             assertions: `(database, query)` pairs. Each query must evaluate to true in every restore drill.
@@ -889,6 +874,7 @@ class Policies(base.Blocking[AsyncPolicies]):
 
         Raises:
             PolicyExists: a policy with this name already exists.
+            RetentionNotConfirmed: the policy would delete existing snapshots. The error lists them.
             InvalidRequest: a setting is invalid.
             UnknownDatabase: a database does not exist.
 
@@ -897,14 +883,17 @@ class Policies(base.Blocking[AsyncPolicies]):
             >>> policy.name, policy.schedule.cron, policy.retention.keep_last
             ('weekly', '30 2 * * 0', 8)
         """
-        return self._thread.run(self._async_client.create(name, **settings))
+        return self._thread.run(self._async_client.create(name, confirm=confirm, **settings))
 
-    def update(self, name: str, *, paused: bool | None = None, **settings: Unpack[PolicySettings]) -> models.Policy:
+    def update(
+        self, name: str, *, paused: bool | None = None, confirm: bool = False, **settings: Unpack[PolicySettings]
+    ) -> models.Policy:
         """Update, pause or resume a policy. The event log and any settings that you omit are left unchanged.
 
         Args:
             name: the policy name.
             paused: True pauses the schedule, and False resumes it. A running backup is not interrupted.
+            confirm: accept that the change shortens retention or the recovery window.
             **settings: keyword arguments of `create`. None resets a setting to its default. None for either
                 `drill_cron` or `drill_every` turns the drills off, unless you also set the other one.
 
@@ -913,6 +902,7 @@ class Policies(base.Blocking[AsyncPolicies]):
 
         Raises:
             InvalidRequest: a setting is invalid.
+            RetentionNotConfirmed: the change gives up backups. The error says which.
             UnknownDatabase: a database does not exist.
             UnknownPolicy: there is no such policy.
 
@@ -923,7 +913,36 @@ class Policies(base.Blocking[AsyncPolicies]):
             >>> coordinator.policies.update("nightly", paused=True).paused
             True
         """
-        return self._thread.run(self._async_client.update(name, paused=paused, **settings))
+        return self._thread.run(self._async_client.update(name, paused=paused, confirm=confirm, **settings))
+
+    def apply(
+        self, policies: Sequence[Mapping[str, Any] | PolicySpec], *, dry_run: bool = False, confirm: bool = False
+    ) -> builtins.list[models.PolicyChange]:
+        """Create policies, or replace their settings. Either all of them are saved, or none. The call can be repeated.
+
+        Other policies are not changed, and no policy is resumed. In a restored cluster, a new policy is paused until
+        an operator has resumed backups to its repositories.
+
+        Args:
+            policies: for each policy, a dict with its `name` and the keyword arguments of `create`, or a `PolicySpec`
+                message. A setting that is left out is reset to its default.
+            dry_run: return the changes without making them.
+            confirm: accept that the changes shorten retention or the recovery window, or delete existing snapshots.
+
+        Returns:
+            One change for each policy, with the `action` (`"created"`, `"changed"` or `"unchanged"`), the `policy`, and
+            in a dry run the `loss` that would need confirmation.
+
+        Raises:
+            InvalidRequest: a policy is invalid. The error names it.
+            RetentionNotConfirmed: the changes give up backups. The error says which.
+
+        Example:
+            >>> [change] = coordinator.policies.apply([{"name": "monthly", "cron": "@monthly"}], dry_run=True)
+            >>> change.action
+            'created'
+        """
+        return self._thread.run(self._async_client.apply(policies, dry_run=dry_run, confirm=confirm))
 
     def get(self, name: str) -> models.Policy:
         """Return one policy.
@@ -943,30 +962,6 @@ class Policies(base.Blocking[AsyncPolicies]):
             datetime.datetime(..., tzinfo=datetime.timezone.utc)
         """
         return self._thread.run(self._async_client.get(name))
-
-    def run(self, name: str) -> models.Policy:
-        """Run a policy's backup now, or as soon as its current run finishes.
-
-        Args:
-            name: the policy name.
-
-        Returns:
-            The policy rather than a job, because this call does not wait for the backup to start. Poll `get` until
-            `running` is false. To take a backup and wait for it, `backups.create` is simpler.
-
-        Raises:
-            UnknownPolicy: there is no such policy.
-
-        Example:
-            >>> import time
-            >>> policy = coordinator.policies.run("nightly")
-            >>> while policy.running:
-            ...     time.sleep(0.2)
-            ...     policy = coordinator.policies.get("nightly")
-            >>> coordinator.backups.get(policy.job_id).state
-            'succeeded'
-        """
-        return self._thread.run(self._async_client.run(name))
 
     def delete(self, name: str) -> None:
         """Delete a policy. Its snapshots are kept.
@@ -1180,7 +1175,7 @@ class Drills(base.Blocking[AsyncDrills]):
             job_id: the job id.
 
         Returns:
-            The job. Its `state` is `"running"`, `"succeeded"`, `"failed"` or `"cancelled"`.
+            The job. Its `state` is `"queued"`, `"running"`, `"succeeded"`, `"failed"` or `"cancelled"`.
 
         Raises:
             UnknownJob: there is no such job.
@@ -1296,7 +1291,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
             job_id: the job id.
 
         Returns:
-            The job. Its `state` is `"running"`, `"succeeded"`, `"failed"` or `"cancelled"`.
+            The job. Its `state` is `"queued"`, `"running"`, `"succeeded"`, `"failed"` or `"cancelled"`.
 
         Raises:
             UnknownJob: there is no such job.

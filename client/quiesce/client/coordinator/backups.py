@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Sequence
-from typing import Literal
+from collections.abc import Mapping, Sequence
+from functools import reduce
+from typing import Annotated, Any, Literal, TypedDict, Unpack, get_type_hints
 
 from quiesce import models
 from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
@@ -14,10 +15,41 @@ from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_duration_ms, to_enum_value
 from quiesce.rpc.method import Idempotency
 from quiesce.v1 import drill_job_pb2
-from quiesce.v1.backup_job_pb2 import Drain
 from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL
 
 DrainMode = Literal["auto", "always", "never"]
+
+
+class BackupOptions(TypedDict, total=False):
+    """The keyword arguments that backups and policies share. See `backups.create` for their meaning."""
+
+    # Each annotation is the path of the protocol field that stores the option.
+    repository: Annotated[str | None, "repository"]
+    databases: Annotated[Sequence[str] | None, "databases"]
+    rate_limit: Annotated[int | None, "rate_limit"]
+    drain: Annotated[DrainMode | None, "drain"]
+    lease: Annotated[Duration | None, "lease_ms"]
+
+
+class BackupRequest(BackupOptions, total=False):
+    """The keyword arguments of `backups.create` and `backups.preview`."""
+
+    policy: Annotated[str | None, "policy"]
+    label: Annotated[str | None, "label"]
+    request_id: Annotated[str | None, "request_id"]
+    fail_if_busy: Annotated[bool, "fail_if_busy"]
+    node_id: Annotated[int | None, "node_id"]
+    cluster_id: Annotated[str | None, "cluster_id"]
+    create_repository: Annotated[bool, "create_repository"]
+    full: Annotated[bool, "full"]
+
+
+def list_field_paths(keywords: type) -> dict[str, str]:
+    """Return the path of the protocol field for each key of an annotated TypedDict such as `BackupOptions`."""
+    return {name: hint.__metadata__[0] for name, hint in get_type_hints(keywords, include_extras=True).items()}
+
+
+_REQUEST_PATHS = list_field_paths(BackupRequest)
 
 
 class AsyncBackups(AsyncJobClient):
@@ -25,40 +57,41 @@ class AsyncBackups(AsyncJobClient):
 
     _kind = JOB_KIND_BACKUP
 
-    async def create(
-        self,
-        *,
-        repository: str = "",
-        databases: Sequence[str] = (),
-        node_id: int = 0,
-        lease: Duration | None = None,
-        rate_limit: int = 0,
-        cluster_id: str = "",
-        drain: DrainMode = "auto",
-        create_repository: bool = False,
-        full: bool = False,
-    ) -> AsyncJobHandle:
+    async def create(self, **options: Unpack[BackupRequest]) -> AsyncJobHandle:
         """Start a backup, and return as soon as the cluster has recorded the job.
 
-        The backup continues even if your program exits. Call `wait` on the result to find out whether it succeeded.
+        The snapshot contains every write that was acknowledged before this call. If another backup is running, the
+        job is queued until it is its turn. It continues even if your program exits. Call `wait` on the result to find
+        out whether it succeeded.
 
         Args:
+            **options: the keyword arguments below. With `policy`, they default to the policy's settings.
+
+        Keyword Args:
+            policy: the policy whose repository, copies and retention apply to the snapshot. Without one, the snapshot
+                is kept until you delete it, and is not copied.
+            label: a name for the snapshot in lists, such as `"before-migration"`. It does not protect the snapshot
+                from retention; `snapshots.pin` does.
+            request_id: an idempotency key. A call that repeats it returns the job of the first call, even if that
+                call came from an earlier run of your program (default: a new key).
+            fail_if_busy: raise BackupRunning instead of waiting for another backup.
             repository: the target repository (default: the main repository).
             databases: the databases to back up (default: all).
             node_id: the replica to read (default: the coordinator chooses).
             lease: how long the replica stays drained if the lease is not renewed (default: the coordinator's setting).
             rate_limit: the maximum number of bytes read per second (default: no limit).
             cluster_id: if set, reject the backup unless the coordinator belongs to this cluster.
-            drain: whether to drain the replica: `"always"`, `"never"`, or `"auto"` (only if the cluster can spare it).
+            drain: whether to drain the replica: `"always"`, `"never"`, or `"auto"` (the default: only if the cluster
+                can spare it).
             create_repository: recreate a missing repository even if it previously held snapshots of this cluster.
             full: read and upload all records, without reusing objects from other snapshots.
 
         Returns:
-            A handle to the running job. Its `wait` returns the finished job, with `state` and `snapshot_id`.
+            A handle to the job. Its `wait` returns the finished job, with `state` and `snapshot_id`.
 
         Raises:
-            InvalidRequest, WrongCluster, LeaseInUse, ...: the job was not started. Errors that occur while it runs,
-                such as ClusterDegraded or RepositoryUnusable, are raised by `wait`.
+            InvalidRequest, UnknownPolicy, BackupRunning, ...: the job was not started. Errors that occur while it
+                runs, such as ClusterDegraded or RepositoryUnusable, are raised by `wait`.
 
         Example:
             >>> job = coordinator.backups.create().wait(timeout=timedelta(minutes=5))
@@ -67,44 +100,29 @@ class AsyncBackups(AsyncJobClient):
             >>> coordinator.snapshots.get(job.snapshot_id).databases
             ['shop']
         """
-        call = rpc.Backups.Create(
-            repository=repository,
-            databases=databases,
-            node_id=node_id,
-            lease_ms=to_duration_ms("lease", lease),
-            rate_limit=rate_limit,
-            cluster_id=cluster_id,
-            drain=to_enum_value("drain", Drain.DESCRIPTOR, drain),
-            create_repository=create_repository,
-            full=full,
-        )
+        call = rpc.Backups.Create()
+        fill_message(call.request, options, _REQUEST_PATHS)
         return await self._start_job(call)
 
-    async def preview(
-        self, *, databases: Sequence[str] = (), node_id: int = 0, drain: DrainMode = "auto"
-    ) -> builtins.list[models.BackupCandidate]:
+    async def preview(self, **options: Unpack[BackupRequest]) -> builtins.list[models.BackupCandidate]:
         """Return the replicas that a backup would consider right now, in order of preference, with the reasons.
 
         Args:
-            databases: see `create`.
-            node_id: see `create`.
-            drain: see `create`.
+            **options: the keyword arguments of `create`.
 
         Returns:
             One candidate for each replica, with `node_id`, `eligible` and `reason`.
 
         Raises:
-            LeaseInUse, ClusterDegraded, UnknownNode, ...: a backup would be refused.
+            InvalidRequest, ClusterDegraded, UnknownNode, ...: a backup would be refused.
 
         Example:
             >>> coordinator.backups.preview()[0].eligible
             True
         """
-        preview = await self._call(
-            rpc.Backups.Preview(
-                databases=databases, node_id=node_id, drain=to_enum_value("drain", Drain.DESCRIPTOR, drain)
-            )
-        )
+        call = rpc.Backups.Preview()
+        fill_message(call.request, options, _REQUEST_PATHS)
+        preview = await self._call(call)
         return [models.BackupCandidate.from_proto(candidate) for candidate in preview.candidates]
 
 
@@ -148,6 +166,26 @@ class AsyncDrills(AsyncJobClient):
         if not policy:
             call.idempotency = Idempotency.IDEMPOTENT
         return await self._start_job(call)
+
+
+def fill_message(target: Any, keywords: Mapping[str, Any], paths: Mapping[str, str]) -> None:
+    """Validate keyword arguments, and store them in a message. `paths` comes from `list_field_paths`."""
+    arguments.check_keywords(keywords, paths)
+    for keyword, value in keywords.items():
+        if value is not None:
+            *parents, field_name = paths[keyword].split(".")
+            message: Any = reduce(getattr, parents, target)
+            field_value = _convert_argument(keyword, message.DESCRIPTOR.fields_by_name[field_name], value)
+            message.MergeFrom(arguments.build_message(type(message), **{field_name: field_value}))
+
+
+def _convert_argument(keyword: str, field: Any, value: Any) -> object:
+    if field.enum_type is not None:
+        return to_enum_value(keyword, field.enum_type, value)
+    if field.name.endswith("_ms"):
+        # Zero turns a setting off.
+        return to_duration_ms(keyword, value or None)
+    return build_assertions(value) if keyword == "assertions" else value
 
 
 def build_assertions(pairs: Sequence[tuple[str, str]]) -> list[drill_job_pb2.Assertion]:

@@ -17,9 +17,14 @@ from quiesce.records import arguments
 from quiesce.records.arguments import Duration
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import RpcCall
-from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING, JobEvent, JobKind, JobProgress
+from quiesce.v1.jobs_pb2 import JOB_STATE_QUEUED, JOB_STATE_RUNNING, Job, JobEvent, JobKind, JobProgress
 
 _REWATCH_PAUSE_S = 0.5
+
+
+def is_unfinished(job: Job) -> bool:
+    """Return whether a job message describes a job that is queued or running."""
+    return job.state in (JOB_STATE_QUEUED, JOB_STATE_RUNNING)
 
 
 class AsyncJobHandle:
@@ -198,7 +203,7 @@ class AsyncJobClient(ServiceClient):
             job_id: the job id.
 
         Returns:
-            The job. Its `state` is `"running"`, `"succeeded"`, `"failed"` or `"cancelled"`.
+            The job. Its `state` is `"queued"`, `"running"`, `"succeeded"`, `"failed"` or `"cancelled"`.
 
         Raises:
             UnknownJob: there is no such job.
@@ -231,7 +236,7 @@ class AsyncJobClient(ServiceClient):
 
     async def _start_job(self, call: RpcCall[JobProgress]) -> AsyncJobHandle:
         # An idempotency key: a retry after a lost response attaches to the job that the first request started.
-        call.request.request_id = uuid.uuid4().hex
+        call.request.request_id = call.request.request_id or uuid.uuid4().hex
         stream = self._follow_job(call)
         # The coordinator sends the first message after the cluster has recorded the job.
         return AsyncJobHandle(self, await anext(stream), stream)
@@ -254,7 +259,7 @@ class AsyncJobClient(ServiceClient):
                 async with contextlib.aclosing(self._stream(call)) as stream:
                     async for update in stream:
                         if update.HasField("job"):
-                            running_job_id = update.job.id if update.job.state == JOB_STATE_RUNNING else ""
+                            running_job_id = update.job.id if is_unfinished(update.job) else ""
                         outage_started_s = 0.0
                         _merge_and_deduplicate_events(update, seen_events)
                         yield models.JobProgress.from_proto(update)

@@ -5,25 +5,24 @@ from __future__ import annotations
 import builtins
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from functools import reduce
-from typing import Annotated, Any, Literal, TypedDict, Unpack, get_type_hints
+from typing import Annotated, Any, Literal, Unpack
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from quiesce import models
 from quiesce.client.calls import fetch_pages
-from quiesce.client.coordinator.backups import DrainMode, build_assertions
+from quiesce.client.coordinator.backups import BackupOptions, fill_message, list_field_paths
 from quiesce.client.coordinator.calls import ServiceClient
 from quiesce.errors import InvalidRequest
 from quiesce.records import arguments
 from quiesce.records.arguments import Duration
 from quiesce.records.recovery_target import to_time_ms
 from quiesce.rpc import methods_pb2 as rpc
-from quiesce.rpc.conversion import to_duration_ms, to_enum_value
+from quiesce.rpc.conversion import to_duration_ms
 from quiesce.v1.policies_pb2 import PolicySpec
 
 
-class PolicySettings(TypedDict, total=False):
+class PolicySettings(BackupOptions, total=False):
     """The keyword arguments of `policies.create` and `policies.update`. See `policies.create` for their meaning."""
 
     # Each annotation is the path of the PolicySpec field that stores the setting.
@@ -39,8 +38,6 @@ class PolicySettings(TypedDict, total=False):
     keep_within: Annotated[Duration | None, "retention.within_ms"]
     keep_at_least: Annotated[int | None, "retention.minimum"]
     continuous: Annotated[Duration | None, "continuous_ms"]
-    databases: Annotated[Sequence[str] | None, "databases"]
-    repository: Annotated[str | None, "repository"]
     copy_to: Annotated[Sequence[str] | None, "copy_to"]
     drill_cron: Annotated[str | None, "drill.schedule.cron"]
     drill_every: Annotated[Duration | None, "drill.schedule.every_ms"]
@@ -50,14 +47,9 @@ class PolicySettings(TypedDict, total=False):
     missed: Annotated[Literal["run once", "skip"] | None, "schedule.missed"]
     retries: Annotated[int | None, "schedule.retries"]
     retry_pause: Annotated[Duration | None, "schedule.retry_pause_ms"]
-    rate_limit: Annotated[int | None, "rate_limit"]
-    drain: Annotated[DrainMode | None, "drain"]
-    lease: Annotated[Duration | None, "lease_ms"]
 
 
-_PATH_BY_SETTING: dict[str, str] = {
-    name: hint.__metadata__[0] for name, hint in get_type_hints(PolicySettings, include_extras=True).items()
-}
+SETTING_PATHS = list_field_paths(PolicySettings)
 # Each schedule is specified either as a cron expression or as an interval.
 _EXCLUSIVE_SETTINGS = (("cron", "every"), ("drill_cron", "drill_every"))
 
@@ -65,7 +57,10 @@ _EXCLUSIVE_SETTINGS = (("cron", "every"), ("drill_cron", "drill_every"))
 class AsyncPolicies(ServiceClient):
     """Manages backup policies. Methods raise UnknownPolicy if there is no policy with the given name."""
 
-    async def create(self, name: str, **settings: Unpack[PolicySettings]) -> models.Policy:
+    # A change may have to read the repositories, to find the snapshots that it would delete.
+    _timeout_s = 30.0
+
+    async def create(self, name: str, *, confirm: bool = False, **settings: Unpack[PolicySettings]) -> models.Policy:
         """Create a policy, which takes backups on a schedule. Either `cron` or `every` is required.
 
         A snapshot is kept if it matches any of the `keep_` rules. Without any such rule, all snapshots are kept.
@@ -73,6 +68,7 @@ class AsyncPolicies(ServiceClient):
 
         Args:
             name: the name of the policy: 1 to 64 letters, digits, `_` and `-`.
+            confirm: accept that the policy deletes snapshots that an earlier policy with this name has left.
             **settings: the keyword arguments below.
 
         Keyword Args:
@@ -87,7 +83,7 @@ class AsyncPolicies(ServiceClient):
             continuous: archive all changes, to allow point-in-time recovery this far back. Only one policy per
                 cluster can have this setting.
             databases: the names of the databases to back up (default: all).
-            repository: the repository name (default: the main repository).
+            repository: the repository name (default: `default`).
             copy_to: the names of other repositories to copy the snapshots to.
             drill_cron: the schedule of restore drills. `drill_every` takes an interval instead.
             assertions: `(database, query)` pairs. Each query must evaluate to true in every restore drill.
@@ -107,6 +103,7 @@ class AsyncPolicies(ServiceClient):
 
         Raises:
             PolicyExists: a policy with this name already exists.
+            RetentionNotConfirmed: the policy would delete existing snapshots. The error lists them.
             InvalidRequest: a setting is invalid.
             UnknownDatabase: a database does not exist.
 
@@ -116,16 +113,17 @@ class AsyncPolicies(ServiceClient):
             ('weekly', '30 2 * * 0', 8)
         """
         spec = build_policy_spec(name, settings)
-        return models.Policy.from_proto(await self._call(rpc.Policies.Create(spec=spec)))
+        return models.Policy.from_proto(await self._call(rpc.Policies.Create(spec=spec, confirm=confirm)))
 
     async def update(
-        self, name: str, *, paused: bool | None = None, **settings: Unpack[PolicySettings]
+        self, name: str, *, paused: bool | None = None, confirm: bool = False, **settings: Unpack[PolicySettings]
     ) -> models.Policy:
         """Update, pause or resume a policy. The event log and any settings that you omit are left unchanged.
 
         Args:
             name: the policy name.
             paused: True pauses the schedule, and False resumes it. A running backup is not interrupted.
+            confirm: accept that the change shortens retention or the recovery window.
             **settings: keyword arguments of `create`. None resets a setting to its default. None for either
                 `drill_cron` or `drill_every` turns the drills off, unless you also set the other one.
 
@@ -134,6 +132,7 @@ class AsyncPolicies(ServiceClient):
 
         Raises:
             InvalidRequest: a setting is invalid.
+            RetentionNotConfirmed: the change gives up backups. The error says which.
             UnknownDatabase: a database does not exist.
             UnknownPolicy: there is no such policy.
 
@@ -148,8 +147,39 @@ class AsyncPolicies(ServiceClient):
             raise InvalidRequest(detail="there is nothing to change. Specify a setting, such as `keep_daily=7`")
         spec = build_policy_spec(name, settings) if settings else None
         mask = FieldMask(paths=_list_changed_paths(settings))
-        call = rpc.Policies.Update(name=name, spec=spec, fields=mask, paused=paused)
+        call = rpc.Policies.Update(name=name, spec=spec, fields=mask, paused=paused, confirm=confirm)
         return models.Policy.from_proto(await self._call(call))
+
+    async def apply(
+        self, policies: Sequence[Mapping[str, Any] | PolicySpec], *, dry_run: bool = False, confirm: bool = False
+    ) -> builtins.list[models.PolicyChange]:
+        """Create policies, or replace their settings. Either all of them are saved, or none. The call can be repeated.
+
+        Other policies are not changed, and no policy is resumed. In a restored cluster, a new policy is paused until
+        an operator has resumed backups to its repositories.
+
+        Args:
+            policies: for each policy, a dict with its `name` and the keyword arguments of `create`, or a `PolicySpec`
+                message. A setting that is left out is reset to its default.
+            dry_run: return the changes without making them.
+            confirm: accept that the changes shorten retention or the recovery window, or delete existing snapshots.
+
+        Returns:
+            One change for each policy, with the `action` (`"created"`, `"changed"` or `"unchanged"`), the `policy`, and
+            in a dry run the `loss` that would need confirmation.
+
+        Raises:
+            InvalidRequest: a policy is invalid. The error names it.
+            RetentionNotConfirmed: the changes give up backups. The error says which.
+
+        Example:
+            >>> [change] = coordinator.policies.apply([{"name": "monthly", "cron": "@monthly"}], dry_run=True)
+            >>> change.action
+            'created'
+        """
+        specs = map(_to_spec, arguments.check_list("policies", policies, "dicts that each have a `name`"))
+        response = await self._call(rpc.Policies.Apply(specs=list(specs), dry_run=dry_run, confirm=confirm))
+        return [models.PolicyChange.from_proto(change) for change in response.changes]
 
     async def list(self) -> builtins.list[models.Policy]:
         """Return all policies, ordered by name, without their event logs.
@@ -185,30 +215,6 @@ class AsyncPolicies(ServiceClient):
             datetime.datetime(..., tzinfo=datetime.timezone.utc)
         """
         return models.Policy.from_proto(await self._call(rpc.Policies.Get(name=name)))
-
-    async def run(self, name: str) -> models.Policy:
-        """Run a policy's backup now, or as soon as its current run finishes.
-
-        Args:
-            name: the policy name.
-
-        Returns:
-            The policy rather than a job, because this call does not wait for the backup to start. Poll `get` until
-            `running` is false. To take a backup and wait for it, `backups.create` is simpler.
-
-        Raises:
-            UnknownPolicy: there is no such policy.
-
-        Example:
-            >>> import time
-            >>> policy = coordinator.policies.run("nightly")
-            >>> while policy.running:
-            ...     time.sleep(0.2)
-            ...     policy = coordinator.policies.get("nightly")
-            >>> coordinator.backups.get(policy.job_id).state
-            'succeeded'
-        """
-        return models.Policy.from_proto(await self._call(rpc.Policies.Run(name=name)))
 
     async def delete(self, name: str) -> None:
         """Delete a policy. Its snapshots are kept.
@@ -324,33 +330,28 @@ class AsyncRetention(ServiceClient):
 
 def build_policy_spec(name: str, settings: Mapping[str, Any]) -> PolicySpec:
     """Validate the keyword arguments of a policy and convert them to a PolicySpec message."""
-    arguments.check_keywords(settings, _PATH_BY_SETTING)
     given = {keyword: value for keyword, value in settings.items() if value is not None}
     for cron, every in _EXCLUSIVE_SETTINGS:
         if cron in given and every in given:
             raise InvalidRequest(detail=f"specify either `{cron}` or `{every}`, not both")
 
     spec = arguments.build_message(PolicySpec, name=name)
-    for keyword, value in given.items():
-        *parents, field_name = _PATH_BY_SETTING[keyword].split(".")
-        message: Any = reduce(getattr, parents, spec)
-        field_value = _convert_setting(keyword, message.DESCRIPTOR.fields_by_name[field_name], value)
-        message.MergeFrom(arguments.build_message(type(message), **{field_name: field_value}))
+    fill_message(spec, settings, SETTING_PATHS)
     return spec
 
 
-def _convert_setting(keyword: str, field: Any, value: Any) -> object:
-    if field.enum_type is not None:
-        return to_enum_value(keyword, field.enum_type, value)
-    if field.name.endswith("_ms"):
-        # Zero turns a setting off.
-        return to_duration_ms(keyword, value or None)
-    return build_assertions(value) if keyword == "assertions" else value
+def _to_spec(policy: object) -> PolicySpec:
+    if isinstance(policy, PolicySpec):
+        return policy
+    if not isinstance(policy, Mapping) or "name" not in policy:
+        raise arguments.build_argument_error("policies", "a list of dicts that each have a `name`", policy)
+    settings = dict(policy)
+    return build_policy_spec(settings.pop("name"), settings)
 
 
 def _list_changed_paths(settings: Mapping[str, Any]) -> list[str]:
     """Return the field mask paths for a policy update, with the settings that are reset to None first."""
-    paths = {keyword: _PATH_BY_SETTING[keyword] for keyword in settings}
+    paths = {keyword: SETTING_PATHS[keyword] for keyword in settings}
     # A drill cannot exist without a schedule, so removing the schedule removes the drill.
     drill_keywords = settings.keys() & {"drill_cron", "drill_every"}
     if all(settings[keyword] is None for keyword in drill_keywords):

@@ -25,15 +25,16 @@ class AsyncSnapshots(ServiceClient):
 
     _timeout_s = 60.0
 
-    async def list(self, repository: str = "") -> builtins.list[models.SnapshotSummary]:
+    async def list(self, repository: str = "", *, label: str = "") -> builtins.list[models.SnapshotSummary]:
         """Return the snapshots in a repository.
 
         Args:
             repository: the repository name (default: the main repository).
+            label: return only the snapshots with this label.
 
         Returns:
-            The snapshots, each with `id`, `started`, `ended`, `databases`, `records`, `bytes_raw`, `policy`, `verified`
-            (a time or None) and `pinned` (the reason, or empty).
+            The snapshots, each with `id`, `started`, `ended`, `databases`, `records`, `bytes_raw`, `policy`,
+            `requested_by`, `label`, `verified` (a time or None) and `pinned` (the reason, or empty).
 
         Raises:
             RepositoryUnreachable: the repository cannot be reached.
@@ -43,7 +44,7 @@ class AsyncSnapshots(ServiceClient):
             >>> newest.databases
             ['shop']
         """
-        pages = await fetch_pages(self._call, rpc.Snapshots.List(repository=repository))
+        pages = await fetch_pages(self._call, rpc.Snapshots.List(repository=repository, label=label))
         return [models.SnapshotSummary.from_proto(snapshot) for page in pages for snapshot in page.snapshots]
 
     async def get(

@@ -3,8 +3,9 @@
 The path from the gRPC call to the manifest:
 
 1. `BackupsService.Create` (api/jobs.py) passes a new job to `JobManager.start` (jobs/manager.py).
-2. The manager has `BackupHandler` (backup_handler.py) validate and admit the job, and stores it in the cluster. A
-   `JobRunner` (jobs/runner.py) then calls `BackupHandler.run` in a background task.
+   The scheduler (upkeep/scheduler.py) passes the same kind of job.
+2. The manager has `BackupHandler` (backup_handler.py) validate the request (request.py), and stores the job in the
+   cluster. A `JobRunner` (jobs/runner.py) then calls `BackupHandler.run`, which waits for its turn (queue.py).
 3. `run_backup` (attempt.py) calls `BackupAttempt.run`, and retries it after failures.
 4. The attempt chooses a replica (replicas.py), drains it under a lease (lease.py), and requests a checkpoint.
 5. `upload_pages` (workers.py) has the replica upload its checkpoint directly to the repository, and receives a draft

@@ -46,6 +46,7 @@ from quiesce_coordinator.jobs.backup.replicas import (
     ReplicaCriteria,
     choose_replica,
 )
+from quiesce_coordinator.jobs.backup.request import build_origin_fields
 from quiesce_coordinator.jobs.backup.steps import BackupStep, JobTimeouts
 from quiesce_coordinator.jobs.backup.workers import confirm_with_replicas, upload_pages
 from quiesce_coordinator.jobs.backup.writer import JobWriter
@@ -347,7 +348,8 @@ class BackupAttempt:
         repository = self._repository
         request = self._backup.request
         is_new = not repository.expected_protection.id
-        await repository.check_writable(create=request.create_repository)
+        # Create the repository automatically only on first use. Later, an empty directory indicates a missing mount.
+        await repository.check_writable(create=request.create_repository or is_new)
         # Run both checks concurrently, because each takes several round trips to a remote bucket.
         lineage_result, access_result = await asyncio.gather(
             self._context.lineage_checker.check_lineage_conflicts(repository, on_progress=self._runner.report_progress),
@@ -617,7 +619,7 @@ class BackupAttempt:
         lineage_fields = await self._context.lineage_checker.build_manifest_fields()
         await self._lease.renew()
         self._runner.add_event(f"the lease of epoch {self._lease.epoch} is still valid")
-        return SnapshotOrigin(self._job.policy, self._backup.manual_run, position.time_ms, lineage_fields)
+        return SnapshotOrigin(position.time_ms, {**build_origin_fields(self._job), **lineage_fields})
 
     async def _record_intent_and_publish(self, draft: _VerifiedDraft, origin: SnapshotOrigin) -> None:
         """Mark the job's publication as in doubt, write the manifest, and then mark the publication as done.

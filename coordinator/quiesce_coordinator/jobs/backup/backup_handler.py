@@ -1,34 +1,46 @@
-"""Connects backups to the job manager: validates requests, admits one backup at a time, and calls `run_backup`."""
+"""Connects backups to the job manager: validates requests, queues them, and calls `run_backup` for each."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
 
-from quiesce.errors import InvalidRequest, LeaseInUse, WrongCluster
+from quiesce import reasons
+from quiesce.client.coordinator.jobs import is_unfinished
+from quiesce.errors import QuiesceError, RepositoryUnusable, WrongCluster
 from quiesce.text import clock_ms
-from quiesce.v1.backup_job_pb2 import BackupReport, CreateBackupRequest, Drain
-from quiesce.v1.backups_pb2 import PreviewBackupRequest
+from quiesce.v1.backup_job_pb2 import TRIGGER_REQUEST, BackupReport, CreateBackupRequest, Trigger
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY
-from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, Job
-from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
+from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_STATE_QUEUED, Job
+from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.jobs.backup.attempt import BackupContext, run_backup
 from quiesce_coordinator.jobs.backup.cluster import survey_cluster
 from quiesce_coordinator.jobs.backup.history import build_criteria
-from quiesce_coordinator.jobs.backup.lease import build_lease_owner, release_own_lease
+from quiesce_coordinator.jobs.backup.lease import release_own_lease
+from quiesce_coordinator.jobs.backup.queue import BackupQueue, check_may_wait
 from quiesce_coordinator.jobs.backup.replicas import ReplicaCandidate, rank_candidates
-from quiesce_coordinator.jobs.backup.steps import MAX_LEASE_MS, MIN_LEASE_MS, BackupStep, JobTimeouts
+from quiesce_coordinator.jobs.backup.request import apply_policy, describe_retention, get_requester, validate_request
+from quiesce_coordinator.jobs.backup.steps import BackupStep, JobTimeouts
 from quiesce_coordinator.jobs.manager import JobHandler, generate_id
-from quiesce_coordinator.jobs.runner import JobRunner
+from quiesce_coordinator.jobs.results import build_failure
+from quiesce_coordinator.jobs.runner import JobCancelled, JobRunner
+from quiesce_coordinator.policies.store import PolicyStore
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.server.daemon_client import DaemonClient
 
 
-def build_backup_job(request: CreateBackupRequest) -> Job:
-    """Build a new backup job to pass to `JobManager.start`."""
+def build_backup_job(request: CreateBackupRequest, user: str = "", trigger: Trigger.ValueType = TRIGGER_REQUEST) -> Job:
+    """Build a new backup job to pass to `JobManager.start`. Only the scheduler may pass another `trigger`."""
     return Job(
-        kind=JOB_KIND_BACKUP, step=BackupStep.CHECK, request_id=request.request_id, backup=BackupReport(request=request)
+        kind=JOB_KIND_BACKUP,
+        step=BackupStep.CHECK,
+        policy=request.policy,
+        user=user,
+        request_id=request.request_id,
+        backup=BackupReport(request=request, trigger=trigger),
     )
 
 
@@ -41,9 +53,14 @@ class BackupHandler(JobHandler):
         store: JobStore,
         repositories: Repositories,
         lineage_checker: LineageChecker,
+        policies: PolicyStore,
         timeouts: JobTimeouts,
     ) -> None:
         self.store = store
+        self._policies = policies
+        self._queue = BackupQueue()
+        # The latest probe of each repository, by address. All jobs that arrive while it runs share it.
+        self._probes: dict[str, asyncio.Task[RepositoryUnusable | None]] = {}
         self._client = client
         self._context = BackupContext(
             nodes=client.admin,
@@ -58,72 +75,103 @@ class BackupHandler(JobHandler):
         """Validate a new job's request, and fill in its defaults, the job id and the repository address.
 
         Raises:
-            InvalidRequest, UnknownRepository, WrongCluster, UnknownDatabase: the request is rejected.
+            InvalidRequest, UnknownPolicy, UnknownRepository, UnknownDatabase, WrongCluster, ReadOnlyCluster: the
+                request is rejected.
         """
         request = job.backup.request
         repositories = self._context.repositories
-        repository = repositories.get(request.repository)
-        request.lease_ms = request.lease_ms or self._context.timeouts.lease_ms
-        if not MIN_LEASE_MS <= request.lease_ms <= MAX_LEASE_MS:
-            raise InvalidRequest(
-                detail=f"lease_ms must be between {MIN_LEASE_MS} and {MAX_LEASE_MS}, but is {request.lease_ms}"
-            )
         if request.cluster_id:
             survey = await survey_cluster(self._client.admin)
             if survey.cluster_id != request.cluster_id:
                 raise WrongCluster(actual=survey.cluster_id, expected=request.cluster_id)
-        await self._check_request(request)
+        await self._check_is_primary()
+        policy = (await self._policies.find_policy(request.policy)).value if request.policy else None
+        if policy is not None:
+            apply_policy(request, policy.spec, repositories)
+        await validate_request(request, self._client, repositories)
 
         await repositories.known.load()
-        # Create the repository automatically only on first use. Later, an empty directory indicates a missing mount.
-        is_first_use = not repository.expected_protection.id
-        request.create_repository |= is_first_use
+        request.lease_ms = request.lease_ms or self._context.timeouts.lease_ms
         request.DiscardUnknownFields()
         job.id = job.id or f"job-{generate_id()}"
-        job.repository = repository.location
+        job.repository = repositories.get(request.repository).location
+        job.backup.requested_by = get_requester(job)
+        job.backup.retention = describe_retention(request, policy)
 
-    async def _check_request(self, request: CreateBackupRequest | PreviewBackupRequest) -> None:
-        if request.drain not in Drain.values():
-            raise InvalidRequest(detail=f"this coordinator does not support the `drain` value {request.drain}")
+    async def _check_is_primary(self) -> None:
         # Only a primary takes backups. Otherwise a restore could not determine which cluster has the newest state.
         if (await self._client.system.read_state()).role != CLUSTER_ROLE_PRIMARY:
             raise build_read_only_error(await self._client.admin.get_replication())
-        for name in request.databases:
-            # Raises UnknownDatabase, before a replica is drained needlessly.
-            await self._client.raw.get_definition(name)
 
-    def admit(self, job: Job, jobs: Sequence[Job]) -> None:  # noqa: ARG002
-        """Raise LeaseInUse if another backup is running."""
-        _check_none_is_running(jobs)
+    def admit(self, job: Job, jobs: Sequence[Job]) -> None:
+        """Mark the job as queued if another backup has not finished. Raises BackupRunning if it cannot wait."""
+        check_may_wait(job, jobs)
+        job.backup.requested_ms = job.started_ms
+        if any(map(is_unfinished, jobs)):
+            job.state = JOB_STATE_QUEUED
+            job.step = BackupStep.QUEUE
 
     async def run(self, runner: JobRunner) -> Job:
-        """Run the backup, and return its result."""
-        return await run_backup(runner, self._context)
+        """Wait for the job's turn, run the backup, and return its result."""
+        job = runner.job
+        try:
+            # A job that was interrupted keeps its place, because it must clean up after its last attempt.
+            if job.attempts == 1:
+                await self._wait_for_repository(runner)
+            async with self._queue.take_turn(runner) as was_queued:
+                if was_queued:
+                    timeout_s = self._context.timeouts.recover_ms / 1000
+                    await runner.run_step(BackupStep.CHECK, self._wait_for_role_check(), timeout_s)
+                return await run_backup(runner, self._context)
+        except JobCancelled:
+            return build_failure(reasons.backup_cancelled(job_id=job.id), cancelled=True)
+
+    async def _wait_for_repository(self, runner: JobRunner) -> None:
+        """Wait until the job's repository responds, because in its turn the job would delay the backups to others.
+
+        Raises:
+            RepositoryStalled, RepositoryUnreachable: the repository has not responded for as long as a backup waits.
+        """
+        location = runner.job.repository
+        if location not in self._probes or self._probes[location].done():
+            self._probes[location] = asyncio.create_task(self._context.repositories.get(location).find_stall())
+        probe = self._probes[location]
+
+        async def wait_for_probe() -> None:
+            with runner.outlast_outages(location):
+                if stall := await asyncio.shield(probe):
+                    raise stall
+
+        # The probe has its own time limits.
+        await runner.run_step(runner.job.step, wait_for_probe(), 2 * self._context.timeouts.check_ms / 1000)
+
+    async def _wait_for_role_check(self) -> None:
+        """Check again that the cluster is a primary, because it may have been demoted while the job was queued."""
+        while True:
+            try:
+                await self._check_is_primary()
+                return
+            except QuiesceError as error:
+                if not error.retryable:
+                    raise
+            await asyncio.sleep(self._context.timeouts.poll_ms / 1000)
 
     async def hand_over(self, job: Job) -> None:
         """Release the lease, so that the replica returns to service. The next coordinator acquires its own lease."""
-        await release_own_lease(self._client.admin, job)
+        if job.state != JOB_STATE_QUEUED:
+            await release_own_lease(self._client.admin, job)
 
-    async def preview_candidates(self, request: PreviewBackupRequest) -> list[ReplicaCandidate]:
-        """Return the replicas in the order in which a backup would choose them now.
+    async def preview_candidates(self, job: Job) -> list[ReplicaCandidate]:
+        """Return the replicas in the order in which a new job would choose them now, without starting the job.
 
         Raises:
-            LeaseInUse, Unavailable, UnknownDatabase, UnknownNode, ClusterDegraded: a backup would fail with this
-                error.
+            QuiesceError: the job would be rejected, or would fail when it chooses a replica.
         """
+        await self.prepare(job)
         jobs = [entry.value for entry in await self.store.list_newest_first()]
-        _check_none_is_running(jobs)
-        await self._check_request(request)
+        check_may_wait(job, jobs)
         survey = await survey_cluster(self._client.admin)
-        return rank_candidates(survey, build_criteria(request, jobs, clock_ms()))
-
-
-def _check_none_is_running(jobs: Sequence[Job]) -> None:
-    for job in filter(is_running, jobs):
-        raise LeaseInUse(
-            node_id=job.backup.node_id or None,
-            owner=build_lease_owner(job.id),
-            reason=f"step {job.step}",
-            expires="that job ends",
-            job_id=job.id,
-        )
+        if any(map(is_unfinished, jobs)):
+            # The running backup will have released its lease when it is this job's turn.
+            survey = replace(survey, lease=None)
+        return rank_candidates(survey, build_criteria(job.backup.request, jobs, clock_ms()))

@@ -6,7 +6,6 @@ import itertools
 from collections.abc import Collection, Sequence
 
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
-from quiesce.v1.backups_pb2 import PreviewBackupRequest
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_coordinator.jobs.backup.replicas import ReplicaCriteria
@@ -14,9 +13,7 @@ from quiesce_coordinator.jobs.backup.replicas import ReplicaCriteria
 FAILURE_PENALTY_MS = 24 * 3_600_000
 
 
-def build_criteria(
-    request: CreateBackupRequest | PreviewBackupRequest, jobs: Sequence[Job], now_ms: int
-) -> ReplicaCriteria:
+def build_criteria(request: CreateBackupRequest, jobs: Sequence[Job], now_ms: int) -> ReplicaCriteria:
     """Return the criteria for choosing a replica, based on the request and on earlier jobs."""
     return ReplicaCriteria(
         request.node_id,

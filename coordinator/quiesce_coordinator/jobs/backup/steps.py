@@ -14,7 +14,7 @@ MAX_LEASE_MS = 24 * 3_600_000
 
 
 class BackupStep(StrEnum):
-    """The steps of a backup, in the order in which `BackupAttempt.run` performs them.
+    """The steps of a backup, in order. `BackupAttempt.run` performs those after QUEUE.
 
     This is the only list of them. Clients display a step's name and its description, which the job carries.
     """
@@ -28,6 +28,7 @@ class BackupStep(StrEnum):
         step.description = description
         return step
 
+    QUEUE = "queue", "waiting for other backups"
     CHECK = "check", "checking the repository"
     CHOOSE = "choose", "choosing a replica"
     LEADERSHIP = "leadership", "transferring leadership away from the replica"

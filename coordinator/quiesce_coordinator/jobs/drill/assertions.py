@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from quiesce.errors import InvalidRequest
+from quiesce.errors import InvalidRequest, QuiesceError
 from quiesce.limits import ASSERTIONS
 from quiesce.v1.drill_job_pb2 import Assertion
 from quiesce_core.schema.changes import check_database_name
@@ -40,3 +40,18 @@ def assertions_from_messages(messages: Sequence[Assertion]) -> tuple[DrillAssert
         if not message.query.strip():
             raise InvalidRequest(detail=f"the assertion on database `{message.database}` has no query")
     return tuple(DrillAssertion(message.database, message.query) for message in messages)
+
+
+def check_assertion_syntax(assertion: Assertion) -> None:
+    """Check that an assertion is a SELECT, so that a mistake shows before the first drill. Raises InvalidRequest."""
+    # Imported here, because the SQL engine is slow to import, and most policies have no assertions.
+    from quiesce.sql.parsing.parser import parse_statement
+    from quiesce.sql.syntax import Select
+
+    subject = f"the assertion on database `{assertion.database}`"
+    try:
+        statement = parse_statement(assertion.query)
+    except QuiesceError as error:
+        raise InvalidRequest(detail=f"{subject} is not valid SQL: {error.message().removesuffix('.')}") from None
+    if not isinstance(statement, Select):
+        raise InvalidRequest(detail=f"{subject} must be a SELECT statement")

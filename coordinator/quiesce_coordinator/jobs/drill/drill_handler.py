@@ -8,11 +8,12 @@ from collections.abc import Callable, Sequence
 import structlog
 
 from quiesce import reasons
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import QuiesceError
 from quiesce.v1.drill_job_pb2 import DrillReport
 from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.jobs_pb2 import JOB_KIND_DRILL, Job
-from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
+from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.jobs.drill.drill import DrillStep, DrillTimeouts, RunningDrill, build_step_error
 from quiesce_coordinator.jobs.drill.temporary_cluster import TemporaryCluster
 from quiesce_coordinator.jobs.manager import JobHandler, generate_id
@@ -83,7 +84,7 @@ class DrillHandler(JobHandler):
 
     def admit(self, job: Job, jobs: Sequence[Job]) -> None:  # noqa: ARG002
         """Raise DrillRunning if another drill is running."""
-        for other in filter(is_running, jobs):
+        for other in filter(is_unfinished, jobs):
             raise reasons.drill_running(drill_id=other.id, snapshot_id=other.snapshot_id)
 
     async def run(self, runner: JobRunner) -> Job:

@@ -11,6 +11,7 @@ from itertools import chain
 from pathlib import Path
 
 from quiesce import reasons
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import InvalidDocument, JobTakenOver, QuiesceError, UnknownSnapshot
 from quiesce.limits import RECOVERY_MEMORY_BYTES
 from quiesce.records import RID
@@ -20,7 +21,7 @@ from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job, JobProgress, StepProgr
 from quiesce.v1.node_pb2 import RepositoryWait
 from quiesce.v1.records_pb2 import RECORD_KIND_BLOB
 from quiesce.v1.recovery_job_pb2 import PartChanges, RecoverRequest, Recovery, RecoveryProgress, RecoveryReport
-from quiesce_coordinator.cluster_state.job_store import decode_job, is_running
+from quiesce_coordinator.cluster_state.job_store import decode_job
 from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from quiesce_coordinator.jobs.results import build_failure
 from quiesce_core.base.paths import resolve_shared_repository
@@ -89,7 +90,7 @@ class _SupervisedAttempt(RecoveryAttempt):
         rid = RID(*self._document)
         record = (await self._client.database(SYSTEM).get([rid])).get(rid)
         job = None if record is None else decode_job(record.document())
-        if job is None or not is_running(job) or job.attempts != self.number:
+        if job is None or not is_unfinished(job) or job.attempts != self.number:
             raise JobTakenOver(job_id=self.job_id)
         if job.cancelling:
             raise reasons.recovery_cancelled(job_id=self.job_id)

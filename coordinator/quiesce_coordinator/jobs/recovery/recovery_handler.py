@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Sequence
 import structlog
 
 from quiesce import reasons
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import FailedAfterChange, NotApplied, QuiesceError, Scope, WrongCluster, is_error
 from quiesce.limits import RECOVERIES
@@ -30,7 +31,7 @@ from quiesce.v1.recovery_job_pb2 import (
     RecoveryProgress,
     RecoveryReport,
 )
-from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
+from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.jobs.manager import JobHandler, generate_id
 from quiesce_coordinator.jobs.progress import count_recovered_records
 from quiesce_coordinator.jobs.recovery.process import RecoveryProcesses
@@ -86,7 +87,7 @@ class RecoveryHandler(JobHandler):
     def admit(self, job: Job, jobs: Sequence[Job]) -> None:
         """Raise RecoveryRefused if another recovery is writing to the same database."""
         database = get_target_database(job.recovery.request)
-        for other in filter(is_running, jobs):
+        for other in filter(is_unfinished, jobs):
             if get_target_database(other.recovery.request) == database:
                 raise reasons.recovery_refused(detail=f"{other.id} is already writing to database `{database}`")
         _continue_unfinished_job(job.recovery, jobs)
@@ -123,7 +124,7 @@ class RecoveryHandler(JobHandler):
                 # never makes a new database look unused.
                 if hidden_names := await list_hidden_names(self._client):
                     jobs = [entry.value for entry in await self.store.list_newest_first()]
-                    used_names = {format_hidden_name(job.id, job.attempts) for job in jobs if is_running(job)}
+                    used_names = {format_hidden_name(job.id, job.attempts) for job in jobs if is_unfinished(job)}
                     await drop_hidden_databases(self._client, hidden_names - used_names)
             except QuiesceError:
                 await asyncio.sleep(_RETRY_PAUSE_S)

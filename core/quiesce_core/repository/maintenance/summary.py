@@ -150,6 +150,8 @@ def _build_summary(
         complete=manifest.complete,
         verified_ms=verified_ms,
         policy=manifest.policy,
+        requested_by=manifest.requester,
+        label=manifest.label,
         pinned=pin_reason,
         protection=protection.to_message(),
     )
@@ -203,6 +205,8 @@ def summarise_for_reader(manifest: Manifest, may_read: Callable[[str], bool] | N
         cluster_name=manifest.cluster_name,
         databases=filter(may_read, (database.name for database in manifest.databases)),
         complete=manifest.complete,
+        requested_by=manifest.requester,
+        label=manifest.label,
     )
 
 

@@ -11,10 +11,11 @@ import pytest
 
 from dev.harness.waiting import async_until
 from quiesce import errors
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.v1.backup_job_pb2 import BackupReport, CreateBackupRequest
 from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce_coordinator.cluster_state.documents import StoredDocument
-from quiesce_coordinator.cluster_state.job_store import MAX_ENDED_JOBS, JobStore, is_running
+from quiesce_coordinator.cluster_state.job_store import MAX_ENDED_JOBS, JobStore
 from quiesce_coordinator.jobs.backup.history import find_recently_failed_nodes
 from quiesce_coordinator.jobs.backup.steps import BackupStep
 from quiesce_coordinator.jobs.results import build_job_error
@@ -50,7 +51,7 @@ async def start_job(
 async def wait_for_job_end(jobs: LeadingJobs, job_id: str) -> Job:
     async def find_ended_job() -> Job | None:
         job = await jobs.jobs.find_job(job_id)
-        return None if is_running(job) else job
+        return None if is_unfinished(job) else job
 
     ended: Job = await async_until(find_ended_job, 120, every_s=0.2)
     return ended
@@ -87,7 +88,7 @@ async def test_another_coordinator_resumes_from_any_step(
             held.setattr(owner, name, hang)
         one, running = await start_job(cluster, repository, step)
         await one.die()
-    assert is_running(running.visible_job)
+    assert is_unfinished(running.visible_job)
     two = LeadingJobs(cluster, name="two")
     two.start()
     record = await wait_for_job_end(two, running.job.id)
@@ -149,7 +150,7 @@ async def test_a_job_that_another_coordinator_took_for_a_moment_is_resumed(tmp_p
     await journal.compare_and_set(entry, replace(entry.value, attempts=2))
     cluster.worker_may_end.set()
     assert (await wait_for_job_end(one, running.job.id)).state == JOB_STATE_SUCCEEDED
-    assert is_running(running.visible_job)
+    assert is_unfinished(running.visible_job)
     assert len(await one.snapshots.get(repository).list_snapshots()) == 1
     await one.stop()
 
@@ -385,14 +386,14 @@ async def test_unrecorded_end_is_written_when_coordinator_leads_again(
     with monkeypatch.context() as unreachable:
         unreachable.setattr(JobStore, "compare_and_set", AsyncMock(side_effect=errors.NoLeader))
         running.cancel("enough")
-        await async_until(lambda: not is_running(running.job))
+        await async_until(lambda: not is_unfinished(running.job))
         await one.die()
     cluster.worker_may_end.set()
     one.start()
     await asyncio.sleep(5)
     await wait_for_job_end(one, running.job.id)
     await one.stop()
-    assert not is_running((await history(cluster).list_newest_first())[0].value)
+    assert not is_unfinished((await history(cluster).list_newest_first())[0].value)
 
 
 async def test_hanging_release_does_not_abort_the_shutdown(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from dev.harness.waiting import async_until
 from quiesce import errors, reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.backups import AsyncDrills
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.v1 import drills_pb2_grpc, jobs_pb2_grpc
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR
 from quiesce.v1.drill_job_pb2 import Assertion
@@ -25,7 +26,6 @@ from quiesce.v1.users_pb2 import User
 from quiesce_cli.json_forms import format_enum
 from quiesce_coordinator.api.jobs import DrillsService, JobsService
 from quiesce_coordinator.api.policies import PoliciesService, policy_to_message
-from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.jobs.drill.drill import DrillTimeouts
 from quiesce_coordinator.jobs.drill.drill_handler import DrillHandler, build_drill_job
 from quiesce_coordinator.policies.policies import BackupPolicy
@@ -270,7 +270,7 @@ async def test_stopped_coordinator_cleans_up_and_leaves_its_drill(coordinator: C
     drill_id = await coordinator.start_drill()
     await coordinator.temporary.restoring.wait()
     await coordinator.jobs.stop(4.0)
-    assert is_running(await coordinator.jobs.find_job(drill_id))
+    assert is_unfinished(await coordinator.jobs.find_job(drill_id))
     assert coordinator.temporary.alive == 0
     # With this error, the call is forwarded to the next leader.
     with pytest.raises(errors.CoordinatorNotLeader):

@@ -18,13 +18,13 @@ from hypothesis import strategies as st
 
 from dev.harness.waiting import async_until
 from quiesce import errors, reasons
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import ErrorKind, FileUnusable, is_error
 from quiesce.v1.drill_job_pb2 import Assertion
 from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce_coordinator.cluster_state.documents import StoredDocument
-from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.config import parse_coordinator_config
 from quiesce_coordinator.jobs.drill.drill import (
     ARCHIVE_STEPS,
@@ -176,7 +176,7 @@ async def test_each_slow_step_is_stored_and_the_outcome_stays_open_until_the_las
     steps = DrillHarness(location, dict.fromkeys(STEPS, lambda _: asyncio.sleep(0.5)), DrillTimeouts())
     await steps.run()
     assert list(dict.fromkeys(state.step for state in steps.recorded.states)) == [*STEPS, "done"]
-    assert all(map(is_running, steps.recorded.states[:-1]))
+    assert all(map(is_unfinished, steps.recorded.states[:-1]))
 
 
 @pytest.mark.parametrize("at", STEPS)
@@ -310,7 +310,7 @@ def test_a_drill_always_cleans_up_and_verifies_only_if_every_step_passed(
     async def run() -> None:
         steps = DrillHarness(location, behaviour)
         drill = await steps.run()
-        assert not is_running(drill)
+        assert not is_unfinished(drill)
         assert steps.begun[-1] is DrillStep.CLEAN
         assert len(steps.begun) == len(set(steps.begun))
         if drill.state == JOB_STATE_SUCCEEDED:

@@ -78,7 +78,7 @@ def test_policy_without_its_last_snapshot_is_not_healthy() -> None:
         find_problems(inventories={"default": RepositoryInventory("r", "", [], {}, lost=["s"])})[
             ConditionKind.NO_SNAPSHOT
         ].command
-        == "quiesce policies run p --wait"
+        == "quiesce backup --policy p"
     )
 
 

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
 
 import click
 
 from quiesce import reasons
 from quiesce.client.blocking.coordinator import Backups
-from quiesce.client.coordinator.backups import DrainMode
 from quiesce.errors import Unavailable
 from quiesce.rpc.conversion import stream_protos, to_protos
 from quiesce.text import format_size
 from quiesce.v1.backups_pb2 import BackupCandidate
 from quiesce.v1.jobs_pb2 import Job, JobProgress
+from quiesce_cli.json_forms import format_enum
 from quiesce_cli.terminal.clients import connect_coordinator
-from quiesce_cli.terminal.completion import complete_databases, complete_nodes
+from quiesce_cli.terminal.completion import complete_databases, complete_nodes, complete_policies
 from quiesce_cli.terminal.formatting import (
     RepositoryWaitPrinter,
     build_snapshot_properties,
@@ -26,20 +28,57 @@ from quiesce_cli.terminal.formatting import (
     format_properties,
 )
 from quiesce_cli.terminal.options import (
-    DRAIN_HELP,
-    DRAIN_MODES,
-    DURATION,
-    LEASE_HELP,
     NAMED_REPOSITORY,
-    SIZE,
+    RATE,
+    SECONDS,
+    Decorated,
     MutatingCommand,
     coordinator_option,
     names_option,
 )
 from quiesce_cli.terminal.output import Column, Output, StagedProgress, pass_output
+from quiesce_cli.terminal.source.files import add_passphrase_option
+from quiesce_core.base.advanced_option import AdvancedOption
 
 # Few enough that the default output, including the preceding messages and a warning, fits in ten lines.
-_BRIEF_PROPERTIES = ("Snapshot", "Content id", "Databases", "Records", "Size", "Protection")
+_BRIEF_PROPERTIES = ("Snapshot", "Label", "Databases", "Records", "Size", "Protection", "Retention")
+
+# The options that a single backup and a policy share. Each has the name of a key of `BackupOptions`.
+_BACKUP_OPTIONS = (
+    names_option(
+        "--database",
+        "databases",
+        shell_complete=complete_databases,
+        help="Back up only this database. Can be repeated.",
+    ),
+    click.option(
+        "--repository",
+        type=NAMED_REPOSITORY,
+        metavar="NAME",
+        help="Repository to back up to, as named in the coordinator's configuration.",
+    ),
+    click.option("--rate-limit", type=RATE, help="Maximum bytes read per second, for example 50M."),
+    click.option(
+        "--lease",
+        cls=AdvancedOption,
+        type=SECONDS,
+        help="How long the replica being backed up stays out of service if the coordinator crashes.",
+    ),
+    click.option(
+        "--drain",
+        cls=AdvancedOption,
+        type=click.Choice(("auto", "always", "never")),
+        help="Whether to take a replica out of service while it is backed up. `auto` falls back to a serving replica "
+        "if none can be drained.  [default: auto]",
+    ),
+)
+
+
+def add_backup_options(function: Decorated) -> Decorated:
+    """Add the options that `quiesce backup` and the policy commands share."""
+    for option in reversed(_BACKUP_OPTIONS):
+        function = option(function)
+    return function
 
 
 class _BackupCommand(MutatingCommand):
@@ -59,38 +98,46 @@ class _BackupCommand(MutatingCommand):
 
 @click.command(name="backup", cls=_BackupCommand)
 @click.option(
-    "--repository",
-    type=NAMED_REPOSITORY,
+    "--policy",
     metavar="NAME",
-    help="Repository to back up to, as named in the coordinator's configuration.",
+    shell_complete=complete_policies,
+    help="Use this policy's settings, copies and retention. Without it, the snapshot is kept until you delete it.",
 )
+@click.option("--label", metavar="LABEL", help="Name to show for the snapshot in lists, such as before-migration.")
+@add_backup_options
 @click.option(
     "--node",
     "node_id",
+    cls=AdvancedOption,
     shell_complete=complete_nodes,
     type=click.IntRange(min=1),
     metavar="ID",
     help="Node to read the backup from (default: chosen automatically).",
 )
-@names_option(
-    "--database", "databases", shell_complete=complete_databases, help="Back up only this database. Can be repeated."
-)
-@click.option("--lease", "lease_ms", type=DURATION, help=LEASE_HELP)
-@click.option("--rate-limit", type=SIZE, help="Maximum bytes read per second, for example 50M.")
-@click.option(
-    "--drain",
-    type=click.Choice(DRAIN_MODES),
-    default="auto",
-    show_default=True,
-    help=DRAIN_HELP,
-)
 @click.option("--full", is_flag=True, help="Upload all records instead of reusing data from earlier snapshots.")
 @click.option(
     "--create-repository",
+    cls=AdvancedOption,
     is_flag=True,
     help="If the repository no longer exists, create an empty one with the object lock period that it had. Only "
     "works for unencrypted repositories.",
 )
+@click.option(
+    "--request-id",
+    metavar="ID",
+    help="Idempotency key. With an id that was used before, follow that backup instead of starting another.",
+)
+@click.option("--fail-if-busy", is_flag=True, help="Fail at once if another backup is running, instead of waiting.")
+@click.option(
+    "--save",
+    "file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Also write the snapshot to FILE, as `quiesce snapshots save` does.",
+)
+@click.option("--plain", cls=AdvancedOption, is_flag=True, help="Do not encrypt the file of --save.")
+@click.option("--overwrite", cls=AdvancedOption, is_flag=True, help="Replace the file of --save if it exists.")
+@add_passphrase_option
 @click.option("--dry-run", is_flag=True, help="Show which replica would be used and why, without starting a backup.")
 @click.option(
     "--detach",
@@ -101,52 +148,71 @@ class _BackupCommand(MutatingCommand):
 @pass_output
 def run_backup(
     output: Output,
-    repository: str | None,
-    node_id: int | None,
-    databases: tuple[str, ...],
-    lease_ms: int | None,
-    rate_limit: int | None,
-    drain: DrainMode,
-    full: bool,
-    create_repository: bool,
+    /,
+    file: Path | None,
+    plain: bool,
+    overwrite: bool,
+    passphrase_file: Path | None,
     dry_run: bool,
     detach: bool,
     coordinator: str,
+    **options: Any,
 ) -> None:
     """Back up the cluster's databases without interrupting service.
 
-    $ quiesce backup --rate-limit 50M
+    $ quiesce backup --policy nightly --label before-migration
 
     The backup drains one replica (takes it out of service), reads a consistent snapshot from it, and returns it to
     service. If no replica can be spared, because a node is down or the cluster has only one node, the backup reads
-    from a serving replica at low priority.
+    from a serving replica at low priority. If another backup is running, this one waits for its turn.
 
     Ctrl-C does not cancel the backup. Use `quiesce jobs` to follow its progress. To see each step, add `--output wide`.
     """
-    backups = connect_coordinator(coordinator).backups
+    for name in ("policy", "label", "request_id"):
+        # An unset shell variable must not silently produce a snapshot that never expires, or a second snapshot.
+        if options[name] == "":
+            raise click.UsageError(f"The value of --{name.replace('_', '-')} is empty.")
+    if file is not None:
+        _check_save_options(file, overwrite=overwrite, detach=detach)
+    elif plain or overwrite:
+        raise click.UsageError("--plain and --overwrite require --save FILE.")
+    client = connect_coordinator(coordinator)
     if dry_run:
-        preview_backup(output, backups, databases, node_id or 0, drain)
+        _preview_backup(output, client.backups, options)
         return
-    backup = backups.create(
-        repository=repository or "",
-        databases=databases,
-        node_id=node_id or 0,
-        lease=lease_ms / 1000 if lease_ms else None,
-        rate_limit=rate_limit or 0,
-        drain=drain,
-        create_repository=create_repository,
-        full=full,
-    )
+
+    backup = client.backups.create(**options)
     if detach:
         job = next(stream_protos(backup.watch())).job
-        output.print_result(job, f"Backup {job.id} is running. Follow it with: quiesce jobs show --watch {job.id}")
+        state = format_enum(job, "state")
+        output.print_result(job, f"Backup {job.id}: {state}. Follow it with: quiesce jobs show --watch {job.id}")
         return
-    follow_backup(output, coordinator, stream_protos(backup.watch()))
+    job = follow_backup(output, coordinator, stream_protos(backup.watch()))
+    if file is not None:
+        # Imported here, because a backup without a file does not need the repository code.
+        from quiesce_cli.terminal.commands.backups.snapshot_save import save_new_snapshot
+        from quiesce_cli.terminal.source.point import Source
+
+        # Read through the coordinator, which has the repository's key and credentials.
+        repository_name = client.snapshots.list_repositories(job.repository)[0].name
+        source = Source(repository_name, coordinator, passphrase_file=passphrase_file, snapshot=job.snapshot_id)
+        save_new_snapshot(output, source, file, options["databases"], plain=plain, overwrite=overwrite)
 
 
-def preview_backup(output: Output, backups: Backups, databases: Sequence[str], node_id: int, drain: DrainMode) -> None:
+def _check_save_options(file: Path, *, overwrite: bool, detach: bool) -> None:
+    """Check that the file can be written, so that a mistake does not show only after a long backup."""
+    from quiesce_core.base.durable_files import OutputFile
+
+    if detach:
+        raise click.UsageError("--save cannot be combined with --detach, because this command writes the file.")
+    if str(file) == "-":
+        raise click.UsageError("--save needs a path, because the file is read back to verify it.")
+    OutputFile(file, overwrite=overwrite).discard()
+
+
+def _preview_backup(output: Output, backups: Backups, options: dict[str, Any]) -> None:
     """Show which replica a backup would read now, whether it would drain that replica, and why."""
-    candidates = to_protos(backups.preview(databases=databases, node_id=node_id, drain=drain))
+    candidates = to_protos(backups.preview(**options))
     selected = candidates[0]
 
     def format_choice(candidate: BackupCandidate) -> str:
@@ -160,8 +226,8 @@ def preview_backup(output: Output, backups: Backups, databases: Sequence[str], n
         output.print_message(f"Drained: {format_drain_decision(selected.drained, selected.drain_reason)}")
 
 
-def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgress], *, detailed: bool = False) -> str:
-    """Show the progress of a backup job until it finishes, print the new snapshot, and return the snapshot id.
+def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgress], *, detailed: bool = False) -> Job:
+    """Show the progress of a backup job until it finishes, print the new snapshot, and return the job.
 
     Text output is limited to ten lines unless `detailed` is set.
 
@@ -178,12 +244,13 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
 
     details = connect_coordinator(coordinator).snapshots.get(job.snapshot_id, repository=job.repository).proto
     properties = build_snapshot_properties(details.summary)
+    properties["Retention"] = job.backup.retention
     if not detailed:
         properties = {name: properties[name] for name in _BRIEF_PROPERTIES}
     output.print_result(job, format_properties(properties), snapshot=details.summary)
     if job.backup.diverged_nodes:
         raise reasons.nodes_diverged(snapshot_id=job.snapshot_id, nodes=format_diverged_nodes(job))
-    return job.snapshot_id
+    return job
 
 
 def _show_backup_progress(output: Output, responses: Iterator[JobProgress], *, detailed: bool) -> Job:
@@ -193,6 +260,7 @@ def _show_backup_progress(output: Output, responses: Iterator[JobProgress], *, d
     """
     job = Job()
     waits = RepositoryWaitPrinter(output)
+    has_reported_queue = False
     try:
         with ExitStack() as stack:
             bars = StagedProgress(output, stack)
@@ -209,6 +277,9 @@ def _show_backup_progress(output: Output, responses: Iterator[JobProgress], *, d
                         output.print_message(format_job_event(event), job_id=job.id, event=event)
                 else:
                     waits.show(progress.repository_wait)
+                    if progress.waiting_for and not has_reported_queue:
+                        has_reported_queue = True
+                        output.print_message(f"Waiting for {progress.waiting_for}.")
 
                 if not (detailed or output.animated):
                     continue

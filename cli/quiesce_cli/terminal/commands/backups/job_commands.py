@@ -59,6 +59,8 @@ def list_jobs(output: Output, kind: str | None, limit: int, coordinator: str) ->
         Column("id"),
         Column("state", _describe_state),
         Column("started", "started_ms", output.format_past_time),
+        Column("by", lambda job: job.backup.requested_by or job.user, wide=True),
+        Column("label", "backup.request.label", wide=True),
         Column("duration", format_job_duration, right=True, wide=True),
         Column("snapshot", "snapshot_id", wide=True),
         Column("step", _get_step, wide=True),
@@ -74,6 +76,8 @@ def _get_step(job: Job) -> str:
 
 
 def _describe_state(job: Job) -> str:
+    if job.progress.waiting_for:
+        return f"queued: waiting for {job.progress.waiting_for}"
     if job.state != JobState.JOB_STATE_RUNNING:
         return format_enum(job, "state")
     percentage = f" {job.progress.percent}%" if job.progress.total else ""

@@ -2,44 +2,39 @@
 
 from __future__ import annotations
 
-import re
-import time
 from collections.abc import Callable, Sequence
 from datetime import tzinfo
 from functools import partial
-from typing import Any
+from pathlib import Path
+from typing import Any, TypeVar
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
 
 from quiesce import reasons
-from quiesce.client.blocking.coordinator import Backups, Policies
-from quiesce.client.coordinator.policies import build_policy_spec
-from quiesce.errors import QuiesceError, suppress_errors
-from quiesce.rpc.conversion import stream_protos, to_protos
+from quiesce.errors import FileUnusable, QuiesceError, RetentionNotConfirmed, is_error
+from quiesce.rpc.conversion import to_protos
 from quiesce.text import (
     escape_to_single_line,
     format_age,
     format_amount,
     format_exact_duration,
     format_time,
-    parse_duration_ms,
+    parse_retention_ms,
 )
 from quiesce.v1 import policies_pb2
 from quiesce.v1.policies_pb2 import Policy, RetentionRules
+from quiesce_cli.json_forms import format_enum
 from quiesce_cli.schedule_text import format_schedule
 from quiesce_cli.terminal.clients import connect_coordinator
-from quiesce_cli.terminal.commands.backups.backup import follow_backup
-from quiesce_cli.terminal.completion import complete_databases, complete_policies
+from quiesce_cli.terminal.commands.backups.backup import add_backup_options
+from quiesce_cli.terminal.completion import complete_policies
 from quiesce_cli.terminal.formatting import format_properties
 from quiesce_cli.terminal.options import (
     COUNT,
-    DRAIN_HELP,
-    DRAIN_MODES,
-    LEASE_HELP,
     LONG_TIMEOUT_S,
     NAMED_REPOSITORY,
-    SIZE,
+    SECONDS,
     TIMEOUT_S,
     Decorated,
     MutatingCommand,
@@ -50,7 +45,8 @@ from quiesce_cli.terminal.options import (
 from quiesce_cli.terminal.output import Column, Output, pass_output
 from quiesce_core.base.advanced_option import AdvancedOption
 
-_POLL_INTERVAL_S = 0.2
+Result = TypeVar("Result")
+
 _SHOWN_RUNS = 3
 _CONTINUOUS_NOTE = (
     "\nContinuous backup is on. The recovery window starts at a snapshot, so one is taken now if needed. "
@@ -71,22 +67,6 @@ def policies_group(ctx: click.Context, coordinator: str) -> None:
 
 
 PERIODS = ("hourly", "daily", "weekly", "monthly", "yearly")
-
-
-def _parse_keep_within_ms(text: str) -> int:
-    """Parse the duration of `--keep-within`. Raises ValueError."""
-    if re.search(r"[0-9]\s*m(?![a-z])", text):
-        raise ValueError(
-            f"the unit `m` in `{text}` is ambiguous: it means months in restic, and minutes in other options. "
-            "Specify days or minutes, for example 210d or 7min"
-        )
-    return parse_duration_ms(text)
-
-
-def check_retention_rules(rules: RetentionRules) -> None:
-    """Refuse `--keep-at-least` without another rule, because nothing would ever be removed."""
-    if rules.minimum and not any(value for field, value in rules.ListFields() if field.name != "minimum"):
-        raise click.UsageError("--keep-at-least requires another --keep option, for example --keep-last 7.")
 
 
 def format_retention_rules(rules: RetentionRules) -> str:
@@ -132,17 +112,17 @@ def _spec_option(flag: str, value_type: Any, help_text: str, **settings: Any) ->
     return click.option(flag, type=value_type, help=help_text, **settings)
 
 
-_SECONDS = ParsedValue("duration", lambda text: parse_duration_ms(text) / 1000)
+_RETENTION_PERIOD = ParsedValue("duration", lambda text: parse_retention_ms(text) / 1000)
 _advanced_option = partial(_spec_option, cls=AdvancedOption)
 _names_option = partial(_spec_option, multiple=True, metavar="NAME")
 _cron_option = partial(_spec_option, metavar="EXPRESSION")
 
 _SPEC_OPTIONS = (
     _cron_option("--cron", str, "Backup schedule in cron syntax, such as '30 2 * * *' or @daily."),
-    _spec_option("--every", _SECONDS, "Interval between backups, for example 6h. The minimum is 1m."),
+    _spec_option("--every", SECONDS, "Interval between backups, for example 6h. The minimum is 1m."),
     _spec_option("--zone", str, "Time zone of the schedule, such as Europe/Berlin.  [default: UTC]", metavar="ZONE"),
     _advanced_option(
-        "--jitter", _SECONDS, "Spread start times over this period, so that policies do not all start at the same time."
+        "--jitter", SECONDS, "Spread start times over this period, so that policies do not all start at the same time."
     ),
     _advanced_option(
         "--overlap",
@@ -159,24 +139,18 @@ _SPEC_OPTIONS = (
     _advanced_option("--retries", COUNT, "Maximum number of times to retry a failed backup.  [default: 3]"),
     _advanced_option(
         "--retry-pause",
-        _SECONDS,
+        SECONDS,
         "Delay before the first retry. The delay doubles with each further retry.  [default: 1m]",
     ),
-    _names_option("--database", str, "Back up only this database. Can be repeated.", shell_complete=complete_databases),
-    _spec_option(
-        "--repository", NAMED_REPOSITORY, "Back up to this repository instead of the default one.", metavar="NAME"
-    ),
+    add_backup_options,
     _names_option("--copy-to", NAMED_REPOSITORY, "Also copy each snapshot to this repository. Can be repeated."),
     _spec_option(
         "--continuous",
-        _SECONDS,
+        _RETENTION_PERIOD,
         "Enable continuous backup, so that you can restore to any point in time within this period, for example 7d.",
     ),
-    _spec_option("--rate-limit", SIZE, "Maximum bytes read per second, for example 50M."),
-    _advanced_option("--lease", _SECONDS, LEASE_HELP),
-    _advanced_option("--drain", click.Choice(DRAIN_MODES), f"{DRAIN_HELP}  [default: auto]"),
     _cron_option("--drill-cron", str, "Schedule for restore drills (test restores), in cron syntax."),
-    _spec_option("--drill-every", _SECONDS, "Interval between restore drills. An alternative to --drill-cron."),
+    _spec_option("--drill-every", SECONDS, "Interval between restore drills. An alternative to --drill-cron."),
     assert_option,
     _spec_option("--keep-last", COUNT, "Keep the COUNT most recent snapshots."),
     # To keep --help short, the other periods are listed only by --help-all.
@@ -191,7 +165,7 @@ _SPEC_OPTIONS = (
     _advanced_option("--keep-yearly", COUNT, "Keep the last COUNT yearly snapshots (the newest of each year)."),
     _spec_option(
         "--keep-within",
-        ParsedValue("duration", lambda text: _parse_keep_within_ms(text) / 1000),
+        _RETENTION_PERIOD,
         "Keep all snapshots taken within this period, for example 48h or 30d.",
     ),
     _advanced_option(
@@ -210,8 +184,6 @@ def _add_spec_options(function: Decorated) -> Decorated:
 def _collect_settings(option_values: dict[str, Any]) -> dict[str, Any]:
     """Convert the options that the user specified into keyword arguments for the client's policy methods."""
     settings = {name: value for name, value in option_values.items() if value not in (None, ())}
-    if "database" in settings:
-        settings["databases"] = settings.pop("database")
     for prefix, flag_prefix in (("", "--"), ("drill_", "--drill-")):
         if f"{prefix}cron" in settings and f"{prefix}every" in settings:
             raise click.UsageError(f"Specify either {flag_prefix}cron or {flag_prefix}every, not both.")
@@ -221,6 +193,7 @@ def _collect_settings(option_values: dict[str, Any]) -> dict[str, Any]:
 @policies_group.command("create", cls=MutatingCommand)
 @click.argument("name")
 @_add_spec_options
+@add_yes_option
 @coordinator_option
 @pass_output
 def create_policy(output: Output, /, name: str, coordinator: str, **option_values: Any) -> None:
@@ -231,21 +204,46 @@ def create_policy(output: Output, /, name: str, coordinator: str, **option_value
     settings = _collect_settings(option_values)
     if "cron" not in settings and "every" not in settings:
         raise click.UsageError("A policy needs a schedule, for example --every 1d or --cron '30 2 * * *'.")
-    check_retention_rules(build_policy_spec(name, settings).retention)
-    policy = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies.create(name, **settings).proto
+    policies = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies
+    policy = _call_with_confirmation(output, partial(policies.create, name, **settings)).proto
     _print_changed_policy(output, policy, "created", settings)
+
+
+def _call_with_confirmation(output: Output, change: Callable[..., Result]) -> Result:
+    """Make a change of policies. If the coordinator replies that it gives up backups, ask the user and repeat it."""
+    try:
+        return change(confirm=False)
+    except RetentionNotConfirmed as error:
+        loss = error.fields["loss"]
+    if output.confirmed:
+        output.print_message(f"Warning: {loss}")
+    output.confirm_change(lambda: loss)
+    return change(confirm=True)
+
+
+def _print_policy(output: Output, policy: Policy, text: str, **extra: object) -> None:
+    if output.output_format == "yaml":
+        # Imported here, because the YAML library is slow to import.
+        from quiesce_cli.terminal.policy_file import to_file_form
+
+        output.print_document(to_file_form(policy))
+    else:
+        output.print_result(policy, text, **extra)
 
 
 def _print_changed_policy(output: Output, policy: Policy, verb: str, changes: dict[str, Any]) -> None:
     for warning in policy.warnings:
         output.print_message(f"Warning: {warning}.")
+    outlook = _describe_outlook(policy)
+    if changes.get("continuous") and not policy.paused:
+        outlook += _CONTINUOUS_NOTE
+    _print_policy(output, policy, f'Policy "{policy.spec.name}" {verb}. {outlook}')
+
+
+def _describe_outlook(policy: Policy) -> str:
     if policy.paused:
-        outlook = f"No backups are scheduled until you resume it: quiesce policies update {policy.spec.name} --resume"
-    else:
-        outlook = f"Next run: {_format_next_run(policy)}."
-        if changes.get("continuous"):
-            outlook += _CONTINUOUS_NOTE
-    output.print_result(policy, f'Policy "{policy.spec.name}" {verb}. {outlook}')
+        return f"No backups are scheduled until you resume it: quiesce policies update {policy.spec.name} --resume"
+    return f"Next run: {_format_next_run(policy)}."
 
 
 @policies_group.command("update", cls=MutatingCommand)
@@ -257,6 +255,7 @@ def _print_changed_policy(output: Output, policy: Policy, verb: str, changes: di
 @click.option("--no-drill", is_flag=True, help="Disable scheduled restore drills.")
 @click.option("--no-assertions", is_flag=True, help="Remove all queries that were added with --assert.")
 @_add_spec_options
+@add_yes_option
 @coordinator_option
 @pass_output
 def update_policy(
@@ -277,7 +276,8 @@ def update_policy(
     $ quiesce policies update nightly --zone Europe/Berlin
 
     Settings that you do not specify are left unchanged. To remove a retention rule, set it to 0, for example
-    --keep-daily 0. --assert replaces all existing assertions.
+    --keep-daily 0. --assert replaces all existing assertions. A change that shortens retention or the recovery window
+    asks for confirmation.
     """
     settings = _collect_settings(option_values)
     # Each of these flags clears a setting, which `policies.update` expresses as None.
@@ -296,11 +296,66 @@ def update_policy(
     if not settings and pause is None:
         raise click.UsageError("Nothing to change. Specify at least one setting, or --pause or --resume.")
 
-    policy = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies.update(name, paused=pause, **settings).proto
+    policies = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies
+    policy = _call_with_confirmation(output, partial(policies.update, name, paused=pause, **settings)).proto
     verbs = ["changed"] if settings else []
     if pause is not None:
         verbs.append("paused" if pause else "resumed")
     _print_changed_policy(output, policy, " and ".join(verbs), settings)
+
+
+@policies_group.command("apply", cls=MutatingCommand)
+@click.option(
+    "-f",
+    "--file",
+    "path",
+    required=True,
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="YAML file with the policies, or - for standard input.",
+)
+@click.option("--dry-run", is_flag=True, help="Show the differences, without changing anything.")
+@add_yes_option
+@coordinator_option
+@pass_output
+def apply_policies(output: Output, path: Path, dry_run: bool, coordinator: str) -> None:
+    """Create or change policies so that they match a file.
+
+    $ quiesce policies apply -f policies.yaml --dry-run
+
+    The file has the form that `quiesce policies --output yaml` prints. A setting that it leaves out is reset to its
+    default. Policies that are not in the file are left alone, and paused policies stay paused. If the file contains a
+    mistake, nothing is changed. A change that shortens retention or the recovery window asks for confirmation.
+    """
+    from quiesce_cli.terminal.policy_file import describe_file, format_differences, read_policy_file
+
+    entries = read_policy_file(path)
+    policies = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies
+    apply = partial(policies.apply, [entry.spec for entry in entries], dry_run=dry_run)
+    try:
+        changes = to_protos(_call_with_confirmation(output, apply))
+    except QuiesceError as error:
+        if not is_error(error, reasons.invalid_policy):
+            raise
+        name = error.fields["policy"]
+        line = max((entry.line for entry in entries if entry.spec.name == name), default=1)
+        detail = f"policy `{name}` at line {line}: {error.fields['detail']} No policy was changed"
+        raise FileUnusable(file=describe_file(path), detail=detail) from error
+
+    lines = []
+    for change in changes:
+        policy = change.policy
+        for warning in policy.warnings:
+            output.print_message(f"Warning about policy `{policy.spec.name}`: {warning}.")
+        action = format_enum(change, "action")
+        lines.append(
+            f'Policy "{policy.spec.name}" {action}{" (dry run)" if dry_run else ""}. {_describe_outlook(policy)}'
+        )
+        if dry_run and change.action != policies_pb2.POLICY_ACTION_UNCHANGED:
+            lines += format_differences(change.previous if change.HasField("previous") else None, policy.spec)
+        if change.loss:
+            lines.append(f"This change needs confirmation. {change.loss}")
+    output.print_result({"changes": changes}, "\n".join(lines) or "The file lists no policies.", dry_run=dry_run)
 
 
 @policies_group.command(name="list")
@@ -310,8 +365,15 @@ def list_policies(output: Output, coordinator: str) -> None:
     """List the backup policies, sorted by name.
 
     $ quiesce policies list
+
+    With `--output yaml`, the result is a file for `quiesce policies apply`.
     """
     policy_list = to_protos(connect_coordinator(coordinator, TIMEOUT_S).policies.list())
+    if output.output_format == "yaml":
+        from quiesce_cli.terminal.policy_file import to_file_form
+
+        output.print_document({"policies": list(map(to_file_form, policy_list))})
+        return
     columns: list[Column[Policy]] = [
         Column("name", "spec.name"),
         Column("when", "spec.schedule", partial(format_schedule, with_zone=False)),
@@ -337,7 +399,7 @@ def show_policy(output: Output, name: str, coordinator: str) -> None:
     policies = connect_coordinator(coordinator, TIMEOUT_S).policies
     policy = policies.get(name).proto
     next_runs = to_protos(policies.list_next_runs(name, count=_SHOWN_RUNS))
-    output.print_result(policy, _format_policy(policy, next_runs), next_runs=next_runs)
+    _print_policy(output, policy, _format_policy(policy, next_runs), next_runs=next_runs)
 
 
 def _format_policy(policy: Policy, next_runs: Sequence[policies_pb2.NextRun]) -> str:
@@ -367,50 +429,6 @@ def _format_policy(policy: Policy, next_runs: Sequence[policies_pb2.NextRun]) ->
         properties[f"Assertion {number}"] = f"{assertion.database}: {assertion.query}"
     events = (f"{format_time(event.at_ms, zone)}  {escape_to_single_line(event.text)}" for event in policy.events)
     return "\n".join([format_properties(properties), "", *events])
-
-
-@policies_group.command("run", cls=MutatingCommand)
-@click.argument("name", shell_complete=complete_policies)
-@click.option("--wait", is_flag=True, help="Wait for the backup to finish, and exit with an error if it fails.")
-@coordinator_option
-@pass_output
-def run_policy(output: Output, name: str, wait: bool, coordinator: str) -> None:
-    """Run a policy's backup now.
-
-    $ quiesce policies run nightly
-
-    If the policy is already running a backup, the new backup is queued. Use `quiesce jobs` to follow its progress.
-    The policy's retention rules keep the same scheduled snapshots as they would without this extra backup.
-    """
-    policies = connect_coordinator(coordinator, TIMEOUT_S).policies
-    if wait:
-        previous_job_id = policies.get(name).job_id
-        policies.run(name)
-        backups = connect_coordinator(coordinator, TIMEOUT_S).backups
-        job_id = _wait_for_next_job(output, policies, backups, name, previous_job_id)
-        follow_backup(output, coordinator, stream_protos(backups.watch(job_id)))
-        return
-    policy = policies.run(name).proto
-    output.print_result(
-        policy, f'Policy "{name}" started. Follow the backup with: quiesce jobs show --watch {policy.job_id}'
-    )
-
-
-def _wait_for_next_job(output: Output, policies: Policies, backups: Backups, name: str, previous_job_id: str) -> str:
-    """Poll a policy until it starts a job other than `previous_job_id`, and return the new job's id.
-
-    Raises:
-        UnknownJob: the policy's run finished without starting a job.
-    """
-    while True:
-        policy = policies.get(name)
-        if policy.job_id != previous_job_id:
-            with suppress_errors(reasons.unknown_job):
-                return backups.get(policy.job_id).id
-        if not policy.running:
-            output.print_message(f"The backup did not start: {escape_to_single_line(policy.last_error)}")
-            raise reasons.unknown_job(job_id=policy.job_id)
-        time.sleep(_POLL_INTERVAL_S)
 
 
 @policies_group.command("delete", cls=MutatingCommand)

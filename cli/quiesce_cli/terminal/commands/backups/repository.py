@@ -29,8 +29,8 @@ from quiesce_cli.terminal.options import (
     LONG_TIMEOUT_S,
     NAMED_REPOSITORY,
     NEW_REPOSITORY,
+    RATE,
     REPOSITORY,
-    SIZE,
     MutatingCommand,
     add_source_cluster_option,
     add_yes_option,
@@ -169,7 +169,7 @@ def init_repository(
     metavar="ID",
     help="Copy only this snapshot (an id or `latest`), without the archived changes.",
 )
-@click.option("--rate-limit", type=SIZE, default="0", help="Maximum bytes transferred per second, for example 5M.")
+@click.option("--rate-limit", type=RATE, default="0", help="Maximum bytes transferred per second, for example 5M.")
 @click.option(
     "--allow-unlocked",
     is_flag=True,

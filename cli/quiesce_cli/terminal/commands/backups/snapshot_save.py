@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quiesce.errors import InvalidRequest
+from quiesce.errors import InvalidRequest, QuiesceError
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import escape_to_single_line, format_amount, format_size, format_time
 from quiesce_cli.terminal.clients import connect_coordinator
@@ -94,6 +94,23 @@ def save_snapshot(
         f"Databases: {escape_to_single_line(', '.join(saved_names))}. "
         f"{format_amount(manifest.totals.records, 'records')}, {format_size(file_bytes)}, {encryption}.",
     )
+
+
+def save_new_snapshot(
+    output: Output, source: Source, path: Path, names: Sequence[str], *, plain: bool, overwrite: bool
+) -> None:
+    """Like `save_snapshot`, for the snapshot of a backup that has just finished. A failure says how to retry."""
+    try:
+        save_snapshot(output, source, path, names, plain=plain, overwrite=overwrite)
+    except QuiesceError:
+        words = ["quiesce", "snapshots", "save", source.snapshot, str(path)]
+        words += [word for name in names for word in ("--database", name)]
+        if source.repository:
+            words += ["--repository", source.repository]
+        output.print_message(
+            f"The snapshot is in the repository, but the file could not be written. To retry, run: {shlex.join(words)}"
+        )
+        raise
 
 
 @contextmanager

@@ -18,6 +18,7 @@ from quiesce.text import (
     format_time,
 )
 from quiesce.v1.retention_pb2 import ApplyRetentionResponse, RetentionDecision
+from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
 from quiesce.v1.snapshots_pb2 import OtherSnapshots, SnapshotSummary
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.commands.backups.diff import run_diff
@@ -33,9 +34,9 @@ from quiesce_cli.terminal.formatting import (
     get_os_user_name,
 )
 from quiesce_cli.terminal.options import (
-    DURATION,
     KEYS_STAY_IN_COORDINATOR,
     LONG_TIMEOUT_S,
+    RETENTION_PERIOD,
     MutatingCommand,
     add_bucket_time_option,
     add_source_cluster_option,
@@ -58,18 +59,24 @@ from quiesce_core.snapshot.omissions import describe_omissions
 _MAX_LISTED_DATABASES = 3
 
 
+_label_option = click.option("--label", metavar="LABEL", help="List only the snapshots with this label.")
+
+
 @click.group(name="snapshots", invoke_without_command=True)
+@_label_option
 @add_source_options
 @click.pass_context
-def snapshots_group(ctx: click.Context, source: Source) -> None:
+def snapshots_group(ctx: click.Context, label: str | None, source: Source) -> None:
     """List, show, save, pin and delete snapshots. Lists the snapshots by default.
 
     $ quiesce snapshots
     """
     if ctx.invoked_subcommand is None:
-        ctx.invoke(list_snapshots, repository=source.repository, coordinator=source.coordinator)
+        ctx.invoke(list_snapshots, label=label, repository=source.repository, coordinator=source.coordinator)
     elif source.repository:
         raise click.UsageError(f"--repository must follow the subcommand: snapshots {ctx.invoked_subcommand} …")
+    elif label is not None:
+        raise click.UsageError("--label selects snapshots in a list: quiesce snapshots list --label LABEL")
 
 
 snapshots_group.add_command(save_snapshot_command)
@@ -77,6 +84,7 @@ snapshots_group.add_command(run_diff)
 
 
 @snapshots_group.command(name="list")
+@_label_option
 @click.option(
     "--readable",
     is_flag=True,
@@ -86,13 +94,13 @@ snapshots_group.add_command(run_diff)
 @add_bucket_time_option
 @add_source_options
 @pass_output
-def list_snapshots(output: Output, readable: bool, bucket_time: str | None, source: Source) -> None:
+def list_snapshots(output: Output, label: str | None, readable: bool, bucket_time: str | None, source: Source) -> None:
     """List snapshots, oldest first.
 
     $ quiesce snapshots list --repository /backups
 
     A snapshot contains exactly the writes made up to the time in the TAKEN column. VERIFIED shows when the snapshot
-    passed its last restore drill. To run a drill, use `quiesce drill`.
+    passed its last restore drill. To run a drill, use `quiesce drill`. BY shows who requested the snapshot.
     """
     damages: list[DamagedObject] = []
     if bucket_time is not None:
@@ -103,11 +111,12 @@ def list_snapshots(output: Output, readable: bool, bucket_time: str | None, sour
         source = replace(source, repository=build_past_address(source.repository, bucket_time))
     # Only the coordinator enforces user rights. With direct access to the repository, every snapshot is readable.
     if readable and not source.is_direct:
-        _list_readable_snapshots(output, source)
+        _list_readable_snapshots(output, source, label)
         return
 
     summaries = open_route(source).list_snapshots(damages.append)
-    output.print_rows(summaries, _build_snapshot_columns(output, summaries), {"snapshots": summaries})
+    matches = [summary for summary in summaries if label in (None, summary.label)]
+    output.print_rows(matches, _build_snapshot_columns(output, summaries), {"snapshots": matches})
     if not output.json and summaries:
         protection = format_snapshot_protection(summaries[-1])
         if protection:
@@ -128,7 +137,6 @@ def list_snapshots(output: Output, readable: bool, bucket_time: str | None, sour
 
 def _build_snapshot_columns(output: Output, summaries: list[SnapshotSummary]) -> list[Column[SnapshotSummary]]:
     """Return the columns of the snapshot table. Columns marked `wide` appear only with `--output wide`."""
-    # If several clusters use the repository, the default table shows the cluster in place of the record count.
     has_several_clusters = len({summary.cluster_id for summary in summaries if not summary.damage}) > 1
     return [
         Column("id"),
@@ -136,29 +144,31 @@ def _build_snapshot_columns(output: Output, summaries: list[SnapshotSummary]) ->
         Column("taken", lambda summary: "damaged" if summary.damage else format_time(summary.log_position.time_ms)),
         # `--source-cluster` accepts an id prefix.
         Column("cluster", lambda summary: summary.cluster_id[:8], wide=not has_several_clusters),
-        Column(
-            "records",
-            lambda summary: None if summary.damage else summary.records,
-            right=True,
-            wide=has_several_clusters,
-        ),
+        Column("records", lambda summary: None if summary.damage else summary.records, right=True, wide=True),
         Column("verified", lambda summary: None if summary.damage else summary.verified_ms, output.format_past_time),
         Column("pages", right=True, wide=True),
         Column("uploaded", "bytes_uploaded", format_size, right=True, wide=True),
         Column("policy", wide=True),
         Column("pinned", wide=True),
-        Column("databases", _format_snapshot_databases),
+        # The default table shows the databases only if there is a snapshot that lacks some.
+        Column("databases", _format_snapshot_databases, wide=all(summary.complete for summary in summaries)),
+        Column("by", "requested_by"),
+        Column("label"),
     ]
 
 
-def _list_readable_snapshots(output: Output, source: Source) -> None:
+def _list_readable_snapshots(output: Output, source: Source, label: str | None) -> None:
     records = connect_coordinator(source.coordinator, LONG_TIMEOUT_S).snapshot_records
-    snapshots = to_protos(records.list(source.repository))[::-1]
-    output.print_rows(
-        snapshots,
-        [Column("id"), Column("taken", "log_position.time_ms", format_time), Column("databases", format=", ".join)],
-        {"snapshots": snapshots},
-    )
+    oldest_first = reversed(to_protos(records.list(source.repository)))
+    snapshots = [snapshot for snapshot in oldest_first if label in (None, snapshot.label)]
+    columns: list[Column[ReadableSnapshot]] = [
+        Column("id"),
+        Column("taken", "log_position.time_ms", format_time),
+        Column("by", "requested_by"),
+        Column("label"),
+        Column("databases", format=", ".join),
+    ]
+    output.print_rows(snapshots, columns, {"snapshots": snapshots})
 
 
 def _format_snapshot_databases(summary: SnapshotSummary) -> str:
@@ -481,7 +491,7 @@ def _format_other_snapshots(others: OtherSnapshots) -> str:
 @snapshots_group.command("prune", cls=MutatingCommand)
 @click.option(
     "--grace",
-    type=DURATION,
+    type=RETENTION_PERIOD,
     help="Only delete objects that have been unused for this long (default: the coordinator's setting, or 24h).",
 )
 @click.option("--dry-run", is_flag=True, help="Show how much data would be deleted, without deleting it.")

@@ -1,0 +1,113 @@
+"""Completes and validates a backup request.
+
+Every backup starts from a `CreateBackupRequest`, whether a caller or the scheduler sends it. A policy is validated
+by building the request that it would send, so a policy that can be saved can also run.
+"""
+
+from __future__ import annotations
+
+from google.protobuf.field_mask_pb2 import FieldMask
+
+from quiesce.errors import InvalidRequest
+from quiesce.limits import LABEL_CHARACTERS
+from quiesce.text import format_exact_duration
+from quiesce.v1.backup_job_pb2 import TRIGGER_COORDINATOR, TRIGGER_SCHEDULE, CreateBackupRequest, Drain
+from quiesce.v1.jobs_pb2 import Job
+from quiesce.v1.policies_pb2 import PolicySpec
+from quiesce_coordinator.jobs.backup.steps import MAX_LEASE_MS, MIN_LEASE_MS
+from quiesce_coordinator.policies.policies import BackupPolicy
+from quiesce_coordinator.repositories.access import Repositories
+from quiesce_core.server.daemon_client import DaemonClient
+from quiesce_core.snapshot.manifest import SCHEDULE_REQUESTER
+
+# The backup options that a policy can set. They have the same name and type in both messages.
+POLICY_OPTIONS = tuple(
+    name for name in CreateBackupRequest.DESCRIPTOR.fields_by_name if name in PolicySpec.DESCRIPTOR.fields_by_name
+)
+_REQUESTER_BY_TRIGGER = {TRIGGER_SCHEDULE: SCHEDULE_REQUESTER, TRIGGER_COORDINATOR: "(coordinator)"}
+
+
+def build_policy_request(spec: PolicySpec) -> CreateBackupRequest:
+    """Return the request for a backup with exactly the settings of a policy."""
+    options = {name: getattr(spec, name) for name in POLICY_OPTIONS}
+    return CreateBackupRequest(policy=spec.name, **options)
+
+
+def apply_policy(request: CreateBackupRequest, spec: PolicySpec, repositories: Repositories) -> None:
+    """Fill in the options that a request leaves to its policy.
+
+    Raises:
+        InvalidRequest: the request specifies other databases or another repository. Retention and copies rely on the
+            snapshots of a policy being interchangeable.
+        UnknownRepository: a repository is not configured.
+    """
+    if request.repository:
+        policy_repository = repositories.get(spec.repository)
+        if repositories.get(request.repository).location != policy_repository.location:
+            raise InvalidRequest(
+                detail=f"policy `{spec.name}` backs up to repository `{policy_repository.name}`, not to "
+                f"`{request.repository}`. Leave out either the repository or the policy"
+            )
+    if request.databases and set(request.databases) != set(spec.databases):
+        raise InvalidRequest(
+            detail=f"policy `{spec.name}` backs up {', '.join(spec.databases) or 'all databases'}, but the request "
+            f"specifies {', '.join(request.databases)}. Leave out either the databases or the policy"
+        )
+    unset_options = [name for name in POLICY_OPTIONS if not getattr(request, name)]
+    FieldMask(paths=unset_options).MergeMessage(build_policy_request(spec), request)
+
+
+async def validate_request(request: CreateBackupRequest, client: DaemonClient, repositories: Repositories) -> None:
+    """Check a request's options, before a replica is drained or a policy is saved.
+
+    Raises:
+        InvalidRequest, UnknownRepository, UnknownDatabase: an option is invalid.
+    """
+    repositories.get(request.repository)
+    if request.lease_ms and not MIN_LEASE_MS <= request.lease_ms <= MAX_LEASE_MS:
+        limits = f"{format_exact_duration(MIN_LEASE_MS)} and {format_exact_duration(MAX_LEASE_MS)}"
+        lease = format_exact_duration(request.lease_ms)
+        raise InvalidRequest(detail=f"the lease must be between {limits}, but is {lease}")
+    if request.drain not in Drain.values():
+        raise InvalidRequest(detail=f"this coordinator does not support the `drain` value {request.drain}")
+    if len(request.label) > LABEL_CHARACTERS:
+        raise InvalidRequest(
+            detail=f"the label has {len(request.label)} characters, but the limit is {LABEL_CHARACTERS}"
+        )
+    if not request.label.isprintable() or request.label != request.label.strip():
+        raise InvalidRequest(
+            detail=f"the label {request.label!r} contains a control character, or begins or ends with a space"
+        )
+    if len(set(request.databases)) < len(request.databases):
+        raise InvalidRequest(detail="a database is listed twice")
+    for name in request.databases:
+        await client.raw.get_definition(name)
+
+
+def describe_retention(request: CreateBackupRequest, policy: BackupPolicy | None) -> str:
+    """Return how long the snapshot of a request will be kept, and where it will be copied to."""
+    if policy is None:
+        return "kept until you delete it, and not copied, because the request names no policy"
+    spec = policy.spec
+    copies = f"copied to {', '.join(spec.copy_to)}" if spec.copy_to else "not copied"
+    text = f"kept by the rules of policy {spec.name}, and {copies}"
+    if policy.paused:
+        text += ". The policy is paused, so nothing happens to the snapshot until it is resumed"
+    if request.label:
+        text += ". The label does not protect it: to keep it, use `quiesce snapshots pin`"
+    return text
+
+
+def get_requester(job: Job) -> str:
+    """Return who requested a backup, as its snapshot records it."""
+    return _REQUESTER_BY_TRIGGER.get(job.backup.trigger) or job.user or "(anonymous)"
+
+
+def build_origin_fields(job: Job) -> dict[str, object]:
+    """Return the fields of a manifest that record why the snapshot was taken."""
+    return {
+        "policy": job.policy,
+        "manual_run": bool(job.policy) and job.backup.trigger != TRIGGER_SCHEDULE,
+        "requested_by": job.backup.requested_by,
+        "label": job.backup.request.label,
+    }

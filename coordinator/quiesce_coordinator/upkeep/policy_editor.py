@@ -1,0 +1,239 @@
+"""Validates and saves policy settings. `Policies.Create`, `Update` and `Apply` all make their changes here.
+
+So every way of changing a policy accepts the same settings, and needs the same confirmations.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from quiesce import reasons
+from quiesce.errors import InvalidRequest, QuiesceError, StaleVersion, Status
+from quiesce.v1.policies_pb2 import PolicySpec
+from quiesce_coordinator.cluster_state.documents import retry_on_conflict
+from quiesce_coordinator.jobs.backup.request import build_policy_request, validate_request
+from quiesce_coordinator.jobs.drill.assertions import assertions_from_messages, check_assertion_syntax
+from quiesce_coordinator.policies.policies import BackupPolicy
+from quiesce_coordinator.policies.spec import check_new_spec, list_repository_names
+from quiesce_coordinator.policies.store import MAX_POLICIES
+from quiesce_coordinator.upkeep.queue import UpkeepContext
+from quiesce_coordinator.upkeep.retention_changes import describe_loss
+from quiesce_coordinator.upkeep.scheduler import Scheduler
+
+# An error must fit into gRPC's metadata.
+_MAX_LOSS_CHARACTERS = 2_000
+
+
+@dataclass(frozen=True, slots=True)
+class SaveOptions:
+    """How to save policy settings."""
+
+    # How long to wait for the repositories, to find the snapshots that the settings would delete.
+    repository_wait_s: float
+    # The caller accepts that backups are given up.
+    confirm: bool = False
+    dry_run: bool = False
+    # Also pause or resume the policies.
+    paused: bool | None = None
+    # The settings come from a file, which a deployment tool may apply to any cluster without an operator watching.
+    is_declarative: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class PolicyEdit:
+    """The change of one policy."""
+
+    policy: BackupPolicy
+    # The settings before the change, or None for a new policy.
+    previous: PolicySpec | None
+    # The backups that the change gives up, if any.
+    loss: str = ""
+
+    @property
+    def changes_settings(self) -> bool:
+        """Whether the policy is new, or has other settings than before."""
+        return self.policy.spec != self.previous
+
+
+@contextlib.contextmanager
+def name_policy_in_errors(name: str) -> Iterator[None]:
+    """Raise InvalidPolicy for a mistake in a policy's settings, so that the caller can find it among several."""
+    try:
+        yield
+    except QuiesceError as error:
+        if error.status not in (Status.INVALID_ARGUMENT, Status.NOT_FOUND):
+            raise
+        raise reasons.invalid_policy(policy=name, detail=error.message()) from error
+
+
+class PolicyEditor:
+    """Saves policy settings.
+
+    `admit` is a context manager that wraps the write of a policy with continuous backup. The daemon uses it to enable
+    the change log first.
+    """
+
+    def __init__(
+        self,
+        context: UpkeepContext,
+        scheduler: Scheduler,
+        admit: Callable[[PolicySpec], contextlib.AbstractAsyncContextManager[object]],
+    ) -> None:
+        self._context = context
+        self._policies = context.policies
+        self._scheduler = scheduler
+        self._admit = admit
+        # Some rules involve several policies, so changes must not overlap.
+        self._lock = asyncio.Lock()
+
+    async def save(
+        self, edit: Callable[[Mapping[str, PolicySpec]], Sequence[PolicySpec]], options: SaveOptions
+    ) -> list[PolicyEdit]:
+        """Create or change policies in one transaction, and return the change of each.
+
+        Args:
+            edit: receives the stored settings by name, and returns the normalized settings to save. It is called again
+                if the policies change in the meantime.
+            options: see `SaveOptions`.
+
+        Raises:
+            InvalidRequest, UnknownDatabase, UnknownRepository, ContinuousPolicyExists: the settings are refused.
+            RetentionNotConfirmed: the settings give up backups.
+        """
+        async with self._lock:
+            edits = await retry_on_conflict(lambda: self._try_save(edit, options))
+        self._scheduler.wake()
+        return edits
+
+    async def _try_save(
+        self, edit: Callable[[Mapping[str, PolicySpec]], Sequence[PolicySpec]], options: SaveOptions
+    ) -> list[PolicyEdit]:
+        old_specs = {policy.spec.name: policy.spec for policy in await self._policies.load_policies()}
+        specs = edit(old_specs)
+        self._check_together(old_specs, specs)
+        changed_specs = [spec for spec in specs if spec != old_specs.get(spec.name)]
+        for spec in changed_specs:
+            with name_policy_in_errors(spec.name) if options.is_declarative else contextlib.nullcontext():
+                await self._validate(spec)
+        losses = await self._describe_losses(old_specs, changed_specs, options)
+        new_policies = await self._build_new_policies([spec for spec in specs if spec.name not in old_specs], options)
+
+        # Read the policies again, because the scheduler changes their state often, and the checks may take seconds.
+        entries = {entry.value.spec.name: entry for entry in await self._policies.load_all()}
+        if {name: entry.value.spec for name, entry in entries.items()} != old_specs:
+            raise StaleVersion
+        edits = []
+        writes = []
+        for spec in specs:
+            entry = entries.get(spec.name)
+            policy = new_policies[spec.name] if entry is None else self._change_policy(entry.value, spec, options)
+            edits.append(PolicyEdit(policy, old_specs.get(spec.name), losses.get(spec.name, "")))
+            if entry is None or policy != entry.value:
+                writes.append((entry, policy))
+
+        if writes and not options.dry_run:
+            # A restored cluster does not pay for a change log until its policy is resumed.
+            active_specs = (policy.spec for _, policy in writes if not policy.is_paused_since_restore)
+            continuous_spec = next((spec for spec in active_specs if spec.continuous_ms), None)
+            async with self._admit(continuous_spec) if continuous_spec else contextlib.nullcontext():
+                await self._policies.put_all(writes)
+        return edits
+
+    def _check_together(self, old_specs: Mapping[str, PolicySpec], specs: Sequence[PolicySpec]) -> None:
+        """Check the rules that involve more than one policy, as they will be after the change."""
+        for name, count in Counter(spec.name for spec in specs).items():
+            if count > 1:
+                raise reasons.invalid_policy(policy=name, detail=f"Its name is used {count} times.")
+            if name in self._policies.unreadable:
+                raise reasons.policy_exists(policy=name)
+        names = {spec.name for spec in specs}
+        other_specs = [spec for name, spec in old_specs.items() if name not in names]
+        if len(other_specs) + len(specs) > MAX_POLICIES:
+            raise InvalidRequest(detail=f"a cluster can have at most {MAX_POLICIES} policies; delete a policy first")
+
+        continuous_names = [spec.name for spec in specs if spec.continuous_ms]
+        if len(continuous_names) > 1:
+            detail = f"Only one policy can use continuous backup, and policy `{continuous_names[0]}` uses it too."
+            raise reasons.invalid_policy(policy=continuous_names[1], detail=detail)
+        for other in other_specs:
+            if continuous_names and other.continuous_ms:
+                raise reasons.continuous_policy_exists(policy=other.name)
+
+    async def _validate(self, spec: PolicySpec) -> None:
+        """Check everything that a run of the policy will need, so that mistakes show before the first run."""
+        client = self._context.client
+        repositories = self._context.repositories
+        check_new_spec(spec)
+        await validate_request(build_policy_request(spec), client, repositories)
+        locations = [repositories.get(name).location for name in list_repository_names(spec)]
+        if len(set(locations)) < len(locations):
+            raise InvalidRequest(
+                detail=f"two of the policy's repositories have the same address: {', '.join(locations)}"
+            )
+        assertions_from_messages(spec.assertions)
+        for assertion in spec.assertions:
+            await client.raw.get_definition(assertion.database)
+            await asyncio.to_thread(check_assertion_syntax, assertion)
+
+    async def _describe_losses(
+        self, old_specs: Mapping[str, PolicySpec], specs: Sequence[PolicySpec], options: SaveOptions
+    ) -> dict[str, str]:
+        """Return which backups each policy gives up, by name. Raises RetentionNotConfirmed."""
+        if options.confirm and not options.dry_run:
+            return {}
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + options.repository_wait_s
+        losses = {}
+        # One policy at a time, because a repository serves only a few requests at once.
+        for spec in specs:
+            timeout_s = max(deadline_s - loop.time(), 0)
+            losses[spec.name] = await describe_loss(self._context, old_specs.get(spec.name), spec, timeout_s)
+        loss = " ".join(filter(None, losses.values()))
+        if loss and not options.dry_run:
+            if len(loss) > _MAX_LOSS_CHARACTERS:
+                loss = f"{loss[:_MAX_LOSS_CHARACTERS]}… A dry run shows the rest."
+            raise reasons.retention_not_confirmed(loss=loss)
+        return losses
+
+    async def _build_new_policies(self, specs: Sequence[PolicySpec], options: SaveOptions) -> dict[str, BackupPolicy]:
+        if not specs:
+            return {}
+        now_ms = self._context.clock()
+        last_epoch = await self._scheduler.find_last_epoch()
+        held_names = await self._find_held_after_restore(specs) if options.is_declarative else set()
+        policies = {}
+        for spec in specs:
+            policy = BackupPolicy.from_spec(spec, now_ms).with_event(now_ms, "created")
+            if spec.name in held_names:
+                policy = policy.reset_for_restored_cluster("created paused, because this cluster was restored")
+            policies[spec.name] = replace(policy, last_epoch=last_epoch)
+        return policies
+
+    async def _find_held_after_restore(self, specs: Sequence[PolicySpec]) -> set[str]:
+        """Return the names of the new policies that must start paused, because the cluster was restored.
+
+        The original cluster may still be running, and the same file names its repositories. So an operator must first
+        resume backups, and must do so for each repository that the cluster already knows.
+        """
+        if not (await self._context.client.admin.members()).proto.ancestors:
+            return set()
+        repositories = self._context.repositories
+        await repositories.known.load()
+        resumed = [policy for policy in await self._policies.load_policies() if not policy.is_paused_since_restore]
+        released = {repositories.find_location(name) for policy in resumed for name in policy.repositories}
+
+        def is_held(name: str) -> bool:
+            repository = repositories.get(name)
+            return bool(repository.expected_protection.id) and repository.location not in released
+
+        return {spec.name for spec in specs if not resumed or any(map(is_held, list_repository_names(spec)))}
+
+    def _change_policy(self, policy: BackupPolicy, spec: PolicySpec, options: SaveOptions) -> BackupPolicy:
+        now_ms = self._context.clock()
+        if spec != policy.spec:
+            policy = policy.with_spec(spec, now_ms)
+        return policy if options.paused is None else policy.with_paused(options.paused, now_ms)
