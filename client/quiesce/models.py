@@ -164,7 +164,8 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
         trigger: ``Literal['unspecified', 'request', 'schedule', 'coordinator']``.
         node_id: ``int``. The replica being backed up, or 0 if none has been chosen yet.
         epoch: ``int``. The epoch of the lease on that replica (see `ReplicaLease`), or 0 if there is no lease yet.
-        drained: ``bool``. Whether the replica was drained. `drain_reason` explains why.
+        drained: ``bool``. Whether the replica was drained, by the backup or for maintenance. `drain_reason` explains
+            why. If an operator changes that during the upload, both fields describe the latest state.
         drain_reason: ``str``.
         replicas: ``int``. Number of voters in the cluster, healthy or not.
         confirmed_nodes: ``list[int]``. Nodes that had the same content as the snapshot at its log position, including
@@ -834,7 +835,10 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
         applied_index: ``int``.
         first_log_index: ``int``.
         log_bytes: ``int``.
-        lease: ``ReplicaLease | None``.
+        maintenance_lease: ``ReplicaLease | None``. The lease with which an operator has drained a node, if any. It may
+            be on another node.
+        backup_lease: ``ReplicaLease | None``. The lease of the running backup, if any. It may be on another node. While
+            a maintenance lease exists, it has `keep_serving` set, so that at most one node is drained.
         log_time: ``datetime | None``. Log time.
         members: ``list[Member]``.
         version: ``str``.
@@ -881,7 +885,8 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
     applied_index: int
     first_log_index: int
     log_bytes: int
-    lease: ReplicaLease | None
+    maintenance_lease: ReplicaLease | None
+    backup_lease: ReplicaLease | None
     log_time: datetime | None
     members: list[Member]
     version: str
@@ -1461,7 +1466,7 @@ class RepairStatus(Model[node_pb2.RepairStatus], message=node_pb2.RepairStatus):
 
 
 class ReplicaLease(Model[node_pb2.ReplicaLease], message=node_pb2.ReplicaLease):
-    """The model of the message ReplicaLease.
+    """A time-limited claim on one node, either for maintenance or for a backup.
 
     Attributes:
         node_id: ``int``.
@@ -1471,9 +1476,8 @@ class ReplicaLease(Model[node_pb2.ReplicaLease], message=node_pb2.ReplicaLease):
         expires: ``datetime | None``.
         epoch: ``int``. The log index at which the lease was granted. It acts as a fencing token: later leases have
             higher epochs, and requests with an old epoch are rejected.
-        keep_serving: ``bool``. If true, the node is not drained. The lease only determines which job may use which
-            node's checkpoint.
-        soft: ``bool``. As in AcquireLeaseRequest.
+        keep_serving: ``bool``. If true, this lease does not drain the node, and only lets the backup use the node's
+            checkpoint. Never set in a maintenance lease.
     """
 
     node_id: int
@@ -1483,7 +1487,6 @@ class ReplicaLease(Model[node_pb2.ReplicaLease], message=node_pb2.ReplicaLease):
     expires: datetime | None
     epoch: int
     keep_serving: bool
-    soft: bool
 
 
 class Replication(Model[changes_pb2.Replication], message=changes_pb2.Replication):

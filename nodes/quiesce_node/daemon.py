@@ -508,7 +508,7 @@ class RunningNode:
             node_id=identity.node_id,
             cluster_id=identity.cluster_id,
             data=data,
-            get_lease=lambda: self._state.store.state.lease,
+            get_leases=lambda: self._state.store.state.leases,
             has_clients=self._has_clients,
             is_disk_full=lambda: watermark.nearly_exhausted,
             on_damage=self._on_damage,

@@ -27,6 +27,7 @@ from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from quiesce_coordinator.health.conditions import ConditionKind as Kind
 from quiesce_coordinator.health.state import NodeStatuses
+from quiesce_core.base.leases import find_drain_lease
 from quiesce_core.base.log_time import compute_lease_end_ms
 
 CALENDAR_DAYS = 30
@@ -331,17 +332,15 @@ _STATE_TEXTS = {
 _DRAINED: Collection[int] = (ServingState.SERVING_STATE_DRAINING, ServingState.SERVING_STATE_DRAINED)
 
 
-def _will_return_to_service(status: NodeStatus) -> bool:
-    return status.HasField("lease") and status.node_id not in status.diverged_nodes
-
-
 def _describe_out_of_service_node(node_id: int, status: NodeStatus) -> Sentence:
     """Return a node's state and the reason for it. For a drained node, add when its lease expires."""
     state = _STATE_TEXTS.get(status.serving, "out of service")
     text = f"Node {node_id} is {state}"
-    if status.serving in _DRAINED and _will_return_to_service(status):
-        expires_ms = compute_lease_end_ms(status)
-        return (f"{text}: {status.lease.reason}", ". Its lease expires ", expires_ms, ", unless renewed.")
+    lease = find_drain_lease(status, node_id)
+    # A diverged node does not return to service when its lease expires.
+    if status.serving in _DRAINED and lease is not None and node_id not in status.diverged_nodes:
+        expires_ms = compute_lease_end_ms(status, lease)
+        return (f"{text}: {lease.reason}", ". Its lease expires ", expires_ms, ", unless renewed.")
     if status.state_changes and status.state_changes[-1].reason:
         text += f": {status.state_changes[-1].reason}"
     return (text, ".")

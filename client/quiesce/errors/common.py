@@ -273,7 +273,7 @@ class ChangesTrimmed(NotApplied, status=Status.OUT_OF_RANGE, exit_code=ExitCode.
 
 
 class LeaseInUse(QuiesceError, status=Status.FAILED_PRECONDITION):
-    """Another backup is running, or another node is already drained."""
+    """Another backup is running, or another node is already drained for maintenance."""
 
     template = (
         "Node {node_id} is already drained by {owner} ({reason}) until {expires}. Only one node can be drained (taken "

@@ -28,6 +28,9 @@ class ChangeLog:
 
 class Checkpoints:
     CheckRepository = RpcMethod("quiesce.internal.v1.Checkpoints.CheckRepository", checkpoints_pb2.CheckRepositoryRequest, checkpoints_pb2.CheckRepositoryResponse)
+    AcquireBackupLease = RpcMethod("quiesce.internal.v1.Checkpoints.AcquireBackupLease", checkpoints_pb2.AcquireBackupLeaseRequest, node_pb2.ReplicaLease)
+    RenewBackupLease = RpcMethod("quiesce.internal.v1.Checkpoints.RenewBackupLease", checkpoints_pb2.RenewBackupLeaseRequest, node_pb2.ReplicaLease)
+    ReleaseBackupLease = RpcMethod("quiesce.internal.v1.Checkpoints.ReleaseBackupLease", node_pb2.ReleaseLeaseRequest, node_pb2.ReleaseLeaseResponse)
     Checkpoint = RpcMethod("quiesce.internal.v1.Checkpoints.Checkpoint", checkpoints_pb2.CheckpointRequest, node_pb2.CheckpointPosition)
     TakeSnapshot = RpcMethod("quiesce.internal.v1.Checkpoints.TakeSnapshot", checkpoints_pb2.TakeSnapshotRequest, checkpoints_pb2.SnapshotProgress)
     ComputeContentId = RpcMethod("quiesce.internal.v1.Checkpoints.ComputeContentId", checkpoints_pb2.ComputeContentIdRequest, checkpoints_pb2.ContentIdProgress)

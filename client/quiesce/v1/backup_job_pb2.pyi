@@ -125,7 +125,9 @@ class BackupReport(_message.Message):
     epoch: _builtins.int
     """The epoch of the lease on that replica (see `ReplicaLease`), or 0 if there is no lease yet."""
     drained: _builtins.bool
-    """Whether the replica was drained. `drain_reason` explains why."""
+    """Whether the replica was drained, by the backup or for maintenance. `drain_reason` explains why. If an operator
+    changes that during the upload, both fields describe the latest state.
+    """
     drain_reason: _builtins.str
     replicas: _builtins.int
     """Number of voters in the cluster, healthy or not."""

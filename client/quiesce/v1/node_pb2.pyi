@@ -136,7 +136,8 @@ class NodeStatus(_message.Message):
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
     FIRST_LOG_INDEX_FIELD_NUMBER: _builtins.int
     LOG_BYTES_FIELD_NUMBER: _builtins.int
-    LEASE_FIELD_NUMBER: _builtins.int
+    MAINTENANCE_LEASE_FIELD_NUMBER: _builtins.int
+    BACKUP_LEASE_FIELD_NUMBER: _builtins.int
     LOG_TIME_MS_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
@@ -198,7 +199,15 @@ class NodeStatus(_message.Message):
     staging: _builtins.bool
     """Whether the node is configured for a staging cluster. Set only while it is waiting for a restore."""
     @_builtins.property
-    def lease(self) -> Global___ReplicaLease: ...
+    def maintenance_lease(self) -> Global___ReplicaLease:
+        """The lease with which an operator has drained a node, if any. It may be on another node."""
+
+    @_builtins.property
+    def backup_lease(self) -> Global___ReplicaLease:
+        """The lease of the running backup, if any. It may be on another node. While a maintenance lease exists, it has
+        `keep_serving` set, so that at most one node is drained.
+        """
+
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -259,7 +268,8 @@ class NodeStatus(_message.Message):
         applied_index: _builtins.int = ...,
         first_log_index: _builtins.int = ...,
         log_bytes: _builtins.int = ...,
-        lease: Global___ReplicaLease | None = ...,
+        maintenance_lease: Global___ReplicaLease | None = ...,
+        backup_lease: Global___ReplicaLease | None = ...,
         log_time_ms: _builtins.int = ...,
         members: _abc.Iterable[Global___Member] | None = ...,
         version: _builtins.str = ...,
@@ -287,9 +297,9 @@ class NodeStatus(_message.Message):
         replication: _changes_pb2.Replication | None = ...,
         repair: Global___RepairStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "disk_latency", b"disk_latency", "lease", b"lease", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup_lease", b"backup_lease", "change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "disk_latency", b"disk_latency", "maintenance_lease", b"maintenance_lease", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "disk_latency", b"disk_latency", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "backup_lease", b"backup_lease", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "disk_latency", b"disk_latency", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "maintenance_lease", b"maintenance_lease", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1115,6 +1125,8 @@ Global___TransferLeadershipResponse: _TypeAlias = TransferLeadershipResponse  # 
 
 @_typing.final
 class ReplicaLease(_message.Message):
+    """A time-limited claim on one node, either for maintenance or for a backup."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NODE_ID_FIELD_NUMBER: _builtins.int
@@ -1124,7 +1136,6 @@ class ReplicaLease(_message.Message):
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     KEEP_SERVING_FIELD_NUMBER: _builtins.int
-    SOFT_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     owner: _builtins.str
     reason: _builtins.str
@@ -1136,9 +1147,9 @@ class ReplicaLease(_message.Message):
     requests with an old epoch are rejected.
     """
     keep_serving: _builtins.bool
-    """If true, the node is not drained. The lease only determines which job may use which node's checkpoint."""
-    soft: _builtins.bool
-    """As in AcquireLeaseRequest."""
+    """If true, this lease does not drain the node, and only lets the backup use the node's checkpoint. Never set in a
+    maintenance lease.
+    """
     def __init__(
         self,
         *,
@@ -1149,11 +1160,10 @@ class ReplicaLease(_message.Message):
         expires_ms: _builtins.int = ...,
         epoch: _builtins.int = ...,
         keep_serving: _builtins.bool = ...,
-        soft: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquired_ms", b"acquired_ms", "epoch", b"epoch", "expires_ms", b"expires_ms", "keep_serving", b"keep_serving", "node_id", b"node_id", "owner", b"owner", "reason", b"reason", "soft", b"soft"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquired_ms", b"acquired_ms", "epoch", b"epoch", "expires_ms", b"expires_ms", "keep_serving", b"keep_serving", "node_id", b"node_id", "owner", b"owner", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1167,20 +1177,12 @@ class AcquireLeaseRequest(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
-    KEEP_SERVING_FIELD_NUMBER: _builtins.int
-    SOFT_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     owner: _builtins.str
     reason: _builtins.str
     """A human-readable description."""
     ttl_ms: _builtins.int
     """The lease expires after this time unless it is renewed. Must be between 1 s and 24 h."""
-    keep_serving: _builtins.bool
-    """Do not drain the node. Such a lease is also granted if the cluster is degraded, because no node stops serving."""
-    soft: _builtins.bool
-    """Use a soft drain, as backups do: health checks fail, but the node keeps serving running reads and new calls. If
-    false, the node rejects new reads, and cancels running reads after `drain_grace`.
-    """
     def __init__(
         self,
         *,
@@ -1188,12 +1190,10 @@ class AcquireLeaseRequest(_message.Message):
         owner: _builtins.str = ...,
         reason: _builtins.str = ...,
         ttl_ms: _builtins.int = ...,
-        keep_serving: _builtins.bool = ...,
-        soft: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_serving", b"keep_serving", "node_id", b"node_id", "owner", b"owner", "reason", b"reason", "soft", b"soft", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "owner", b"owner", "reason", b"reason", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1205,21 +1205,17 @@ class RenewLeaseRequest(_message.Message):
 
     EPOCH_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
-    KEEP_SERVING_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     ttl_ms: _builtins.int
-    keep_serving: _builtins.bool
-    """Return the node to service, but keep the lease."""
     def __init__(
         self,
         *,
         epoch: _builtins.int = ...,
         ttl_ms: _builtins.int = ...,
-        keep_serving: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "keep_serving", b"keep_serving", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -200,22 +200,24 @@ class NodeServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def AcquireLease(self, request, context):
-        """Leader only. Grants a lease on one node, for maintenance or a backup. The node is drained until the lease ends,
-        unless `keep_serving` is set.
+        """Leader only. Grants the maintenance lease, which drains a node until the lease ends. The node rejects new reads,
+        and cancels running reads after `drain_grace`. If a backup has drained a node, that drain ends, and the backup
+        continues. Fails with LEASE_IN_USE if a node is already drained for maintenance.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RenewLease(self, request, context):
-        """Leader only. Extends a lease. Fails with LEASE_LOST if the lease with this epoch expired or was released.
+        """Leader only. Extends the maintenance lease. Fails with LEASE_LOST if it does not have this epoch.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReleaseLease(self, request, context):
-        """Leader only. Releases a lease. Succeeds even if the lease has already ended.
+        """Leader only. Returns the node that is drained under this epoch to service. A maintenance lease is released. A
+        backup keeps its lease, and continues without a drain. Succeeds even if the lease has already ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

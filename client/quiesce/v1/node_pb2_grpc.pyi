@@ -68,13 +68,16 @@ class NodeStub:
     HoldLevel: _grpc.UnaryUnaryMultiCallable[_node_pb2.HoldLevelRequest, _node_pb2.ClusterLevel]
     """Leader only. Prevents the cluster level from rising, or releases that hold. See docs/guide/upgrades.md."""
     AcquireLease: _grpc.UnaryUnaryMultiCallable[_node_pb2.AcquireLeaseRequest, _node_pb2.ReplicaLease]
-    """Leader only. Grants a lease on one node, for maintenance or a backup. The node is drained until the lease ends,
-    unless `keep_serving` is set.
+    """Leader only. Grants the maintenance lease, which drains a node until the lease ends. The node rejects new reads,
+    and cancels running reads after `drain_grace`. If a backup has drained a node, that drain ends, and the backup
+    continues. Fails with LEASE_IN_USE if a node is already drained for maintenance.
     """
     RenewLease: _grpc.UnaryUnaryMultiCallable[_node_pb2.RenewLeaseRequest, _node_pb2.ReplicaLease]
-    """Leader only. Extends a lease. Fails with LEASE_LOST if the lease with this epoch expired or was released."""
+    """Leader only. Extends the maintenance lease. Fails with LEASE_LOST if it does not have this epoch."""
     ReleaseLease: _grpc.UnaryUnaryMultiCallable[_node_pb2.ReleaseLeaseRequest, _node_pb2.ReleaseLeaseResponse]
-    """Leader only. Releases a lease. Succeeds even if the lease has already ended."""
+    """Leader only. Returns the node that is drained under this epoch to service. A maintenance lease is released. A
+    backup keeps its lease, and continues without a drain. Succeeds even if the lease has already ended.
+    """
     ReleaseSpace: _grpc.UnaryUnaryMultiCallable[_node_pb2.ReleaseSpaceRequest, _node_pb2.ReleaseSpaceResponse]
     """Closes the views and deletes the checkpoints that prevent this node from freeing disk space: see
     `DiskSpace.holders`.
@@ -122,13 +125,16 @@ class NodeAsyncStub(NodeStub):
     HoldLevel: _aio.UnaryUnaryMultiCallable[_node_pb2.HoldLevelRequest, _node_pb2.ClusterLevel]  # type: ignore[assignment]
     """Leader only. Prevents the cluster level from rising, or releases that hold. See docs/guide/upgrades.md."""
     AcquireLease: _aio.UnaryUnaryMultiCallable[_node_pb2.AcquireLeaseRequest, _node_pb2.ReplicaLease]  # type: ignore[assignment]
-    """Leader only. Grants a lease on one node, for maintenance or a backup. The node is drained until the lease ends,
-    unless `keep_serving` is set.
+    """Leader only. Grants the maintenance lease, which drains a node until the lease ends. The node rejects new reads,
+    and cancels running reads after `drain_grace`. If a backup has drained a node, that drain ends, and the backup
+    continues. Fails with LEASE_IN_USE if a node is already drained for maintenance.
     """
     RenewLease: _aio.UnaryUnaryMultiCallable[_node_pb2.RenewLeaseRequest, _node_pb2.ReplicaLease]  # type: ignore[assignment]
-    """Leader only. Extends a lease. Fails with LEASE_LOST if the lease with this epoch expired or was released."""
+    """Leader only. Extends the maintenance lease. Fails with LEASE_LOST if it does not have this epoch."""
     ReleaseLease: _aio.UnaryUnaryMultiCallable[_node_pb2.ReleaseLeaseRequest, _node_pb2.ReleaseLeaseResponse]  # type: ignore[assignment]
-    """Leader only. Releases a lease. Succeeds even if the lease has already ended."""
+    """Leader only. Returns the node that is drained under this epoch to service. A maintenance lease is released. A
+    backup keeps its lease, and continues without a drain. Succeeds even if the lease has already ended.
+    """
     ReleaseSpace: _aio.UnaryUnaryMultiCallable[_node_pb2.ReleaseSpaceRequest, _node_pb2.ReleaseSpaceResponse]  # type: ignore[assignment]
     """Closes the views and deletes the checkpoints that prevent this node from freeing disk space: see
     `DiskSpace.holders`.
@@ -239,8 +245,9 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.AcquireLeaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.ReplicaLease, _abc.Awaitable[_node_pb2.ReplicaLease]]:
-        """Leader only. Grants a lease on one node, for maintenance or a backup. The node is drained until the lease ends,
-        unless `keep_serving` is set.
+        """Leader only. Grants the maintenance lease, which drains a node until the lease ends. The node rejects new reads,
+        and cancels running reads after `drain_grace`. If a backup has drained a node, that drain ends, and the backup
+        continues. Fails with LEASE_IN_USE if a node is already drained for maintenance.
         """
 
     @_abc_1.abstractmethod
@@ -249,7 +256,7 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.RenewLeaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.ReplicaLease, _abc.Awaitable[_node_pb2.ReplicaLease]]:
-        """Leader only. Extends a lease. Fails with LEASE_LOST if the lease with this epoch expired or was released."""
+        """Leader only. Extends the maintenance lease. Fails with LEASE_LOST if it does not have this epoch."""
 
     @_abc_1.abstractmethod
     def ReleaseLease(
@@ -257,7 +264,9 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.ReleaseLeaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.ReleaseLeaseResponse, _abc.Awaitable[_node_pb2.ReleaseLeaseResponse]]:
-        """Leader only. Releases a lease. Succeeds even if the lease has already ended."""
+        """Leader only. Returns the node that is drained under this epoch to service. A maintenance lease is released. A
+        backup keeps its lease, and continues without a drain. Succeeds even if the lease has already ended.
+        """
 
     @_abc_1.abstractmethod
     def ReleaseSpace(

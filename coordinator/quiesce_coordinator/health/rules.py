@@ -49,6 +49,7 @@ from quiesce_coordinator.policies.policies import (
 from quiesce_coordinator.policies.spec import list_repository_names
 from quiesce_coordinator.policies.timetable import Schedule
 from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind
+from quiesce_core.base.leases import find_drain_lease
 from quiesce_core.repository.maintenance.recovery_kit import format_write_command
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 
@@ -264,16 +265,15 @@ def _check_serving(status: NodeStatus) -> Iterator[Condition]:
     """Yield a warning if a running node is not serving clients, unless that is routine.
 
     Two cases are routine until they exceed a time limit: a soft drain, which backups use (the node fails health checks
-    but still answers calls), and catching up after a change of serving state. A hard drain is reported immediately.
+    but still answers calls), and catching up after a change of serving state. Maintenance is reported immediately.
     """
     if status.serving == SERVING_STATE_SERVING:
         return
     node = status.node_id
-    drain_lease = status.lease
-    is_drained = drain_lease.node_id == node and not drain_lease.keep_serving
-    if is_drained:
+    drain_lease = find_drain_lease(status, node)
+    if drain_lease is not None:
         drained_for_ms = status.log_time_ms - drain_lease.acquired_ms
-        if not drain_lease.soft or drained_for_ms > _MAX_BACKUP_DRAIN_MS:
+        if drain_lease == status.maintenance_lease or drained_for_ms > _MAX_BACKUP_DRAIN_MS:
             yield Condition(
                 Kind.NODE_NOT_SERVING,
                 str(node),

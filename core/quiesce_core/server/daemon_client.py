@@ -61,11 +61,41 @@ class DaemonAdmin(AsyncAdmin):
         """Return the members as of a few seconds ago. This usually needs no call, because the client watches them."""
         return self._calls.discovery.get_recent_members() or (await self.members()).proto
 
+    async def acquire_backup_lease(
+        self, node_id: int, owner: str, reason: str, ttl_s: float, *, keep_serving: bool = False
+    ) -> node_pb2.ReplicaLease:
+        """Acquire the backup lease. It drains the node softly, except with `keep_serving` or during maintenance.
+
+        Raises:
+            LeaseInUse, ClusterDegraded, UnknownNode: the lease was refused.
+            OutcomeUnknown: the response was lost. If the lease was granted, it expires automatically.
+        """
+        call = internal_rpc.Checkpoints.AcquireBackupLease(
+            node_id=node_id, owner=owner, reason=reason, ttl_ms=round(ttl_s * 1000), keep_serving=keep_serving
+        )
+        return await self._calls.call_leader(call)
+
+    async def renew_backup_lease(self, epoch: int, ttl_s: float, *, keep_serving: bool = False) -> None:
+        """Make the backup lease expire `ttl_s` from now. `keep_serving` ends its drain.
+
+        Raises:
+            LeaseLost: the lease is no longer held.
+        """
+        await self._calls.call_leader(
+            internal_rpc.Checkpoints.RenewBackupLease(
+                epoch=epoch, ttl_ms=round(ttl_s * 1000), keep_serving=keep_serving
+            )
+        )
+
+    async def release_backup_lease(self, epoch: int) -> None:
+        """Release the backup lease. Does nothing if it does not have this epoch."""
+        await self._calls.call_leader(internal_rpc.Checkpoints.ReleaseBackupLease(epoch=epoch))
+
     async def checkpoint(self, epoch: int, *, verify: bool = False) -> CheckpointPosition:
         """Have the lease holder create a checkpoint of its store, and return the checkpoint's exact log position.
 
         Args:
-            epoch: identifies the lease.
+            epoch: identifies the backup lease.
             verify: have the other voters create a checkpoint too, so that `compute_content_id` can compare them.
 
         Raises:

@@ -1,7 +1,7 @@
 """The administrative gRPC services of a running node (`Node`, `Checkpoints`, `NodeRestore`), and its status metrics.
 
-The coordinator drives a backup through these calls: `AcquireLease` drains a replica, `Checkpoint` fixes the log
-position, `TakeSnapshot` uploads the data, and `ComputeContentId` lets it compare the replicas.
+The coordinator drives a backup through these calls: `AcquireBackupLease` drains a replica, `Checkpoint` fixes the
+log position, `TakeSnapshot` uploads the data, and `ComputeContentId` lets it compare the replicas.
 """
 # ruff: noqa: N802
 
@@ -21,6 +21,7 @@ from quiesce.internal.v1 import checkpoints_pb2, checkpoints_pb2_grpc, node_rest
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, SERVING_STATE_SERVING, NodeStatus, ServingState
+from quiesce_core.base.leases import find_drain_lease
 from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.storage.sas_token import read_sas_expiry_ms
@@ -86,7 +87,7 @@ class NodeService(
         """Collect the current status from all components of this node, without contacting other nodes."""
         status = self.consensus.get_status()
         with self.state.store.open_view() as view:
-            lease = view.get_lease()
+            leases = view.get_leases()
             log_time_ms = view.get_log_time_ms()
         return node_pb2.NodeStatus(
             node_id=self.identity.node_id,
@@ -101,7 +102,8 @@ class NodeService(
             applied_index=status.applied_index,
             first_log_index=status.first_index,
             log_bytes=status.log_bytes,
-            lease=lease,
+            maintenance_lease=leases.maintenance,
+            backup_lease=leases.backup,
             log_time_ms=log_time_ms,
             members=self.members.build_member_list().members,
             version=__version__,
@@ -188,17 +190,13 @@ class NodeService(
         return await self.members.hold_level(request, self.calls.admit_change(context, request))
 
     async def AcquireLease(self, request: node_pb2.AcquireLeaseRequest, context: Context) -> node_pb2.ReplicaLease:
-        """Grant a lease on a node. The node is drained only if the cluster can spare it."""
+        """Drain a node for maintenance, if the cluster can spare it."""
         timeout_s = self.calls.admit_change(context, request)
-        check_ttl(request.ttl_ms)
-        check_drainable(request.node_id, self.state.membership)
-        await self._wait_until_drainable(
-            request.node_id, min(timeout_s / 2, _DRAIN_CHECK_TIMEOUT_S), keep_serving=request.keep_serving
-        )
+        await self._wait_until_grantable(request, timeout_s)
         return (await self.proposals.propose(timeout_s=timeout_s, acquire_lease=request)).lease
 
     async def RenewLease(self, request: node_pb2.RenewLeaseRequest, context: Context) -> node_pb2.ReplicaLease:
-        """Extend a valid lease."""
+        """Extend the maintenance lease."""
         timeout_s = self.calls.admit_change(context, request)
         check_ttl(request.ttl_ms)
         return (await self.proposals.propose(timeout_s=timeout_s, renew_lease=request)).lease
@@ -206,9 +204,33 @@ class NodeService(
     async def ReleaseLease(
         self, request: node_pb2.ReleaseLeaseRequest, context: Context
     ) -> node_pb2.ReleaseLeaseResponse:
-        """Release a lease."""
+        """Return a drained node to service. This never releases a backup's lease."""
         timeout_s = self.calls.admit_change(context, request)
         await self.proposals.propose(timeout_s=timeout_s, release_lease=request)
+        return node_pb2.ReleaseLeaseResponse()
+
+    async def AcquireBackupLease(
+        self, request: checkpoints_pb2.AcquireBackupLeaseRequest, context: Context
+    ) -> node_pb2.ReplicaLease:
+        """Grant the backup lease. A request to drain the node is refused if the cluster cannot spare it."""
+        timeout_s = self.calls.admit_change(context, request)
+        await self._wait_until_grantable(request, timeout_s)
+        return (await self.proposals.propose(timeout_s=timeout_s, acquire_backup_lease=request)).lease
+
+    async def RenewBackupLease(
+        self, request: checkpoints_pb2.RenewBackupLeaseRequest, context: Context
+    ) -> node_pb2.ReplicaLease:
+        """Extend the backup lease."""
+        timeout_s = self.calls.admit_change(context, request)
+        check_ttl(request.ttl_ms)
+        return (await self.proposals.propose(timeout_s=timeout_s, renew_backup_lease=request)).lease
+
+    async def ReleaseBackupLease(
+        self, request: node_pb2.ReleaseLeaseRequest, context: Context
+    ) -> node_pb2.ReleaseLeaseResponse:
+        """Release the backup lease."""
+        timeout_s = self.calls.admit_change(context, request)
+        await self.proposals.propose(timeout_s=timeout_s, release_backup_lease=request)
         return node_pb2.ReleaseLeaseResponse()
 
     async def Checkpoint(
@@ -320,26 +342,31 @@ class NodeService(
             yield node_pb2.RestoreProgress()
         raise reasons.not_awaiting_restore(node_id=self.identity.node_id, address=self.address)
 
-    async def _wait_until_drainable(self, node_id: int, timeout_s: float, *, keep_serving: bool) -> None:
-        """Wait until the cluster can safely grant a drain lease, which takes node `node_id` out of client service.
+    async def _wait_until_grantable(
+        self, request: node_pb2.AcquireLeaseRequest | checkpoints_pb2.AcquireBackupLeaseRequest, call_timeout_s: float
+    ) -> None:
+        """Validate a request for a lease, and wait until the cluster can safely grant it.
 
         The cluster looks degraded to a newly elected leader until it has heard from the other nodes. ClusterDegraded
-        is therefore raised only after `timeout_s` seconds of retries. Other errors are raised immediately.
-        `keep_serving` asks for a lease that does not drain the node.
+        is therefore raised only after a short time of retries. Other errors are raised immediately.
         """
+        check_ttl(request.ttl_ms)
+        check_drainable(request.node_id, self.state.membership)
+        is_for_backup = isinstance(request, checkpoints_pb2.AcquireBackupLeaseRequest)
+        keep_serving = isinstance(request, checkpoints_pb2.AcquireBackupLeaseRequest) and request.keep_serving
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_s
+        deadline = loop.time() + min(call_timeout_s / 2, _DRAIN_CHECK_TIMEOUT_S)
         while True:
             with self.state.store.open_view() as view:
-                lease = view.get_lease()
+                leases = view.get_leases()
                 log_time_ms = view.get_log_time_ms()
             try:
                 check_can_drain(
-                    node_id,
+                    request.node_id,
                     voters=self.leadership.get_voters_as_leader(),
                     last_index=self.consensus.get_status().last_index,
                     max_lag=self.max_lag_entries,
-                    lease=lease,
+                    lease=leases.backup if is_for_backup else leases.maintenance,
                     log_time_ms=log_time_ms,
                     # Used only to show in an error when the current lease expires.
                     calendar_ms=min(log_time_ms, self.proposals.calendar_ms()),
@@ -357,7 +384,7 @@ def build_node_metrics(status: NodeStatus) -> list[Metric]:
     """Convert a node's status to Prometheus gauges. The leader also reports gauges for each member."""
     disk = status.disk
     scrub = status.scrub
-    is_drained = status.HasField("lease") and status.lease.node_id == status.node_id and not status.lease.keep_serving
+    is_drained = find_drain_lease(status, status.node_id) is not None
     metrics = [
         build_gauge("build_info", "Always 1. The label is the version.", [((status.version,), 1)], ["version"]),
         build_unlabeled_gauge(

@@ -19,7 +19,6 @@ from quiesce_node.raft import Consensus
 from quiesce_node.raft.timing import MovingAverage
 from quiesce_node.serving.control import ServingControl
 from quiesce_node.serving.leadership import NodeLeadership, is_much_slower
-from quiesce_node.state.leases import get_drained_node_id
 
 _CHECK_INTERVAL_S = 0.25
 # At or above this latency, a follower that is much slower than its leader stops serving reads.
@@ -146,7 +145,7 @@ class DiskLatencyMonitor:
         if self._hanging.is_set:
             return "its disk is not responding"
         # A backup may slow the disk of the node that it has drained, and no read may fail because of a backup.
-        is_drained = get_drained_node_id(self._serving_control.lease) == self._consensus.node_id
+        is_drained = self._serving_control.leases.drained_node_id == self._consensus.node_id
         # Redirecting reads away from the leader gains nothing, because reads on other nodes wait for it anyway.
         has_faster_leader = self._slower_than_peer.is_set and not self._consensus.is_leader
         if self._delays_reads.is_set and has_faster_leader and not is_drained:

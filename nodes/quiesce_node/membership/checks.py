@@ -36,14 +36,14 @@ def check_can_drain(
     keep_serving: bool = False,
     diverged: Collection[int] = (),
 ) -> None:
-    """Check that the cluster's single drain lease is free, and that the cluster can spare the node to be drained.
+    """Check that the requested kind of lease is free, and that the cluster can spare the node to be drained.
 
     Args:
         node_id: the node to drain.
         voters: the replication progress of each voter, as the leader sees it.
         last_index: the index of the leader's last log entry.
         max_lag: how many entries a voter may be behind the leader.
-        lease: the cluster's current lease, if any.
+        lease: the cluster's current lease of the requested kind, if any.
         log_time_ms: the replicated clock, which determines when a lease expires.
         calendar_ms: the wall-clock time, used to show the expiry in the error. 0 means that it equals log time.
         keep_serving: the node will not be drained, so the health of the voters is not checked.
@@ -51,7 +51,7 @@ def check_can_drain(
 
     Raises:
         UnknownNode: the node is not a voter.
-        LeaseInUse: another lease exists.
+        LeaseInUse: another lease of that kind exists.
         ClusterDegraded: a voter is unreachable, lagging, repairing or diverged, or no other node could serve.
     """
     if node_id not in voters:

@@ -28,7 +28,6 @@ from quiesce_node.raft import Consensus, PeerProgress
 from quiesce_node.serving.leadership import NodeLeadership
 from quiesce_node.serving.proposals import Proposer, raise_on_failure
 from quiesce_node.state import ReplicatedState, membership
-from quiesce_node.state.leases import get_drained_node_id
 
 _TIMEOUT_S = 1.0
 _POLL_INTERVAL_S = 0.05
@@ -82,7 +81,7 @@ class ClusterMembers:
             removed_node_ids=current.removed if current is not None else (),
             replacements=current.replacements if current is not None else (),
             level=self._state.level,
-            drained_node_id=get_drained_node_id(store_state.lease),
+            drained_node_id=store_state.leases.drained_node_id,
             applied_index=store_state.applied[0],
         )
 

@@ -238,7 +238,7 @@ class Scrubber:
 
     def _yields_to_backup(self) -> bool:
         # No replica has spare capacity during a backup: one is being read, and the others serve all the clients.
-        has_lease = self._state.store.state.lease is not None
+        has_lease = any(self._state.store.state.leases)
         return has_lease and not self._is_urgent()
 
     def _is_urgent(self) -> bool:

@@ -1,9 +1,9 @@
 """Takes this node out of service and back in, by driving the serving gate (gate.py). Runs on the event loop.
 
-A node is drained while the replicated state contains a lease on it. This module turns lease changes into gate events,
-and executes the resulting effects. It also moves leadership away from a drained node, and advances log time so that
-leases expire. A diverged node is drained without a lease. A node whose applier has stalled serves no reads until it
-has caught up.
+A node is drained while the replicated state contains a lease that drains it: hard for maintenance, or softly for a
+backup. This module turns lease changes into gate events, and executes the resulting effects. It also moves leadership
+away from a drained node, and advances log time so that leases expire. A diverged node is drained without a lease. A
+node whose applier has stalled serves no reads until it has caught up.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ import structlog
 from quiesce.errors import QuiesceError
 from quiesce.internal.v1 import peer_pb2
 from quiesce.limits import APPLY_STALL_S
-from quiesce.v1 import node_pb2
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.calls import ClientCalls
@@ -36,7 +35,7 @@ from quiesce_node.serving.gate import (
 from quiesce_node.serving.leadership import NodeLeadership
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
-from quiesce_node.state.leases import get_drained_node_id
+from quiesce_node.store.metadata import NO_LEASES, Leases
 
 _POLL_INTERVAL_S = 0.1
 # Kept short, because clients or a restore may be waiting for the node to start serving.
@@ -52,7 +51,7 @@ _log = structlog.get_logger("serving")
 
 
 class ServingControl:
-    """Keeps the serving gate in sync with the applied lease. `run` must keep running for the lifetime of the node.
+    """Keeps the serving gate in sync with the applied leases. `run` must keep running for the lifetime of the node.
 
     Args:
         set_health: updates the health status, which tells clients whether to use this node.
@@ -69,8 +68,8 @@ class ServingControl:
         set_health: Callable[[bool], Awaitable[None]],
     ) -> None:
         """Set up the controller that takes this node out of service, for example during a drain, and brings it back."""
-        # The cluster's drain lease as of the last refresh. It may be for another node.
-        self.lease: node_pb2.ReplicaLease | None = None
+        # The cluster's leases as of the last refresh. They may be on other nodes.
+        self.leases = NO_LEASES
         self._node_id = consensus.node_id
         self._gate = calls.gate
         self._cancel_reads = calls.cancel_reads
@@ -84,8 +83,8 @@ class ServingControl:
         self._drain_changed = asyncio.Event()
         self._tasks: asyncio.TaskGroup
         self._catch_up_task: asyncio.Task[None] | None = None
-        # The epoch (id) of the lease that drains this node, or None if the node is not drained.
-        self._epoch: int | None = None
+        # What drains this node, or None if the node is not drained.
+        self._drain: LeaseGranted | None = None
         self._stall_detector = ApplyStallDetector()
         # The reason why each component is blocking reads, or "" if it is not.
         self._obstacles: dict[str, str] = {}
@@ -94,7 +93,7 @@ class ServingControl:
         """Watch the lease, advance log time and transfer leadership when necessary. Runs until cancelled."""
         loop = asyncio.get_running_loop()
 
-        def wake_watcher(_: node_pb2.ReplicaLease | None) -> None:
+        def wake_watcher(_: Leases) -> None:
             # Called on the applier thread.
             loop.call_soon_threadsafe(self._wake.set)
 
@@ -110,7 +109,7 @@ class ServingControl:
     async def wait_for_drain_change(self, drained_node_id: int, timeout_s: float) -> None:
         """Wait until the drained node differs from `drained_node_id` (0 for none), this node stops, or a timeout."""
         self.refresh_lease()
-        if get_drained_node_id(self.lease) == drained_node_id and not self._gate.stopping:
+        if self.leases.drained_node_id == drained_node_id and not self._gate.stopping:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     await self._drain_changed.wait()
@@ -163,40 +162,37 @@ class ServingControl:
     def refresh_lease(self) -> None:
         """Stop or resume serving client reads, to match the replicated state.
 
-        This node is out of service (drained) while the cluster's drain lease is for it, for example during a backup,
-        or while it is marked as diverged from the other replicas. `_epoch` remembers the current cause: the lease's id,
-        `_DIVERGED_EPOCH`, or None while in service. Only a change of cause is sent to the gate that admits reads.
+        This node is out of service (drained) while a lease drains it, or while it is marked as diverged from the other
+        replicas. `_drain` remembers the current cause. Only a change of cause is sent to the gate that admits reads.
         """
         applied = self._state.store.state
-        if get_drained_node_id(applied.lease) != get_drained_node_id(self.lease):
+        if applied.leases.drained_node_id != self.leases.drained_node_id:
             self._wake_drain_watchers()
-        self.lease = applied.lease
+        self.leases = applied.leases
         # Leases expire by log time, so keep this node's clock for new commands in step with it.
         self._proposals.clock.observe(applied.log_time_ms)
 
-        own_lease = self.lease if get_drained_node_id(self.lease) == self._node_id else None
-        epoch = own_lease.epoch if own_lease is not None else None
+        lease = self.leases.draining
         is_diverged = self._node_id in applied.diverged.named_at
+        drain = None
         if is_diverged:
-            epoch = _DIVERGED_EPOCH
-        if epoch == self._epoch:
+            drain = LeaseGranted(_DIVERGED_EPOCH, _DIVERGED_REASON)
+        elif lease is not None and lease.node_id == self._node_id:
+            drain = LeaseGranted(lease.epoch, f"{lease.reason}, for {lease.owner}", soft=lease is self.leases.backup)
+        if drain == self._drain:
             return
 
-        self._epoch = epoch
+        self._drain = drain
         self._leadership.update_election_priority()
-        if epoch == _DIVERGED_EPOCH:
-            _log.error("this node is not serving reads", reason=_DIVERGED_REASON)
-            self._step_gate(LeaseGranted(_DIVERGED_EPOCH, _DIVERGED_REASON))
-        elif own_lease is None:
+        if drain is None:
             hit_failpoint("node.lease.ended")
             _log.info("back in service")
-            self._step_gate(LeaseEnded())
+        elif is_diverged:
+            _log.error("this node is not serving reads", reason=drain.reason)
         else:
             hit_failpoint("node.lease.taken")
-            _log.info(
-                "drained", epoch=own_lease.epoch, owner=own_lease.owner, reason=own_lease.reason, soft=own_lease.soft
-            )
-            self._step_gate(LeaseGranted(own_lease.epoch, f"{own_lease.reason}, for {own_lease.owner}", own_lease.soft))
+            _log.info("drained", epoch=drain.epoch, reason=drain.reason, soft=drain.soft)
+        self._step_gate(drain or LeaseEnded())
 
     def _step_gate(self, event: ServingEvent) -> None:
         old_state = self._gate.state
@@ -239,7 +235,7 @@ class ServingControl:
     async def _advance_log_time_periodically(self) -> None:
         """Advance log time while a lease exists, because the lease must expire even if there are no writes."""
         while True:
-            if self.lease is not None and self._consensus.is_leader:
+            if any(self.leases) and self._consensus.is_leader:
                 try:
                     await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, advance_clock=peer_pb2.AdvanceClock())
                 except QuiesceError as error:
@@ -247,15 +243,16 @@ class ServingControl:
             await asyncio.sleep(self._compute_next_advance_delay_s())
 
     def _compute_next_advance_delay_s(self) -> float:
-        """Return the seconds until the next advance, shortened if necessary so that the lease expires on time."""
-        if self.lease is None:
+        """Return the seconds until the next advance, shortened if necessary so that a lease expires on time."""
+        expiries_ms = [lease.expires_ms for lease in self.leases if lease is not None]
+        if not expiries_ms:
             return _ADVANCE_S
-        remaining_s = (self.lease.expires_ms - self._proposals.clock.now_ms()) / 1000
+        remaining_s = (min(expiries_ms) - self._proposals.clock.now_ms()) / 1000
         return min(_ADVANCE_S, max(_MIN_ADVANCE_S, remaining_s))
 
     async def _step_down_while_drained(self) -> None:
         """While this node is a drained leader, transfer leadership as soon as another node can take over."""
         while True:
-            if self._epoch is not None:
+            if self._drain is not None:
                 await self._leadership.step_down(_CONSENSUS_TIMEOUT_S)
             await asyncio.sleep(_LEADERSHIP_TRANSFER_INTERVAL_S)

@@ -147,7 +147,8 @@ class ServingGate:
                 return self._handle_tick()
 
     def _handle_lease_granted(self, epoch: int, reason: str, *, soft: bool) -> list[ServingEffect]:
-        if self.stopping or self.epoch == epoch:
+        # A backup lease and a maintenance lease have the same epoch if one log entry granted both.
+        if self.stopping or (self.epoch == epoch and self._soft == soft):
             return []
         self.epoch = epoch
         self._soft = soft

@@ -14,7 +14,6 @@ from quiesce.errors import ClusterDegraded, InvalidRequest, QuiesceError
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce_node.raft import Consensus, PeerProgress
 from quiesce_node.state import ReplicatedState
-from quiesce_node.state.leases import get_drained_node_id
 
 # raft-rs: a voter rejects a candidate with a lower priority, unless the candidate's log is longer.
 _PRIORITY = 0
@@ -129,7 +128,7 @@ class NodeLeadership:
         progress = self._consensus.get_status().peers.get(node_id)
         if node_id in applied.diverged.named_at or (progress is not None and progress.repairing):
             return Handicap.DIVERGED
-        if node_id == get_drained_node_id(applied.lease):
+        if node_id == applied.leases.drained_node_id:
             return Handicap.DRAINED
 
         disk = peers.disk_state if node_id == self._consensus.node_id else peers.get_voter_disk_states().get(node_id)

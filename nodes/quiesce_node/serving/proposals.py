@@ -49,7 +49,7 @@ _PACED_COMMANDS = frozenset(
 # The approximate log overhead per write. For a small write, it is larger than the request itself.
 _COMMAND_HEADER_BYTES = 64
 # The commands that a backup needs. They may use the disk's reserve.
-_BACKUP_COMMANDS = frozenset({"open_session", "acquire_lease", "checkpoint"})
+_BACKUP_COMMANDS = frozenset({"open_session", "acquire_backup_lease", "checkpoint"})
 
 
 class WriteId(NamedTuple):

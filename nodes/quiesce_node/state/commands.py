@@ -85,8 +85,8 @@ class CommandPosition:
     term: int
     # The command's zero-based number within its entry.
     number: int
-    # Whether an earlier command of the same entry requests a lease.
-    follows_lease_request: bool = False
+    # Whether the entry contains an earlier command of the same kind.
+    follows_same_kind: bool = False
 
     def to_change_position(self) -> ChangePosition:
         """Convert to the position type that the change log uses."""
@@ -267,8 +267,10 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
     if kind == "publish_recovered":
         recovery.publish_recovered(working, command.publish_recovered, index)
         return Outcome(done=Done())
-    if kind in ("acquire_lease", "renew_lease", "release_lease", "checkpoint"):
-        return _apply_lease_command(working, command, kind, position)
+    if kind in ("acquire_lease", "renew_lease", "release_lease"):
+        return _apply_maintenance_lease_command(working, command, kind, position)
+    if kind in ("acquire_backup_lease", "renew_backup_lease", "release_backup_lease", "checkpoint"):
+        return _apply_backup_lease_command(working, command, kind, position)
     if kind in ("set_change_log", "record_archived", "trim_changes"):
         change_log.apply_change_log_command(working, command, position.to_change_position())
         return Outcome(done=Done())
@@ -340,40 +342,54 @@ def _apply_index_build_step(working: WorkingState, request: BuildIndex, position
         databases.fail_index_build(working, request, outcome.failure, position.index)
 
 
-def _apply_lease_command(working: WorkingState, command: Command, kind: str, position: CommandPosition) -> Outcome:
-    """Acquire, renew or release the cluster's drain lease, or apply a `checkpoint` command under that lease."""
+def _apply_maintenance_lease_command(
+    working: WorkingState, command: Command, kind: str, position: CommandPosition
+) -> Outcome:
+    """Apply an operator's command to acquire, renew or release the maintenance lease."""
     state = working.state
-    index = position.index
     now_ms = state.log_time_ms
-    if kind == "acquire_lease":
-        if position.follows_lease_request:
-            # An earlier command in this log entry also requested a lease. A lease's id (epoch) is the index of its
-            # entry, so the two would share an id. Refuse the second, even if the first was already released.
-            raise LeaseInUse(
-                node_id=command.acquire_lease.node_id,
-                owner="another request",
-                reason="received earlier",
-                expires="its lease expires",
-            )
-        _check_is_voter(state.membership, command.acquire_lease.node_id)
-        lease = leases.grant_lease(state.lease, command.acquire_lease, epoch=index, now_ms=now_ms)
-        working.set_lease(lease)
-        return Outcome(lease=lease)
-    if kind == "renew_lease":
-        lease = leases.renew_lease(state.lease, command.renew_lease, now_ms=now_ms)
-        working.set_lease(lease)
-        return Outcome(lease=lease)
     if kind == "release_lease":
-        if state.lease is not None and state.lease.epoch == command.release_lease.epoch:
-            working.set_lease(None)
+        working.set_leases(leases.end_drain(state.leases, command.release_lease.epoch))
         return Outcome(done=Done())
+    if kind == "acquire_lease":
+        request = command.acquire_lease
+        _check_lease_request(request.node_id, state.membership, position)
+        working.set_leases(leases.grant_maintenance_lease(state.leases, request, epoch=position.index, now_ms=now_ms))
+    else:
+        working.set_leases(leases.renew_maintenance_lease(state.leases, command.renew_lease, now_ms=now_ms))
+    return Outcome(lease=working.state.leases.maintenance)
 
-    # A `checkpoint` command only determines the log position. `ReplicatedState` takes the checkpoint after this entry.
-    lease = leases.require_lease_epoch(state.lease, command.checkpoint.epoch)
-    return Outcome(log_position=CheckpointPosition(term=position.term, index=index, time_ms=now_ms, epoch=lease.epoch))
+
+def _apply_backup_lease_command(
+    working: WorkingState, command: Command, kind: str, position: CommandPosition
+) -> Outcome:
+    """Acquire, renew or release the backup lease, or apply a `checkpoint` command under that lease."""
+    state = working.state
+    now_ms = state.log_time_ms
+    if kind == "checkpoint":
+        # This only determines the log position. `ReplicatedState` takes the checkpoint after this entry.
+        epoch = leases.require_lease_epoch(state.leases.backup, command.checkpoint.epoch).epoch
+        log_position = CheckpointPosition(term=position.term, index=position.index, time_ms=now_ms, epoch=epoch)
+        return Outcome(log_position=log_position)
+    if kind == "release_backup_lease":
+        working.set_leases(leases.release_backup_lease(state.leases, command.release_backup_lease.epoch))
+        return Outcome(done=Done())
+    if kind == "acquire_backup_lease":
+        request = command.acquire_backup_lease
+        _check_lease_request(request.node_id, state.membership, position)
+        working.set_leases(leases.grant_backup_lease(state.leases, request, epoch=position.index, now_ms=now_ms))
+    else:
+        working.set_leases(leases.renew_backup_lease(state.leases, command.renew_backup_lease, now_ms=now_ms))
+    return Outcome(lease=working.state.leases.backup)
 
 
-def _check_is_voter(current_membership: Membership | None, node_id: int) -> None:
+def _check_lease_request(node_id: int, current_membership: Membership | None, position: CommandPosition) -> None:
+    if position.follows_same_kind:
+        # A lease's id (epoch) is the index of its entry, so two leases of one kind would share an id. Refuse the
+        # second, even if the first was already released.
+        raise LeaseInUse(
+            node_id=node_id, owner="another request", reason="received earlier", expires="its lease expires"
+        )
     # The node may have been removed after the leader checked.
     if current_membership is not None and node_id not in membership.list_voter_ids(current_membership):
         raise membership.build_unknown_node_error(current_membership, node_id)
@@ -381,30 +397,30 @@ def _check_is_voter(current_membership: Membership | None, node_id: int) -> None
 
 def _apply_membership_command(working: WorkingState, command: Command, kind: str) -> Membership:
     old_membership = working.state.membership
-    lease = working.state.lease
     if kind == "adopt_membership":
         new_membership = membership.adopt_initial_members(old_membership, command.adopt_membership)
     elif kind == "change_addresses":
         new_membership = membership.change_addresses(old_membership, command.change_addresses)
     else:
         new_membership = membership.apply_change(old_membership, command.change_membership)
-    if lease is not None and lease.node_id in new_membership.removed:
-        # The leased node was removed, so there is no need to wait for its lease to expire.
-        working.set_lease(None)
+    # There is no need to wait until the lease on a removed node expires.
+    working.set_leases(
+        leases.remove_leases(working.state.leases, lambda lease: lease.node_id in new_membership.removed)
+    )
     if new_membership is not old_membership:
         working.set_membership(new_membership)
     return new_membership
 
 
 def _advance_log_time(working: WorkingState, time_ms: int) -> None:
-    """Move the log time forward to `time_ms`, and expire the lease and any idle sessions that are due."""
+    """Move the log time forward to `time_ms`, and expire the leases and any idle sessions that are due."""
     state = working.state
     now_ms = min(time_ms, _MAX_LOG_TIME_MS)
     if now_ms <= state.log_time_ms:
         return
     working.set_log_time(now_ms)
-    if state.lease is not None and leases.is_expired(state.lease, now_ms):
-        working.set_lease(None)
+    if any(state.leases):
+        working.set_leases(leases.remove_leases(state.leases, lambda lease: leases.is_expired(lease, now_ms)))
     working.sessions.expire_idle(now_ms)
 
 

@@ -2,8 +2,8 @@
 
 Changes are buffered, and are flushed together with the applied index, so that a restart resumes at the right command.
 
-This module also takes the node's checkpoints. A checkpoint for a backup belongs to a lease, and its directory is named
-after the lease's epoch.
+This module also takes the node's checkpoints. A checkpoint for a backup belongs to the backup lease, and its directory
+is named after the lease's epoch.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 
 from quiesce.errors import DamagedStore
 from quiesce.internal.v1.peer_pb2 import DivergedNodes, Membership, Outcome
-from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel, ReplicaLease
+from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.schema.system import SYSTEM
 from quiesce_node.raft.applier import CheckpointMetadata, CommittedEntry
@@ -29,6 +29,7 @@ from quiesce_node.state.sessions import SESSION_NUMBER_BITS
 from quiesce_node.state.working import WorkingState
 from quiesce_node.store import keys
 from quiesce_node.store.engine import close_on_error
+from quiesce_node.store.metadata import NO_LEASES, Leases
 from quiesce_node.store.store import Store, StoreFileSystem
 
 # Flush to the store after this many bytes of log entries. Batches must stay small, because rocksdict holds the GIL
@@ -60,14 +61,14 @@ class ReplicatedState:
     def __init__(self, directory: Path, node_id: int, files: StoreFileSystem | None = None) -> None:
         """Open the Raft state machine's store, and delete stale checkpoints.
 
-        A backup's checkpoint lives only as long as the drain lease under which it was taken. A lease is identified
+        A backup's checkpoint lives only as long as the backup lease under which it was taken. A lease is identified
         by its epoch.
         """
         files = files or StoreFileSystem()
         self.node_id = node_id
 
         # The callables below are hooks, which the daemon replaces after construction.
-        self.on_lease_changed: Callable[[ReplicaLease | None], None] = lambda _: None
+        self.on_lease_changed: Callable[[Leases], None] = lambda _: None
         # Called with the lease epoch and the log position after a checkpoint is taken.
         self.on_checkpoint: Callable[[int, CheckpointPosition], None] = lambda _, __: None
         # Measures the time spent applying each user's commands.
@@ -95,8 +96,8 @@ class ReplicatedState:
         # Entries and bytes that were applied since the last sync of the store.
         self._unsynced_entries = 0
         self._unsynced_bytes = 0
-        # The last lease seen by the change notification, so that `on_lease_changed` is only called for changes.
-        self._notified_lease = self.store.state.lease
+        # The last leases seen by the change notification, so that `on_lease_changed` is only called for changes.
+        self._notified_leases = self.store.state.leases
         # Whether a checkpoint was taken since then. Its lease may begin and end within one batch of entries.
         self._has_new_checkpoint = False
 
@@ -225,13 +226,13 @@ class ReplicatedState:
     def start_new_cluster(self, index: int, term: int, members: Membership) -> None:
         """Turn the current state into the initial state of a new cluster, at log position (`index`, `term`).
 
-        The lease, the list of diverged nodes and the change log are discarded.
+        The leases, the list of diverged nodes and the change log are discarded.
 
         Raises:
             DiskFailed: a disk operation failed, or the disk is full.
         """
         with self._lock:
-            self._working.set_lease(None)
+            self._working.set_leases(NO_LEASES)
             self._working.set_membership(members)
             # The new cluster reuses the node ids.
             self._working.set_diverged(DivergedNodes())
@@ -283,13 +284,11 @@ class ReplicatedState:
         if any(command.write.database not in ("", SYSTEM) for command in commands):
             self.last_client_write_s = time.monotonic()
 
-        # A lease's id is its entry's index, so only the first lease request in an entry can be granted.
-        follows_lease_request = False
-        has_comparison = False
+        seen_kinds: set[str | None] = set()
         for number, command in enumerate(commands):
-            position = CommandPosition(entry.index, entry.term, number, follows_lease_request)
-            follows_lease_request = follows_lease_request or command.HasField("acquire_lease")
-            has_comparison = has_comparison or command.HasField("compare_replicas")
+            kind = command.WhichOneof("command")
+            position = CommandPosition(entry.index, entry.term, number, kind in seen_kinds)
+            seen_kinds.add(kind)
             # If a crash interrupted this entry, its first commands are already in the store.
             if number < commands_done:
                 continue
@@ -315,7 +314,7 @@ class ReplicatedState:
         if self._pending_checkpoint is not None and self._get_lease_epoch() != self._pending_checkpoint.epoch:
             # A later command in this entry ended the lease, so the checkpoint is no longer needed.
             self._pending_checkpoint = None
-        if has_comparison:
+        if "compare_replicas" in seen_kinds:
             self._record_digest(entry.index)
 
     def _record_digest(self, index: int) -> None:
@@ -337,12 +336,12 @@ class ReplicatedState:
             hit_failpoint("node.checkpoint.noted")
 
     def _get_lease_epoch(self) -> int | None:
-        """Return the epoch of the current lease, even if it is for another node. Checkpoints belong to an epoch."""
-        lease = self._working.state.lease
+        """Return the epoch of the backup lease, even if it is for another node. Checkpoints belong to an epoch."""
+        lease = self._working.state.leases.backup
         return lease.epoch if lease is not None else None
 
     def _is_leased_node(self) -> bool:
-        lease = self._working.state.lease
+        lease = self._working.state.leases.backup
         return lease is not None and lease.node_id == self.node_id
 
     def _should_checkpoint_for_verification(self) -> bool:
@@ -351,14 +350,14 @@ class ReplicatedState:
         return (members is None or self.node_id in membership.list_voter_ids(members)) and self.may_verify()
 
     def _notify_lease_change(self) -> None:
-        lease = self.store.state.lease
-        has_changed = lease is not self._notified_lease
+        leases = self.store.state.leases
+        has_changed = leases is not self._notified_leases
         if has_changed or self._has_new_checkpoint:
             self._has_new_checkpoint = False
             self.checkpoints.remove_all_except(self._get_lease_epoch())
         if has_changed:
-            self._notified_lease = lease
-            self.on_lease_changed(lease)
+            self._notified_leases = leases
+            self.on_lease_changed(leases)
 
 
 class UserStopwatch:

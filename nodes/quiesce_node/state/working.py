@@ -21,7 +21,7 @@ from quiesce.errors import UnknownDatabase
 from quiesce.internal.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
 from quiesce.v1.changes_pb2 import Replication
 from quiesce.v1.databases_pb2 import Database
-from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
+from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_node.state.pending import UNCHANGED, Changes, PendingChanges
 from quiesce_node.state.sessions import Sessions
@@ -29,7 +29,7 @@ from quiesce_node.state.user_work import UserWork
 from quiesce_node.store import keys
 from quiesce_node.store.change_log import ChangeLogState
 from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
-from quiesce_node.store.metadata import STORE_FORMAT, StoreState, encode_database
+from quiesce_node.store.metadata import STORE_FORMAT, Leases, StoreState, encode_database
 from quiesce_node.store.store import Store
 
 
@@ -88,16 +88,19 @@ class WorkingState:
         self._rollback_state = state
         self.can_roll_back = True
 
-    # --- clock, lease, members, level, role
+    # --- clock, leases, members, level, role
 
     def set_log_time(self, log_time_ms: int) -> None:
         """Set the log time."""
         self.state = replace(self.state, log_time_ms=log_time_ms)
 
-    def set_lease(self, lease: ReplicaLease | None) -> None:
-        """Set the lease, or clear it with None."""
-        self.pending.put(META, keys.LEASE, None if lease is None else lease.SerializeToString(deterministic=True))
-        self.state = replace(self.state, lease=lease)
+    def set_leases(self, leases: Leases) -> None:
+        """Replace both leases. Does nothing if they are unchanged."""
+        if leases == self.state.leases:
+            return
+        for key, lease in ((keys.MAINTENANCE_LEASE, leases.maintenance), (keys.BACKUP_LEASE, leases.backup)):
+            self.pending.put(META, key, None if lease is None else lease.SerializeToString(deterministic=True))
+        self.state = replace(self.state, leases=leases)
 
     def set_membership(self, membership: Membership) -> None:
         """Set the membership."""

@@ -30,7 +30,8 @@ ENTRY_RID = struct.Struct(">HQ")
 
 APPLIED = b"applied"
 CLOCK = b"clock"
-LEASE = b"lease"
+BACKUP_LEASE = b"lease"
+MAINTENANCE_LEASE = b"maintenance-lease"
 MEMBERSHIP = b"membership"
 LEVEL = b"level"
 FORMAT = b"format"

@@ -1,10 +1,10 @@
-"""The metadata that a store keeps in memory: log position, log time, lease, members, schemas, users and audit state."""
+"""The metadata that a store keeps in memory: log position, log time, leases, members, schemas, users and audit log."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from google.protobuf.message import DecodeError
 from msgspec import Struct, field
@@ -28,6 +28,27 @@ if TYPE_CHECKING:
 STORE_FORMAT = b"\x00\x00\x00\x03"
 
 
+class Leases(NamedTuple):
+    """The cluster's leases. The rules in state/leases.py make sure that at most one of them drains a node."""
+
+    maintenance: ReplicaLease | None = None
+    backup: ReplicaLease | None = None
+
+    @property
+    def draining(self) -> ReplicaLease | None:
+        """The lease that drains a node, or None if no node is drained."""
+        return next((lease for lease in self if lease is not None and not lease.keep_serving), None)
+
+    @property
+    def drained_node_id(self) -> int:
+        """The id of the drained node, or 0 if no node is drained."""
+        lease = self.draining
+        return 0 if lease is None else lease.node_id
+
+
+NO_LEASES = Leases()
+
+
 class StoreState(Struct, frozen=True):
     """The store's metadata at one log position. It is immutable, and so are the messages in it: never modify them.
 
@@ -39,7 +60,7 @@ class StoreState(Struct, frozen=True):
     # How many commands of the following entry have also been applied.
     commands_applied: int = 0
     log_time_ms: int = 0
-    lease: ReplicaLease | None = None
+    leases: Leases = NO_LEASES
     # None until the cluster has replicated a membership. Until then, the node uses the members that it started with.
     membership: Membership | None = None
     level: ClusterLevel = field(default_factory=lambda: ClusterLevel(level=FIRST_LEVEL))
@@ -123,7 +144,6 @@ def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Databas
     try:
         applied = engine.get(META, keys.APPLIED) or bytes(keys.APPLIED_VALUE.size)
         index, term, commands_applied = keys.APPLIED_VALUE.unpack(applied)
-        lease = engine.get(META, keys.LEASE)
         membership = engine.get(META, keys.MEMBERSHIP)
         change_log = engine.get(META, keys.CHANGE_LOG)
         replication = engine.get(META, keys.REPLICATION)
@@ -136,7 +156,7 @@ def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Databas
             applied=(index, term),
             commands_applied=commands_applied,
             log_time_ms=int.from_bytes(engine.get(META, keys.CLOCK) or b"", "big"),
-            lease=ReplicaLease.FromString(lease) if lease else None,
+            leases=Leases(_read_lease(engine, keys.MAINTENANCE_LEASE), _read_lease(engine, keys.BACKUP_LEASE)),
             membership=Membership.FromString(membership) if membership else None,
             level=level,
             accounts=MappingProxyType({account.user.name: account for account in accounts}),
@@ -154,3 +174,8 @@ def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Databas
 def encode_database(message: Database) -> bytes:
     """Encode a database definition for the schema column family. The bytes are identical on every replica."""
     return message.SerializeToString(deterministic=True)
+
+
+def _read_lease(engine: Engine, key: bytes) -> ReplicaLease | None:
+    encoded = engine.get(META, key)
+    return ReplicaLease.FromString(encoded) if encoded else None

@@ -22,7 +22,6 @@ from quiesce.records.changes import ChangePosition
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
 from quiesce.v1.databases_pb2 import Database
-from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce.v1.records_pb2 import (
     GetResponse,
     IndexEntry,
@@ -45,7 +44,7 @@ from quiesce_node.store.engine import (
     scan_ranges,
     translate_rocksdb_error,
 )
-from quiesce_node.store.metadata import StoreState
+from quiesce_node.store.metadata import Leases, StoreState
 
 # The limits for one step of a scan. A step blocks other threads, so it covers only a few table blocks.
 STEP_RECORDS = 250
@@ -61,7 +60,7 @@ Item = TypeVar("Item")
 
 
 class StoreView:
-    """A consistent view of the store: records, indexes, schema and lease at the same log position.
+    """A consistent view of the store: records, indexes, schema and leases at the same log position.
 
     Any method may raise UnknownDatabase, DatabaseImporting if the database is still being imported, or DamagedStore if
     a checksum does not match. A view can be used from any thread, but supports only one record scan and one index scan
@@ -162,9 +161,9 @@ class StoreView:
         """Return the log time."""
         return self._state.log_time_ms
 
-    def get_lease(self) -> ReplicaLease | None:
-        """Return the current lease, or None."""
-        return self._state.lease
+    def get_leases(self) -> Leases:
+        """Return the current leases."""
+        return self._state.leases
 
     def scan_meta(self, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the keys and values in a range of the META column family."""

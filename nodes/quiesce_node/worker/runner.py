@@ -28,7 +28,6 @@ from quiesce.internal.v1.checkpoints_pb2 import (
     TakeSnapshotRequest,
 )
 from quiesce.v1.databases_pb2 import Database
-from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository
 from quiesce_core.daemon.child_protocol import Report
@@ -36,9 +35,9 @@ from quiesce_core.daemon.children import BACKUP_NICE
 from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies
 from quiesce_core.snapshot.manifest import ManifestPosition
 from quiesce_node.data_directory import DataDirectory
-from quiesce_node.state.leases import get_drained_node_id
 from quiesce_node.store import Store, StoreState, StoreView
 from quiesce_node.store.checkpoint_reader import read_cluster_tallies, read_snapshot_databases
+from quiesce_node.store.metadata import Leases
 from quiesce_node.worker.orders import WorkerOrder
 from quiesce_node.worker.process import WorkerProgram, run_worker
 from quiesce_node.worker.programs import CheckpointTask
@@ -107,7 +106,7 @@ class CheckpointWorkers:
     A worker is stopped when its caller disconnects, its lease is lost, its checkpoint is removed, or the node stops.
 
     Args:
-        get_lease: returns the current lease from the applied state, whichever node it is on.
+        get_leases: returns the current leases from the applied state, whichever nodes they are on.
         has_clients: returns whether workers must yield to clients.
         on_damage: called if a checkpoint is damaged, because the store shares its table files.
     """
@@ -115,7 +114,7 @@ class CheckpointWorkers:
     node_id: int
     cluster_id: str
     data: DataDirectory
-    get_lease: Callable[[], ReplicaLease | None]
+    get_leases: Callable[[], Leases]
     is_disk_full: Callable[[], bool]
     has_clients: Callable[[], bool]
     on_damage: Callable[[QuiesceError], None]
@@ -140,6 +139,9 @@ class CheckpointWorkers:
         async with aclosing(self._stream_reports(SNAPSHOT, request)) as reports:
             async for progress in reports:
                 hit_failpoint(f"node.snapshot.{SnapshotProgress.Phase.Name(progress.phase).lower()}")
+                leases = self.get_leases()
+                is_drained = leases.drained_node_id == self.node_id
+                progress.MergeFrom(SnapshotProgress(drained=is_drained, maintenance_lease=leases.maintenance))
                 yield progress
 
     async def compute_content_id(self, request: ComputeContentIdRequest) -> AsyncGenerator[ContentIdProgress]:
@@ -179,7 +181,7 @@ class CheckpointWorkers:
         """Whenever the disk is full, delete a checkpoint that only verifies another replica's snapshot."""
         while True:
             await asyncio.sleep(_POLL_INTERVAL_S)
-            lease = self.get_lease()
+            lease = self.get_leases().backup
             if lease is None or lease.node_id == self.node_id:
                 continue
             epoch = lease.epoch
@@ -202,7 +204,7 @@ class CheckpointWorkers:
         await asyncio.gather(*(worker.stop(reason) for worker in self._running.values()))
 
     def _is_drained(self) -> bool:
-        return get_drained_node_id(self.get_lease()) == self.node_id
+        return self.get_leases().drained_node_id == self.node_id
 
     async def _stream_reports(self, program: WorkerProgram[Report], request: _Request) -> AsyncGenerator[Report]:
         """Start a worker, replacing any running worker of the same type, and yield its reports.
@@ -215,7 +217,7 @@ class CheckpointWorkers:
         while program in self._running:
             replaced = reasons.snapshot_worker_failed(node_id=self.node_id, detail="another request replaced this one")
             await self._running[program].stop(replaced)
-            # This request's drain lease may have ended during the wait.
+            # This request's backup lease may have ended during the wait.
             self._check_lease(request)
         if self._shutdown_error is not None:
             raise self._shutdown_error
@@ -254,7 +256,7 @@ class CheckpointWorkers:
     async def _run_worker(
         self, program: WorkerProgram[Report], task: CheckpointTask[_Request], on_report: Callable[[Report], None]
     ) -> None:
-        """Run a worker on a checkpoint until it finishes, its job loses the drain lease, or it is asked to stop.
+        """Run a worker on a checkpoint until it finishes, its job loses the backup lease, or it is asked to stop.
 
         If the worker finds damage, `on_damage` is called, because a checkpoint shares its files with the store.
         """
@@ -296,7 +298,7 @@ class CheckpointWorkers:
         return CheckpointTask(request, path, log_position, self.node_id, self.cluster_id, f"quiesce {__version__}")
 
     def _check_lease(self, request: _Request) -> None:
-        lease = self.get_lease()
+        lease = self.get_leases().backup
         needs_own_lease = isinstance(request, TakeSnapshotRequest)
         if lease is None or lease.epoch != request.epoch or (needs_own_lease and lease.node_id != self.node_id):
             raise LeaseLost(epoch=request.epoch)

@@ -32,7 +32,7 @@ from quiesce import RID, Client
 from quiesce.addresses import split_address
 from quiesce.client import calls
 from quiesce.client.sql.statements import ClientDatabase
-from quiesce.errors import LeaseInUse, OutOfService
+from quiesce.errors import OutOfService
 from quiesce.records import create
 from quiesce.rpc import from_rpc_error
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
@@ -42,6 +42,7 @@ from quiesce.v1.databases_pb2_grpc import DatabasesStub
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
 from quiesce.v1.query_pb2_grpc import QueryStub
 from quiesce.v1.records_pb2_grpc import RecordsStub
+from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.backup import Backup, wait_until_drainable
 from tests.support.e2e.metrics import scrape
 from tests.support.e2e.raw import blocking_channel
@@ -438,8 +439,6 @@ def test_drain_stays_soft_if_the_node_stops_and_another_continues(cluster: Clust
     with cluster.client() as client, slow_backup(cluster, 0) as backup, contextlib.ExitStack() as stack:
         first = backup.fetch_job().backup.node_id
         [second] = followers - {first}
-        with pytest.raises(LeaseInUse):
-            client.admin.acquire_lease(second, "operator", "new disk", 60)
         read = reads_of_one_node(stack, cluster.members[second], client)
         with repeating({"second": read}):
             assert cluster.nodes[first].stop() == 0
@@ -454,10 +453,11 @@ def test_drained_leader_serves_and_only_operator_drain_rejects(cluster: Cluster)
     with cluster.client() as client, contextlib.ExitStack() as stack:
         read = reads_of_one_node(stack, cluster.members[node], client)
         with repeating({"leader": read}):
-            lease = client.admin.acquire_lease(node, "test", "a soft drain of the leader", 60, soft=True).proto
+            daemon = connect_daemon_calls(client)
+            lease = daemon.acquire_backup_lease(node, "test", "a soft drain of the leader", 60)
             until(lambda: cluster.leader() not in (0, node), 20, "another node leads")
             read()
-            client.admin.release_lease(lease.epoch)
+            daemon.release_backup_lease(lease.epoch)
             cluster.wait_until_serving()
 
         lease = client.admin.acquire_lease(node, "operator", "new disk", 60).proto

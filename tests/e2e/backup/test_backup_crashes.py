@@ -112,7 +112,7 @@ def test_backup_ends_after_replica_is_killed_permanently(cluster: Cluster, empty
         statuses = [
             status for _, status in to_status_protos(client.admin.statuses()) if not isinstance(status, QuiesceError)
         ]
-    assert not any(status.HasField("lease") for status in statuses)
+    assert not any(status.HasField("backup_lease") for status in statuses)
     cluster.nodes[job.backup.node_id].start()
     until(serving(cluster, job.backup.node_id), 20, "the replica back in rotation after its restart")
     wait_until_drainable(cluster)

@@ -145,7 +145,7 @@ def test_a_second_backup_is_refused_and_the_first_can_be_cancelled(cluster: Clus
         until(lambda: time.monotonic() - began > 7, 10, "more than a lease")
         assert first.is_alive()
         with cluster.client() as client:
-            assert client.admin.status(job.backup.node_id).proto.lease.epoch == job.backup.epoch
+            assert client.admin.status(job.backup.node_id).proto.backup_lease.epoch == job.backup.epoch
         cancelled = backups.cancel(job.id).proto
         assert cancelled.state == jobs_pb2.JOB_STATE_CANCELLED
         first.end()

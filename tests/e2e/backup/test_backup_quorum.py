@@ -11,7 +11,7 @@ from dev.harness.cli import quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
 from quiesce import Client
-from quiesce.errors import ClusterDegraded, LeaseInUse, QuiesceError
+from quiesce.errors import ClusterDegraded, QuiesceError
 from quiesce.records import create
 from quiesce.v1 import jobs_pb2, node_pb2
 from quiesce_core.base.failpoints import ENVIRONMENT
@@ -29,13 +29,11 @@ def test_writes_continue_with_one_node_drained_and_another_dead(cluster: Cluster
     drained, dead = cluster.followers()
     lease = people.admin.acquire_lease(drained, "a test", "to be short of one", 600)
     until(lambda: _serving(cluster, drained) == node_pb2.SERVING_STATE_DRAINED, 10, "the node drained")
-    with cluster.backups() as backups, pytest.raises((LeaseInUse, ClusterDegraded)):
-        backups.create().wait()
     cluster.nodes[dead].kill()
     for number in range(20):
         people.database(DATABASE).write([create(person(number), class_name="Person")])
-    with cluster.backups() as backups, pytest.raises((LeaseInUse, ClusterDegraded)):
-        backups.create().wait()
+    with cluster.backups() as backups:
+        assert backups.create().wait().proto.backup.node_id == drained
     people.admin.release_lease(lease.epoch)
     until(lambda: _serving(cluster, drained) == node_pb2.SERVING_STATE_SERVING, 10, "the node back in rotation")
     with cluster.backups() as backups, pytest.raises(ClusterDegraded):
@@ -43,6 +41,49 @@ def test_writes_continue_with_one_node_drained_and_another_dead(cluster: Cluster
     cluster.nodes[dead].start()
     cluster.wait_until_serving()
     assert len(contents(people)) == 20
+
+
+@pytest.mark.promise("P4", fault="an operator drains nodes during a backup, and switches its replica off")
+def test_backup_and_maintenance_do_not_disturb_each_other(cluster: Cluster, people: Client) -> None:
+    first, second = cluster.followers()
+    write_people(people, 2_000)
+
+    def run_nodes_command(*arguments: str) -> None:
+        assert quiesce("nodes", *arguments, "--cluster", cluster.addresses).code == 0
+
+    def await_state(*, drained_node: int, replica: int) -> None:
+        def is_reached() -> bool:
+            drained = [node for node in cluster.members if _serving(cluster, node) == node_pb2.SERVING_STATE_DRAINED]
+            report = backup.fetch_job().backup
+            expected = ([drained_node], replica, replica == drained_node)
+            return (drained, report.node_id, report.drained) == expected
+
+        until(is_reached, 60, f"node {drained_node} drained, and the backup on node {replica}")
+
+    run_nodes_command("drain", str(first), "--for", "10m")
+    backup = Backup(cluster, full=True, rate_limit=1_000)
+    job = backup.wait_for("snapshot")
+    await_state(drained_node=first, replica=first)
+
+    run_nodes_command("undrain", str(first))
+    run_nodes_command("drain", str(second), "--for", "10m")
+    await_state(drained_node=second, replica=first)
+    run_nodes_command("undrain", str(second))
+    run_nodes_command("drain", str(first), "--for", "10m")
+    await_state(drained_node=first, replica=first)
+    assert backup.fetch_job().attempts == 1
+    lease = people.admin.status(first).proto.maintenance_lease
+
+    cluster.nodes[first].kill()
+    until(lambda: backup.fetch_job().backup.node_id == second, 60, "the next attempt")
+    with cluster.backups() as backups:
+        backups.cancel(job.id)
+        backup.end()
+        report = backups.create().wait().proto.backup
+    assert (report.node_id, report.drained) == (second, False)
+    assert people.admin.status(second).proto.maintenance_lease == lease
+    people.admin.release_lease(lease.epoch)
+    cluster.start()
 
 
 @pytest.mark.promise("P4", fault="the leader is killed while another node is drained")
@@ -124,7 +165,9 @@ def test_a_replica_serves_again_while_its_snapshot_cannot_be_published(
     node = backup.fetch_job().backup.node_id
     until(lambda: _serving(cluster, node) == node_pb2.SERVING_STATE_SERVING, 10, "the replica back in service")
     with cluster.client() as client:
-        assert client.admin.status(cluster.members[node]).proto.lease.node_id == node, "no other backup may begin"
+        assert client.admin.status(cluster.members[node]).proto.backup_lease.node_id == node, (
+            "no other backup may begin"
+        )
     held.unlink()
     job = backup.end()
     assert (job.state, job.backup.drained) == (jobs_pb2.JOB_STATE_SUCCEEDED, True)

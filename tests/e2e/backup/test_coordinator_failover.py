@@ -41,7 +41,7 @@ def facts(cluster: Cluster, job_id: str, repository: str) -> tuple[list[str], jo
     with cluster.backups() as backups, cluster.snapshots() as snapshots, cluster.client() as client:
         [job] = [job for job in to_protos(backups.list()) if job.id == job_id]
         held = any(
-            status.HasField("lease")
+            status.HasField("backup_lease")
             for _, status in to_status_protos(client.admin.statuses())
             if not isinstance(status, Exception)
         )

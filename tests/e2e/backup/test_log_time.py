@@ -14,6 +14,7 @@ from quiesce_core.repository import open_repository
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META, Engine
 from quiesce_node.store.store import StoreFileSystem, find_current_directory
+from tests.support.client.daemon_calls import connect_daemon_calls
 
 
 def advance_log_time(cluster: Cluster, days: int) -> None:
@@ -42,9 +43,10 @@ def test_snapshots_have_calendar_times_while_log_time_is_ahead(tmp_path: Path) -
         manifest = open_repository(cluster.repository).read_manifest(job.snapshot_id)
         assert before_ms <= manifest.log_position.time_ms <= clock_ms()
 
-        client.admin.acquire_lease(1, "test", "a test", 60, keep_serving=True)
+        daemon = connect_daemon_calls(client)
+        daemon.acquire_backup_lease(1, "test", "a test", 60, keep_serving=True)
         with pytest.raises(LeaseInUse) as refused:
-            client.admin.acquire_lease(1, "test", "a test", 60, keep_serving=True)
+            daemon.acquire_backup_lease(1, "test", "a test", 60, keep_serving=True)
         assert int(refused.value.fields["expires_ms"]) <= clock_ms() + 60_000
 
         doctor = quiesce("doctor", "--cluster", cluster.addresses, "--coordinator", cluster.coordinator_address)

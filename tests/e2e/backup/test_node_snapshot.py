@@ -54,8 +54,8 @@ async def drain_and_checkpoint(nodes):
     """Drain a follower, and make a checkpoint there. Return the leader, the id of the follower, and the epoch."""
     leader = nodes[await leader_of(nodes)]
     out_id = next(node_id for node_id, node in nodes.items() if node is not leader)
-    drain = node_pb2.AcquireLeaseRequest(node_id=out_id, owner="test", reason="a test", ttl_ms=60_000)
-    epoch = (await typed(leader.node.AcquireLease(drain, timeout=10))).epoch
+    drain = checkpoints_pb2.AcquireBackupLeaseRequest(node_id=out_id, owner="test", reason="a test", ttl_ms=60_000)
+    epoch = (await typed(leader.checkpoints.AcquireBackupLease(drain, timeout=10))).epoch
     await nodes[out_id].is_in(DRAINED)
     position = await typed(leader.checkpoints.Checkpoint(checkpoints_pb2.CheckpointRequest(epoch=epoch), timeout=10))
 
@@ -115,7 +115,7 @@ async def test_a_worker_ends_with_its_caller_its_lease_and_its_daemon(cluster, n
         await reading
     await wait_for_exit(workers)
 
-    await typed(leader.node.ReleaseLease(node_pb2.ReleaseLeaseRequest(epoch=epoch), timeout=10))
+    await typed(leader.checkpoints.ReleaseBackupLease(node_pb2.ReleaseLeaseRequest(epoch=epoch), timeout=10))
     with pytest.raises(LeaseLost):
         await second
     await wait_for_exit(others)
@@ -131,7 +131,11 @@ async def test_a_worker_ends_with_its_caller_its_lease_and_its_daemon(cluster, n
     await nodes[out_id].is_in(DRAINED)
     reports = await collected(nodes[out_id].checkpoints.TakeSnapshot(request(cluster, epoch, "resumed"), timeout=60))
     assert reports[-1].phase == checkpoints_pb2.SnapshotProgress.PHASE_DONE
-    await typed(nodes[await leader_of(nodes)].node.ReleaseLease(node_pb2.ReleaseLeaseRequest(epoch=epoch), timeout=10))
+    await typed(
+        nodes[await leader_of(nodes)].checkpoints.ReleaseBackupLease(
+            node_pb2.ReleaseLeaseRequest(epoch=epoch), timeout=10
+        )
+    )
     await nodes[out_id].is_in(SERVING)
     assert [entry.snapshot_id for entry in open_repository(cluster.repository).list_snapshots()] == []
 
@@ -151,7 +155,7 @@ async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp
     reports = await collected(nodes[out_id].checkpoints.TakeSnapshot(request(cluster, epoch, "s-1"), timeout=60))
     manifest = decode_manifest(reports[-1].manifest_draft)
     open_repository(cluster.repository).publish_manifest(manifest)
-    await typed(leader.node.ReleaseLease(node_pb2.ReleaseLeaseRequest(epoch=epoch), timeout=10))
+    await typed(leader.checkpoints.ReleaseBackupLease(node_pb2.ReleaseLeaseRequest(epoch=epoch), timeout=10))
 
     restored = Cluster(tmp_path, await_restore=True)
     try:

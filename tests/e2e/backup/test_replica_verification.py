@@ -72,10 +72,9 @@ def touch(cluster: Cluster, rid: RID, seen: int) -> None:
 def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster, people: Client) -> None:
     write_people(people, 200)
     open_repository(str(cluster.repository), create=True)
-    admin = people.admin
     daemon = connect_daemon_calls(people)
     out = cluster.followers()[0]
-    lease = admin.acquire_lease(out, "test", "a test", 600)
+    lease = daemon.acquire_backup_lease(out, "test", "a test", 600)
 
     def epochs() -> list[list[int] | None]:
         found = [cluster.status(node, people) for node in cluster.members]
@@ -99,7 +98,7 @@ def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster,
     slow = checkpoints_pb2.ComputeContentIdRequest(epoch=lease.epoch, rate_limit=10)
     answers = daemon.compute_content_id(leader, slow)
     next(answers)
-    admin.release_lease(lease.epoch)
+    daemon.release_backup_lease(lease.epoch)
     with pytest.raises(LeaseLost):
         list(answers)
     until(lambda: epochs() == [[]] * 3, 20, "no checkpoint any more")

@@ -161,8 +161,9 @@ def test_command_removes_checkpoint_that_holds_dropped_data(tmp_path: Path) -> N
     with run_on_small_disks(tmp_path, 100 * MEBIBYTE) as (cluster, disks), cluster.client() as client:
         create_blob_database(client, "junk")
         write_blobs(client, "junk", 15 * MEBIBYTE)
-        lease = client.admin.acquire_lease(2, "tests", "a backup that hangs", 600, keep_serving=True)
-        connect_daemon_calls(client).checkpoint(lease.epoch)
+        daemon = connect_daemon_calls(client)
+        lease = daemon.acquire_backup_lease(2, "tests", "a backup that hangs", 600, keep_serving=True)
+        daemon.checkpoint(lease.epoch)
         client.drop_database("junk")
 
         def is_held() -> bool:

@@ -122,7 +122,7 @@ async def test_drained_node_redirects_reads_and_catches_up(nodes):
     out = nodes[out_id]
     lease = await typed(leader.node.AcquireLease(drain(out_id), timeout=10))
     status = await out.is_in(DRAINED)
-    assert status.lease.epoch == lease.epoch
+    assert status.maintenance_lease.epoch == lease.epoch
     assert [change.state for change in status.state_changes][-2:] == [OUT[0], OUT[1]]
 
     with pytest.raises(OutOfService) as refused:
@@ -165,7 +165,8 @@ async def test_snapshot_uses_only_checkpoint_of_lease(nodes, cluster):
     out = nodes[out_id]
     open_repository(cluster.repository, create=True)
     await put(leader, "snap", *[b"before"] * 10)
-    lease = await typed(leader.node.AcquireLease(drain(out_id), timeout=10))
+    acquisition = checkpoints_pb2.AcquireBackupLeaseRequest(node_id=out_id, ttl_ms=30_000)
+    lease = await typed(leader.checkpoints.AcquireBackupLease(acquisition, timeout=10))
     await out.is_in(DRAINED)
     request = checkpoints_pb2.TakeSnapshotRequest(
         epoch=lease.epoch, snapshot_id="s-1", repository=str(cluster.repository)
@@ -189,7 +190,7 @@ async def test_snapshot_uses_only_checkpoint_of_lease(nodes, cluster):
     )
     with pytest.raises(LeaseLost):
         await collected(out.checkpoints.TakeSnapshot(wrong, timeout=30))
-    await give_back(nodes, lease.epoch)
+    await typed(leader.checkpoints.ReleaseBackupLease(node_pb2.ReleaseLeaseRequest(epoch=lease.epoch), timeout=10))
     await out.is_in(SERVING)
     assert not (await out.status()).checkpoints
 

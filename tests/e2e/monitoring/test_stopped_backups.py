@@ -299,15 +299,6 @@ def exchange_keys(site: WatchedSite) -> Iterator[None]:
 
 
 @contextmanager
-def forget_drained_node(site: WatchedSite) -> Iterator[None]:
-    nodes = site.production.run_json("nodes")["nodes"]
-    node_id = next(str(number) for number, node in enumerate(nodes, 1) if node["role"] == "follower")
-    site.production.run("nodes", "drain", node_id, "--for", "1h")
-    yield
-    site.production.run("nodes", "undrain", node_id)
-
-
-@contextmanager
 def run_endless_backup(site: WatchedSite) -> Iterator[None]:
     with site.production.connect_application() as client:
         make_database(client, people=10_000, database="large")
@@ -375,7 +366,6 @@ def check_round(site: WatchedSite, reasons: Sequence[Reason], interval_s: int, h
         Reason(kill_bucket_server),
         Reason(freeze_bucket_server),
         Reason(exchange_keys),
-        Reason(forget_drained_node),
         Reason(run_endless_backup),
     ],
     ids=lambda reason: reason.fault.__name__,

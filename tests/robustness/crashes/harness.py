@@ -128,9 +128,9 @@ class CrashHarness:
             return self.cluster.status(node, client)
 
     def out(self) -> int:
-        """Return the drained node; 0: none."""
+        """Return the node that a backup has leased, or 0 if there is none."""
         statuses = [self.status(node) for node in self.cluster.nodes]
-        return next((s.lease.node_id for s in statuses if s is not None and s.HasField("lease")), 0)
+        return next((s.backup_lease.node_id for s in statuses if s is not None and s.HasField("backup_lease")), 0)
 
     def serves(self, node: int) -> bool:
         status = self.status(node)

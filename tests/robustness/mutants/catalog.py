@@ -343,10 +343,17 @@ self.store.commit(self.pending.drain_to_batch(), state)
     ),
     # P4: Never weaker.
     Mutant(
+        "maintenance-leaves-the-drain-of-a-backup",
+        breaks="two nodes are drained if an operator drains a node during a backup",
+        kill="pytest tests/unit/nodes/state/test_leases.py -k never_drain_two_nodes",
+        where="quiesce_node.state.leases:grant_maintenance_lease",
+        changes={"_copy_without_drain(leases.backup)": "leases.backup"},
+    ),
+    Mutant(
         "second-lease-is-granted",
         breaks="a second replica is drained during a backup",
         kill="pytest tests/unit/nodes/state/test_leases.py -k one_lease_at_a_time",
-        where="quiesce_node.state.leases:grant_lease",
+        where="quiesce_node.state.leases:_grant",
         changes={"current_lease is not None": "False"},
     ),
     Mutant(

@@ -118,6 +118,8 @@ class ReferenceState:
                 self._check_write(command.write, outcome, entry.index)
         if before is not None and self._state.membership != before:
             self.changed_at, self.voters_before = entry.index, list_voter_ids(before)
+        draining = [lease for lease in self._state.store.state.leases if lease and not lease.keep_serving]
+        require(len(draining) <= 1, f"two leases drain a node: {draining}")
         self._check_change_log(entry.index)
         self._image.sync()
         self._digests[entry.index] = _digest(self._image.newest)

@@ -6,13 +6,11 @@ import itertools
 import json
 import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from quiesce.internal.v1 import checkpoints_pb2
 from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import databases_pb2 as db
-from quiesce.v1 import node_pb2
 from quiesce.v1.records_pb2 import Operation, RecordId, WriteRequest
 from quiesce_node.store import StoreView
 from tests.robustness.simulation import schema
@@ -50,7 +48,9 @@ class Workload:
         self._written = 0
         # By record: the latest version and fields that were returned to a client.
         self._known: dict[Rid, tuple[int, dict[str, object]]] = {}
-        self._epoch = 0
+        # The epochs of the latest maintenance lease and backup lease.
+        self._maintenance_epoch = 0
+        self._backup_epoch = 0
         # The steps of a sorted index that are not known to be applied.
         self._build_steps: list[Command] = []
         self._kinds = [kind for kind, weight in world.plan.weights.items() for _ in range(weight)]
@@ -324,26 +324,33 @@ class Workload:
     def _lease(self, client: SimulatedClient) -> None:
         rng = self._rng
         ttl = self._rng.choice((50, 1_000, 60_000))
-        kind = (
-            rng.choice(("acquire_lease", "renew", "checkpoint", "checkpoint", "release_lease"))
-            if self._epoch
-            else "acquire_lease"
-        )
-        command = Command()
-        if kind == "acquire_lease":
-            command.acquire_lease.CopyFrom(
-                node_pb2.AcquireLeaseRequest(node_id=rng.choice(self._world.ids), owner="o", reason="r", ttl_ms=ttl)
-            )
-        elif kind == "renew":
-            command.renew_lease.CopyFrom(node_pb2.RenewLeaseRequest(epoch=self._epoch, ttl_ms=ttl))
-        elif kind == "checkpoint":
-            command.checkpoint.CopyFrom(checkpoints_pb2.CheckpointRequest(epoch=self._epoch, verify=rng.random() < 0.5))
-        else:
-            command.release_lease.CopyFrom(node_pb2.ReleaseLeaseRequest(epoch=self._epoch))
+        acquisition = {
+            "node_id": rng.choice(self._world.ids),
+            "owner": "o",
+            "reason": "r",
+            "ttl_ms": ttl,
+        }
+        requests: list[tuple[str, Any]] = [("acquire_backup_lease", acquisition)]
+        if self._backup_epoch:
+            checkpoint = {"epoch": self._backup_epoch, "verify": rng.random() < 0.5}
+            requests += [
+                ("renew_backup_lease", {"epoch": self._backup_epoch, "ttl_ms": ttl}),
+                ("checkpoint", checkpoint),
+                ("checkpoint", checkpoint),
+                ("release_backup_lease", {"epoch": self._backup_epoch}),
+                ("acquire_lease", acquisition),
+                ("renew_lease", {"epoch": self._maintenance_epoch, "ttl_ms": ttl}),
+                ("release_lease", {"epoch": rng.choice((self._maintenance_epoch, self._backup_epoch))}),
+            ]
+        kind, request = rng.choice(requests)
+        command = Command(**{kind: request})
 
         def ended(outcome: Outcome | None) -> None:
             if outcome is not None and outcome.HasField("lease"):
-                self._epoch = outcome.lease.epoch
+                if kind == "acquire_lease":
+                    self._maintenance_epoch = outcome.lease.epoch
+                elif kind == "acquire_backup_lease":
+                    self._backup_epoch = outcome.lease.epoch
             self._next(client)
 
         client.request(command, ended, again=True)

@@ -37,7 +37,7 @@ class BackupCluster(InProcessCluster):
         self.running_workers = 0
         self.drained: list[int] = []
         self.kept_serving: list[int] = []
-        self.hooks = {"acquire_lease_answer": self._record_lease}
+        self.hooks = {"acquire_backup_lease_answer": self._record_lease}
         patch = mock.patch.object(runner, "run_worker", self._run_worker)
         patch.start()
         call_after_test(patch.stop)
@@ -72,7 +72,7 @@ class BackupCluster(InProcessCluster):
 
     @property
     def lease(self) -> ReplicaLease | None:
-        return self.replica.state.store.state.lease
+        return self.replica.state.store.state.leases.backup
 
     def expire_lease(self) -> None:
         assert self.lease is not None

@@ -119,7 +119,7 @@ class NodeServices(Services):
             node_id=node_id,
             cluster_id=lineage.cluster_id,
             data=data,
-            get_lease=lambda: state.store.state.lease,
+            get_leases=lambda: state.store.state.leases,
             is_disk_full=lambda: False,
             has_clients=lambda: False,
             on_damage=_raise,
@@ -154,7 +154,10 @@ class NodeServices(Services):
         """Run the serving control until there is no lease, and the node serves."""
 
         def is_idle() -> bool:
-            return not (self._state.store.state.lease or self._control.lease) and self._gate.state is GateState.SERVING
+            return (
+                not any((*self._state.store.state.leases, *self._control.leases))
+                and self._gate.state is GateState.SERVING
+            )
 
         self._run_until(self._control_serving, is_idle)
 

@@ -72,6 +72,7 @@ class World:
         self.unwritable_until_s = 0.0
         self.violations: list[str] = []
         self.stored_lease: ReplicaLease | None = None
+        self.maintenance_lease: ReplicaLease | None = None
 
     @property
     def now_ms(self) -> int:
@@ -161,6 +162,18 @@ class World:
     def take_lease_away(self) -> None:
         self.stored_lease = None
 
+    def toggle_maintenance(self) -> None:
+        """An operator drains a node, which ends the backup's drain, or returns the drained node to service."""
+        self.maintenance_lease = (
+            None if self.maintenance_lease else ReplicaLease(node_id=self.random.choice(NODES), expires_ms=1 << 60)
+        )
+        if self.stored_lease:
+            self.stored_lease.keep_serving = True
+
+    def is_drained(self, node_id: int) -> bool:
+        leases = (self.lease, self.maintenance_lease)
+        return any(lease and lease.node_id == node_id and not lease.keep_serving for lease in leases)
+
     def run(self) -> None:
         """Run the backup to its end, and check the invariants."""
         self.loop.set_exception_handler(lambda _, context: self.violations.append(str(context)))
@@ -180,7 +193,7 @@ class World:
         assert not any("Error: " in event.text for event in job.events), "an unexpected exception"
         if self.published and job.state != JOB_STATE_SUCCEEDED:
             assert "it is unknown whether" in build_job_error(job).message(), "a failed job has a snapshot"
-        if not self.trouble and self.faults <= {"suspend", "replace_coordinator"}:
+        if not self.trouble and self.faults <= {"suspend", "replace_coordinator", "toggle_maintenance"}:
             assert not job.backup.failed_nodes, "a replica is blamed for its coordinator"
             assert not job.backup.failed_attempts, "an interruption has used up an attempt"
             assert job.state == JOB_STATE_SUCCEEDED or job.attempts > TIMEOUTS.takeovers + 1, "gave up too early"
@@ -204,6 +217,7 @@ class World:
             (self.cancel, self.random.random() < 0.2),
             (self.refuse_writes, self.random.random() < 0.1),
             (self.take_lease_away, self.random.random() < 0.2),
+            (self.toggle_maintenance, self.random.choice([0, 0, 1, 2, 5])),
         ):
             for _ in range(count):
                 self.loop.call_later(self.random.uniform(0, 10 + count), inject, fault)
@@ -295,14 +309,14 @@ class Coordinator:
 
     def _build_status(self, node_id: int) -> NodeStatus:
         world = self.world
-        lease = self.world.lease
-        is_drained = lease is not None and lease.node_id == node_id and not lease.keep_serving
+        is_drained = world.is_drained(node_id)
         return NodeStatus(
             node_id=node_id,
             role=node_pb2.NODE_ROLE_LEADER if node_id == world.leader else node_pb2.NODE_ROLE_FOLLOWER,
             serving=node_pb2.SERVING_STATE_DRAINED if is_drained else node_pb2.SERVING_STATE_SERVING,
             members=[Member(node_id=node, active=not world.has_trouble(1 / 8)) for node in NODES],
-            lease=lease,
+            backup_lease=world.lease,
+            maintenance_lease=world.maintenance_lease,
             checkpoints=world.checkpoints,
         )
 
@@ -335,7 +349,9 @@ class Coordinator:
 
         return await self.world.call(transfer)
 
-    async def acquire_lease(self, node_id: int, owner: str, _reason: str, ttl: float, **options: bool) -> Any:
+    async def acquire_backup_lease(
+        self, node_id: int, owner: str, _reason: str, ttl: float, *, keep_serving: bool
+    ) -> Any:
         ttl_ms = round(ttl * 1000)
         world = self.world
 
@@ -344,7 +360,11 @@ class Coordinator:
                 raise errors.LeaseInUse
             epoch = next(world.epochs)
             world.stored_lease = ReplicaLease(
-                node_id=node_id, owner=owner, epoch=epoch, expires_ms=world.now_ms + ttl_ms, **options
+                node_id=node_id,
+                owner=owner,
+                epoch=epoch,
+                expires_ms=world.now_ms + ttl_ms,
+                keep_serving=keep_serving or world.maintenance_lease is not None,
             )
             world.granted[epoch] = self
             return world.stored_lease
@@ -361,7 +381,7 @@ class Coordinator:
             raise errors.LeaseLost(epoch=epoch)
         return lease
 
-    async def renew_lease(self, epoch: int, ttl: float, *, keep_serving: bool) -> None:
+    async def renew_backup_lease(self, epoch: int, ttl: float, *, keep_serving: bool) -> None:
         ttl_ms = round(ttl * 1000)
         world = self.world
         follows_upload = epoch in self.uploaded and self._observe_step() == "fence"
@@ -377,7 +397,7 @@ class Coordinator:
         if follows_upload:
             self.confirmed.add(epoch)
 
-    async def release_lease(self, epoch: int) -> None:
+    async def release_backup_lease(self, epoch: int) -> None:
         world = self.world
         rank = self.world.coordinators.index
         world.require(rank(world.granted[epoch]) <= rank(self), "releases the lease of its successor")
@@ -389,15 +409,21 @@ class Coordinator:
         await self.world.call(lambda: self.world.checkpoints.append(self._require_lease(epoch).epoch))
         return CheckpointPosition(term=1, index=2)
 
-    async def take_snapshot(self, _node_id: int, request: Any, **_: object) -> AsyncIterator[SnapshotProgress]:
+    async def take_snapshot(self, node_id: int, request: Any, **_: object) -> AsyncIterator[SnapshotProgress]:
         world = self.world
+
+        def build_report(**fields: Any) -> SnapshotProgress:
+            return SnapshotProgress(
+                drained=world.is_drained(node_id), maintenance_lease=world.maintenance_lease, **fields
+            )
+
         await world.call(lambda: self._require_lease(request.epoch))
         for pages in range(world.random.randrange(4)):
             await asyncio.sleep(world.random.uniform(0, 8 if world.has_trouble(2) else 4))
             self.progress_ms = world.now_ms
-            yield SnapshotProgress(pages_done=pages + 1)
+            yield build_report(pages_done=pages + 1)
         self.uploaded.add(request.epoch)
-        yield SnapshotProgress(manifest_draft=f"{request.snapshot_id} {request.epoch}".encode(), definitions_digest="d")
+        yield build_report(manifest_draft=f"{request.snapshot_id} {request.epoch}".encode(), definitions_digest="d")
 
     async def compute_content_id(self, *_: object, **__: object) -> AsyncIterator[ContentIdProgress]:
         await asyncio.sleep(self.world.random.choice([0, 0, 2]))

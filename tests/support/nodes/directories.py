@@ -8,7 +8,7 @@ from pathlib import Path
 
 from quiesce.internal.v1 import checkpoints_pb2, peer_pb2
 from quiesce.internal.v1.peer_pb2 import Command, LogEntry
-from quiesce.v1 import node_pb2, records_pb2
+from quiesce.v1 import records_pb2
 from quiesce_node.data_directory import DataDirectory, NodeIdentity, write_identity
 from quiesce_node.offline.check_files import read_entries_after
 from quiesce_node.raft import CommittedEntry, initialise_log
@@ -148,8 +148,8 @@ def make_killed_node(directory: Path) -> KilledNode:
         if number in (20, 40):
             state.store.engine.flush()
         if number == 30:
-            drain = node_pb2.AcquireLeaseRequest(node_id=1, owner="o", reason="r", ttl_ms=10_000_000)
-            epoch = put(command(200, acquire_lease=drain))[0][1].lease.epoch
+            drain = checkpoints_pb2.AcquireBackupLeaseRequest(node_id=1, owner="o", reason="r", ttl_ms=10_000_000)
+            epoch = put(command(200, acquire_backup_lease=drain))[0][1].lease.epoch
             put(command(200, checkpoint=checkpoints_pb2.CheckpointRequest(epoch=epoch)))
     state.sync_applied_entries()
     # As after a SIGKILL: the data was written, and no file was closed.

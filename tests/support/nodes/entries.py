@@ -123,13 +123,18 @@ def new_index(class_name: str, *names: str, kind: str = "UNIQUE", **fields: Any)
     return db.SchemaChange(create_index=db.IndexDefinition(name=name, type=kind, class_name=class_name, **fields))
 
 
-def acquire_lease(
+def acquire_lease(node_id: int, ttl_ms: int = 60_000, time_ms: int = 0) -> peer_pb2.Command:
+    request = node_pb2.AcquireLeaseRequest(node_id=node_id, owner="o", reason="r", ttl_ms=ttl_ms)
+    return command(time_ms, acquire_lease=request)
+
+
+def acquire_backup_lease(
     node_id: int, ttl_ms: int = 60_000, time_ms: int = 0, *, keep_serving: bool = False
 ) -> peer_pb2.Command:
-    request = node_pb2.AcquireLeaseRequest(
+    request = checkpoints_pb2.AcquireBackupLeaseRequest(
         node_id=node_id, owner="o", reason="r", ttl_ms=ttl_ms, keep_serving=keep_serving
     )
-    return command(time_ms, acquire_lease=request)
+    return command(time_ms, acquire_backup_lease=request)
 
 
 def renew(
@@ -139,12 +144,12 @@ def renew(
     *,
     keep_serving: bool = False,
 ) -> peer_pb2.Command:
-    request = node_pb2.RenewLeaseRequest(
+    request = checkpoints_pb2.RenewBackupLeaseRequest(
         epoch=epoch,
         ttl_ms=ttl_ms,
         keep_serving=keep_serving,
     )
-    return command(time_ms, renew_lease=request)
+    return command(time_ms, renew_backup_lease=request)
 
 
 def checkpoint_command(epoch: int, *, verify: bool = False) -> peer_pb2.Command:
@@ -153,6 +158,10 @@ def checkpoint_command(epoch: int, *, verify: bool = False) -> peer_pb2.Command:
 
 def release_lease(epoch: int) -> peer_pb2.Command:
     return command(release_lease=node_pb2.ReleaseLeaseRequest(epoch=epoch))
+
+
+def release_backup_lease(epoch: int) -> peer_pb2.Command:
+    return command(release_backup_lease=node_pb2.ReleaseLeaseRequest(epoch=epoch))
 
 
 def adopt(*node_ids: int) -> peer_pb2.Command:

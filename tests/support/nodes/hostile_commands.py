@@ -385,6 +385,11 @@ KINDS_OF_COMMAND: dict[str, st.SearchStrategy[Any]] = {
     "acquire_lease": st.builds(node_pb2.AcquireLeaseRequest, node_id=U64, owner=TEXTS, reason=TEXTS, ttl_ms=U64),
     "renew_lease": st.builds(node_pb2.RenewLeaseRequest, epoch=EPOCHS, ttl_ms=U64),
     "release_lease": st.builds(node_pb2.ReleaseLeaseRequest, epoch=EPOCHS),
+    "acquire_backup_lease": st.builds(
+        checkpoints_pb2.AcquireBackupLeaseRequest, node_id=U64, owner=TEXTS, reason=TEXTS, ttl_ms=U64
+    ),
+    "renew_backup_lease": st.builds(checkpoints_pb2.RenewBackupLeaseRequest, epoch=EPOCHS, ttl_ms=U64),
+    "release_backup_lease": st.builds(node_pb2.ReleaseLeaseRequest, epoch=EPOCHS),
     "checkpoint": st.builds(checkpoints_pb2.CheckpointRequest, epoch=EPOCHS),
     "advance_clock": st.builds(peer_pb2.AdvanceClock),
     "change_membership": MEMBERSHIP_CHANGES,

@@ -11,7 +11,7 @@ from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, ReplicaLea
 from quiesce_node.raft import ConsensusOptions, ConsensusStatus, PeerProgress
 from quiesce_node.raft.peers import DiskState, Peers
 from quiesce_node.serving.leadership import NodeLeadership
-from quiesce_node.store.metadata import StoreState
+from quiesce_node.store.metadata import Leases, StoreState
 
 
 class ScriptedConsensus:
@@ -37,7 +37,7 @@ class ScriptedConsensus:
 
     def set_state(self, *, drained: int = 0, diverged: tuple[int, ...] = ()) -> None:
         self.store.state = StoreState(
-            lease=ReplicaLease(node_id=drained) if drained else None,
+            leases=Leases(ReplicaLease(node_id=drained) if drained else None),
             diverged=DivergedNodes(named_at=dict.fromkeys(diverged, 1)),
         )
 

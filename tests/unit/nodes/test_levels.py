@@ -24,6 +24,7 @@ from tests.support.nodes.entries import Replica, command, tick
 FIRST_COMMANDS = {
     "open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "acquire_lease",
     "renew_lease", "release_lease", "checkpoint", "advance_clock",
+    "acquire_backup_lease", "renew_backup_lease", "release_backup_lease",
     "compare_replicas", "change_membership", "adopt_membership",
     "change_addresses", "build_index", "change_account", "hold_level", "append_audit_entries", "record_verification",
     "set_key_owners", "publish_recovered", "set_change_log", "record_archived", "trim_changes",

@@ -87,7 +87,7 @@ function RunningBackup({ jobId, jobs }) {
     <small>Started <${Time} unixMs=${job.started_ms} withSeconds />.
       ${job.attempts > 1 && ` This is attempt ${job.attempts}.`}
       ${hasReplica && ` Reading from node ${node_id}`}
-      ${hasReplica && (drained ? ", which is drained for the backup." : `, which keeps serving: ${drain_reason}.`)}</small>
+      ${hasReplica && `, which ${drained ? "is drained" : "keeps serving"} (${drain_reason}).`}</small>
     <${Refusal} action=${cancel} />
   </section>`;
 }

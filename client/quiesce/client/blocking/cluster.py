@@ -879,7 +879,7 @@ class Admin(base.Blocking[AsyncAdmin]):
             timeout: the time limit, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
-            The status, with `role` (such as `"leader"`), `serving`, `applied_index`, `disk` and `lease`.
+            The status, with `role` (such as `"leader"`), `serving`, `applied_index`, `disk` and the leases.
 
         Raises:
             UnknownNode: the cluster has no node with this id.
@@ -933,19 +933,16 @@ class Admin(base.Blocking[AsyncAdmin]):
         """
         return self._thread.run(self._async_client.request_rate(node_id, period, timeout=timeout))
 
-    def acquire_lease(
-        self, node_id: int, owner: str, reason: str, ttl: Duration, *, keep_serving: bool = False, soft: bool = False
-    ) -> models.ReplicaLease:
-        """Acquire a lease on a node for at most `ttl`. The node is drained unless `keep_serving` is set.
+    def acquire_lease(self, node_id: int, owner: str, reason: str, ttl: Duration) -> models.ReplicaLease:
+        """Drain a node for maintenance for at most `ttl`, by acquiring the cluster's maintenance lease.
+
+        Backups continue during maintenance. If a backup has drained another node, that node returns to service.
 
         Args:
             node_id: the node id.
             owner: the name of the lease holder, which is shown in the status.
-            reason: why the node is leased.
+            reason: why the node is drained.
             ttl: the lease duration, from one second to 24 hours.
-            keep_serving: do not drain the node. The lease then only lets its owner use the node's checkpoint.
-            soft: drain the node as a backup does. Clients avoid it, but it lets running reads finish and still
-                accepts new calls.
 
         Returns:
             The lease. Its `epoch` identifies it, and `expires` is its expiry time.
@@ -960,17 +957,14 @@ class Admin(base.Blocking[AsyncAdmin]):
             datetime.timedelta(seconds=600)
             >>> client.admin.release_lease(lease.epoch)
         """
-        return self._thread.run(
-            self._async_client.acquire_lease(node_id, owner, reason, ttl, keep_serving=keep_serving, soft=soft)
-        )
+        return self._thread.run(self._async_client.acquire_lease(node_id, owner, reason, ttl))
 
-    def renew_lease(self, epoch: int, ttl: Duration, *, keep_serving: bool = False) -> models.ReplicaLease:
-        """Renew a lease, so that it expires `ttl` from now.
+    def renew_lease(self, epoch: int, ttl: Duration) -> models.ReplicaLease:
+        """Renew the maintenance lease, so that it expires `ttl` from now.
 
         Args:
             epoch: the `epoch` of the lease.
             ttl: the lease duration, from one second to 24 hours.
-            keep_serving: return the node to service immediately, but keep the lease.
 
         Returns:
             The lease, with the new expiry time in `expires`.
@@ -979,15 +973,17 @@ class Admin(base.Blocking[AsyncAdmin]):
             LeaseLost: the lease is no longer held, for example because it expired.
 
         Example:
-            >>> lease = client.admin.acquire_lease(3, "ada", "inspection", 60, keep_serving=True)
+            >>> lease = client.admin.acquire_lease(3, "ada", "inspection", 60)
             >>> client.admin.renew_lease(lease.epoch, 600).expires > lease.expires
             True
             >>> client.admin.release_lease(lease.epoch)
         """
-        return self._thread.run(self._async_client.renew_lease(epoch, ttl, keep_serving=keep_serving))
+        return self._thread.run(self._async_client.renew_lease(epoch, ttl))
 
     def release_lease(self, epoch: int) -> None:
-        """Release a lease. Does nothing if the lease has already expired or been released.
+        """Return a drained node to service. Does nothing if its lease has already expired or been released.
+
+        If the node was drained by a backup, the backup continues while the node serves.
 
         Args:
             epoch: the `epoch` of the lease.
@@ -996,7 +992,7 @@ class Admin(base.Blocking[AsyncAdmin]):
             NotAllowed: the caller does not have the required right.
 
         Example:
-            >>> lease = client.admin.acquire_lease(3, "ada", "inspection", 60, keep_serving=True)
+            >>> lease = client.admin.acquire_lease(3, "ada", "inspection", 60)
             >>> client.admin.release_lease(lease.epoch)
         """
         self._thread.run(self._async_client.release_lease(epoch))

@@ -62,6 +62,66 @@ class CheckRepositoryResponse(_message.Message):
 Global___CheckRepositoryResponse: _TypeAlias = CheckRepositoryResponse  # noqa: Y015
 
 @_typing.final
+class AcquireBackupLeaseRequest(_message.Message):
+    """The first four fields are as in `quiesce.v1.AcquireLeaseRequest`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    KEEP_SERVING_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    owner: _builtins.str
+    reason: _builtins.str
+    ttl_ms: _builtins.int
+    keep_serving: _builtins.bool
+    """Do not drain the node. Such a lease is also granted if the cluster is degraded, because no node stops serving."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+        owner: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        ttl_ms: _builtins.int = ...,
+        keep_serving: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_serving", b"keep_serving", "node_id", b"node_id", "owner", b"owner", "reason", b"reason", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcquireBackupLeaseRequest: _TypeAlias = AcquireBackupLeaseRequest  # noqa: Y015
+
+@_typing.final
+class RenewBackupLeaseRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EPOCH_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    KEEP_SERVING_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    ttl_ms: _builtins.int
+    keep_serving: _builtins.bool
+    """End the backup's drain, but keep the lease."""
+    def __init__(
+        self,
+        *,
+        epoch: _builtins.int = ...,
+        ttl_ms: _builtins.int = ...,
+        keep_serving: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "keep_serving", b"keep_serving", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenewBackupLeaseRequest: _TypeAlias = RenewBackupLeaseRequest  # noqa: Y015
+
+@_typing.final
 class CheckpointRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -180,6 +240,8 @@ class SnapshotProgress(_message.Message):
     PACKS_TOTAL_FIELD_NUMBER: _builtins.int
     PACKS_DONE_FIELD_NUMBER: _builtins.int
     ENTRIES_BEHIND_FIELD_NUMBER: _builtins.int
+    DRAINED_FIELD_NUMBER: _builtins.int
+    MAINTENANCE_LEASE_FIELD_NUMBER: _builtins.int
     phase: Global___SnapshotProgress.Phase.ValueType
     pages_total: _builtins.int
     pages_done: _builtins.int
@@ -201,10 +263,16 @@ class SnapshotProgress(_message.Message):
     packs_done: _builtins.int
     entries_behind: _builtins.int
     """While the node lags behind the checkpoint command: the number of log entries that it still has to apply."""
+    drained: _builtins.bool
+    """Whether either lease drains this node now, and the cluster's maintenance lease, if any. An operator can change both
+    during the upload. They are not reported together with `entries_behind`.
+    """
     @_builtins.property
     def repository_wait(self) -> _node_pb2.RepositoryWait:
         """Reported twice a second while a repository request is pending."""
 
+    @_builtins.property
+    def maintenance_lease(self) -> _node_pb2.ReplicaLease: ...
     def __init__(
         self,
         *,
@@ -222,10 +290,12 @@ class SnapshotProgress(_message.Message):
         packs_total: _builtins.int = ...,
         packs_done: _builtins.int = ...,
         entries_behind: _builtins.int = ...,
+        drained: _builtins.bool = ...,
+        maintenance_lease: _node_pb2.ReplicaLease | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["repository_wait", b"repository_wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["maintenance_lease", b"maintenance_lease", "repository_wait", b"repository_wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "definitions_digest", b"definitions_digest", "entries_behind", b"entries_behind", "manifest_draft", b"manifest_draft", "packs_done", b"packs_done", "packs_total", b"packs_total", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "records", b"records", "repository_wait", b"repository_wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "definitions_digest", b"definitions_digest", "drained", b"drained", "entries_behind", b"entries_behind", "maintenance_lease", b"maintenance_lease", "manifest_draft", b"manifest_draft", "packs_done", b"packs_done", "packs_total", b"packs_total", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "records", b"records", "repository_wait", b"repository_wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

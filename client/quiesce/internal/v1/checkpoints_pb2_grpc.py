@@ -42,6 +42,21 @@ class CheckpointsStub(object):
                 request_serializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.CheckRepositoryRequest.SerializeToString,
                 response_deserializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.CheckRepositoryResponse.FromString,
                 _registered_method=True)
+        self.AcquireBackupLease = channel.unary_unary(
+                '/quiesce.internal.v1.Checkpoints/AcquireBackupLease',
+                request_serializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.AcquireBackupLeaseRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_node__pb2.ReplicaLease.FromString,
+                _registered_method=True)
+        self.RenewBackupLease = channel.unary_unary(
+                '/quiesce.internal.v1.Checkpoints/RenewBackupLease',
+                request_serializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.RenewBackupLeaseRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_node__pb2.ReplicaLease.FromString,
+                _registered_method=True)
+        self.ReleaseBackupLease = channel.unary_unary(
+                '/quiesce.internal.v1.Checkpoints/ReleaseBackupLease',
+                request_serializer=quiesce_dot_v1_dot_node__pb2.ReleaseLeaseRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_node__pb2.ReleaseLeaseResponse.FromString,
+                _registered_method=True)
         self.Checkpoint = channel.unary_unary(
                 '/quiesce.internal.v1.Checkpoints/Checkpoint',
                 request_serializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.CheckpointRequest.SerializeToString,
@@ -77,6 +92,29 @@ class CheckpointsServicer(object):
     def CheckRepository(self, request, context):
         """Checks that this node can write to a repository. Fails with NODE_CANNOT_WRITE if it cannot, or with
         REPOSITORY_UNREACHABLE if the repository is currently unreachable from this node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AcquireBackupLease(self, request, context):
+        """Leader only. Grants the backup lease, which drains a node softly: its health checks fail, but it keeps serving the
+        calls that reach it. While a maintenance lease exists, the lease is granted with `keep_serving`. Fails with
+        LEASE_IN_USE if a backup lease exists.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RenewBackupLease(self, request, context):
+        """Leader only. Extends the backup lease. Fails with LEASE_LOST if it does not have this epoch.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReleaseBackupLease(self, request, context):
+        """Leader only. Releases the backup lease if it has this epoch, and otherwise does nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -128,6 +166,21 @@ def add_CheckpointsServicer_to_server(servicer, server):
                     servicer.CheckRepository,
                     request_deserializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.CheckRepositoryRequest.FromString,
                     response_serializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.CheckRepositoryResponse.SerializeToString,
+            ),
+            'AcquireBackupLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcquireBackupLease,
+                    request_deserializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.AcquireBackupLeaseRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_node__pb2.ReplicaLease.SerializeToString,
+            ),
+            'RenewBackupLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.RenewBackupLease,
+                    request_deserializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.RenewBackupLeaseRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_node__pb2.ReplicaLease.SerializeToString,
+            ),
+            'ReleaseBackupLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseBackupLease,
+                    request_deserializer=quiesce_dot_v1_dot_node__pb2.ReleaseLeaseRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_node__pb2.ReleaseLeaseResponse.SerializeToString,
             ),
             'Checkpoint': grpc.unary_unary_rpc_method_handler(
                     servicer.Checkpoint,
@@ -184,6 +237,87 @@ class Checkpoints(object):
             '/quiesce.internal.v1.Checkpoints/CheckRepository',
             quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.CheckRepositoryRequest.SerializeToString,
             quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.CheckRepositoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcquireBackupLease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.internal.v1.Checkpoints/AcquireBackupLease',
+            quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.AcquireBackupLeaseRequest.SerializeToString,
+            quiesce_dot_v1_dot_node__pb2.ReplicaLease.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RenewBackupLease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.internal.v1.Checkpoints/RenewBackupLease',
+            quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.RenewBackupLeaseRequest.SerializeToString,
+            quiesce_dot_v1_dot_node__pb2.ReplicaLease.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReleaseBackupLease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.internal.v1.Checkpoints/ReleaseBackupLease',
+            quiesce_dot_v1_dot_node__pb2.ReleaseLeaseRequest.SerializeToString,
+            quiesce_dot_v1_dot_node__pb2.ReleaseLeaseResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -40,6 +40,15 @@ class CheckpointsStub:
     """Checks that this node can write to a repository. Fails with NODE_CANNOT_WRITE if it cannot, or with
     REPOSITORY_UNREACHABLE if the repository is currently unreachable from this node.
     """
+    AcquireBackupLease: _grpc.UnaryUnaryMultiCallable[_checkpoints_pb2.AcquireBackupLeaseRequest, _node_pb2.ReplicaLease]
+    """Leader only. Grants the backup lease, which drains a node softly: its health checks fail, but it keeps serving the
+    calls that reach it. While a maintenance lease exists, the lease is granted with `keep_serving`. Fails with
+    LEASE_IN_USE if a backup lease exists.
+    """
+    RenewBackupLease: _grpc.UnaryUnaryMultiCallable[_checkpoints_pb2.RenewBackupLeaseRequest, _node_pb2.ReplicaLease]
+    """Leader only. Extends the backup lease. Fails with LEASE_LOST if it does not have this epoch."""
+    ReleaseBackupLease: _grpc.UnaryUnaryMultiCallable[_node_pb2.ReleaseLeaseRequest, _node_pb2.ReleaseLeaseResponse]
+    """Leader only. Releases the backup lease if it has this epoch, and otherwise does nothing."""
     Checkpoint: _grpc.UnaryUnaryMultiCallable[_checkpoints_pb2.CheckpointRequest, _node_pb2.CheckpointPosition]
     """Leader only. Writes a checkpoint command to the log. The leased node takes a checkpoint of its store at exactly
     that log position.
@@ -70,6 +79,15 @@ class CheckpointsAsyncStub(CheckpointsStub):
     """Checks that this node can write to a repository. Fails with NODE_CANNOT_WRITE if it cannot, or with
     REPOSITORY_UNREACHABLE if the repository is currently unreachable from this node.
     """
+    AcquireBackupLease: _aio.UnaryUnaryMultiCallable[_checkpoints_pb2.AcquireBackupLeaseRequest, _node_pb2.ReplicaLease]  # type: ignore[assignment]
+    """Leader only. Grants the backup lease, which drains a node softly: its health checks fail, but it keeps serving the
+    calls that reach it. While a maintenance lease exists, the lease is granted with `keep_serving`. Fails with
+    LEASE_IN_USE if a backup lease exists.
+    """
+    RenewBackupLease: _aio.UnaryUnaryMultiCallable[_checkpoints_pb2.RenewBackupLeaseRequest, _node_pb2.ReplicaLease]  # type: ignore[assignment]
+    """Leader only. Extends the backup lease. Fails with LEASE_LOST if it does not have this epoch."""
+    ReleaseBackupLease: _aio.UnaryUnaryMultiCallable[_node_pb2.ReleaseLeaseRequest, _node_pb2.ReleaseLeaseResponse]  # type: ignore[assignment]
+    """Leader only. Releases the backup lease if it has this epoch, and otherwise does nothing."""
     Checkpoint: _aio.UnaryUnaryMultiCallable[_checkpoints_pb2.CheckpointRequest, _node_pb2.CheckpointPosition]  # type: ignore[assignment]
     """Leader only. Writes a checkpoint command to the log. The leased node takes a checkpoint of its store at exactly
     that log position.
@@ -103,6 +121,33 @@ class CheckpointsServicer(metaclass=_abc_1.ABCMeta):
         """Checks that this node can write to a repository. Fails with NODE_CANNOT_WRITE if it cannot, or with
         REPOSITORY_UNREACHABLE if the repository is currently unreachable from this node.
         """
+
+    @_abc_1.abstractmethod
+    def AcquireBackupLease(
+        self,
+        request: _checkpoints_pb2.AcquireBackupLeaseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_node_pb2.ReplicaLease, _abc.Awaitable[_node_pb2.ReplicaLease]]:
+        """Leader only. Grants the backup lease, which drains a node softly: its health checks fail, but it keeps serving the
+        calls that reach it. While a maintenance lease exists, the lease is granted with `keep_serving`. Fails with
+        LEASE_IN_USE if a backup lease exists.
+        """
+
+    @_abc_1.abstractmethod
+    def RenewBackupLease(
+        self,
+        request: _checkpoints_pb2.RenewBackupLeaseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_node_pb2.ReplicaLease, _abc.Awaitable[_node_pb2.ReplicaLease]]:
+        """Leader only. Extends the backup lease. Fails with LEASE_LOST if it does not have this epoch."""
+
+    @_abc_1.abstractmethod
+    def ReleaseBackupLease(
+        self,
+        request: _node_pb2.ReleaseLeaseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_node_pb2.ReleaseLeaseResponse, _abc.Awaitable[_node_pb2.ReleaseLeaseResponse]]:
+        """Leader only. Releases the backup lease if it has this epoch, and otherwise does nothing."""
 
     @_abc_1.abstractmethod
     def Checkpoint(

@@ -575,6 +575,9 @@ class Command(_message.Message):
     ACQUIRE_LEASE_FIELD_NUMBER: _builtins.int
     RENEW_LEASE_FIELD_NUMBER: _builtins.int
     RELEASE_LEASE_FIELD_NUMBER: _builtins.int
+    ACQUIRE_BACKUP_LEASE_FIELD_NUMBER: _builtins.int
+    RENEW_BACKUP_LEASE_FIELD_NUMBER: _builtins.int
+    RELEASE_BACKUP_LEASE_FIELD_NUMBER: _builtins.int
     CHECKPOINT_FIELD_NUMBER: _builtins.int
     ADVANCE_CLOCK_FIELD_NUMBER: _builtins.int
     CHANGE_MEMBERSHIP_FIELD_NUMBER: _builtins.int
@@ -632,11 +635,19 @@ class Command(_message.Message):
     @_builtins.property
     def publish_database(self) -> _databases_pb2.PublishDatabaseRequest: ...
     @_builtins.property
-    def acquire_lease(self) -> _node_pb2.AcquireLeaseRequest: ...
+    def acquire_lease(self) -> _node_pb2.AcquireLeaseRequest:
+        """The maintenance lease."""
+
     @_builtins.property
     def renew_lease(self) -> _node_pb2.RenewLeaseRequest: ...
     @_builtins.property
     def release_lease(self) -> _node_pb2.ReleaseLeaseRequest: ...
+    @_builtins.property
+    def acquire_backup_lease(self) -> _checkpoints_pb2.AcquireBackupLeaseRequest: ...
+    @_builtins.property
+    def renew_backup_lease(self) -> _checkpoints_pb2.RenewBackupLeaseRequest: ...
+    @_builtins.property
+    def release_backup_lease(self) -> _node_pb2.ReleaseLeaseRequest: ...
     @_builtins.property
     def checkpoint(self) -> _checkpoints_pb2.CheckpointRequest: ...
     @_builtins.property
@@ -708,6 +719,9 @@ class Command(_message.Message):
         acquire_lease: _node_pb2.AcquireLeaseRequest | None = ...,
         renew_lease: _node_pb2.RenewLeaseRequest | None = ...,
         release_lease: _node_pb2.ReleaseLeaseRequest | None = ...,
+        acquire_backup_lease: _checkpoints_pb2.AcquireBackupLeaseRequest | None = ...,
+        renew_backup_lease: _checkpoints_pb2.RenewBackupLeaseRequest | None = ...,
+        release_backup_lease: _node_pb2.ReleaseLeaseRequest | None = ...,
         checkpoint: _checkpoints_pb2.CheckpointRequest | None = ...,
         advance_clock: Global___AdvanceClock | None = ...,
         change_membership: Global___MembershipChange | None = ...,
@@ -728,11 +742,11 @@ class Command(_message.Message):
         change_role: _change_log_pb2.ChangeRoleRequest | None = ...,
         compare_replicas: Global___CompareReplicas | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "command", b"command", "compare_replicas", b"compare_replicas", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "trim_changes", b"trim_changes", "write", b"write"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire_backup_lease", b"acquire_backup_lease", "acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "command", b"command", "compare_replicas", b"compare_replicas", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_backup_lease", b"release_backup_lease", "release_lease", b"release_lease", "renew_backup_lease", b"renew_backup_lease", "renew_lease", b"renew_lease", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "trim_changes", b"trim_changes", "write", b"write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "builds_indexes_in_steps", b"builds_indexes_in_steps", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "clock_jumped", b"clock_jumped", "clock_lead_ms", b"clock_lead_ms", "command", b"command", "compare_replicas", b"compare_replicas", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "session_owner", b"session_owner", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "trim_changes", b"trim_changes", "user", b"user", "work_limit", b"work_limit", "write", b"write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_backup_lease", b"acquire_backup_lease", "acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "builds_indexes_in_steps", b"builds_indexes_in_steps", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "clock_jumped", b"clock_jumped", "clock_lead_ms", b"clock_lead_ms", "command", b"command", "compare_replicas", b"compare_replicas", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_backup_lease", b"release_backup_lease", "release_lease", b"release_lease", "renew_backup_lease", b"renew_backup_lease", "renew_lease", b"renew_lease", "session_owner", b"session_owner", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "trim_changes", b"trim_changes", "user", b"user", "work_limit", b"work_limit", "write", b"write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "acquire_lease", "renew_lease", "release_lease", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "record_verification", "set_key_owners", "publish_recovered", "set_change_log", "record_archived", "trim_changes", "apply_changes", "change_role", "compare_replicas"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "acquire_lease", "renew_lease", "release_lease", "acquire_backup_lease", "renew_backup_lease", "release_backup_lease", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "record_verification", "set_key_owners", "publish_recovered", "set_change_log", "record_archived", "trim_changes", "apply_changes", "change_role", "compare_replicas"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 

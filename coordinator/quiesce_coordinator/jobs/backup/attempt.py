@@ -10,6 +10,9 @@ If **the replica** dies or hangs, the outcome depends on when that happens:
   down, the first rule applies.
 * after the upload: the backup is unaffected, because the pages are already in the repository.
 
+If **an operator** has drained a node, the backup reads that node or a serving one, and drains none. If maintenance
+begins or ends during the upload, the attempt continues on its replica, whose worker adapts its priority.
+
 If **the repository** is slow or unreachable during check, snapshot, publish or settle, the step waits, because each
 repository request has its own deadline and retries. The replica returns to service in the meantime. If a request runs
 out of retries or a mount hangs, the job fails, because another replica would do no better. The worker reports its
@@ -33,8 +36,8 @@ from quiesce.errors import ClusterDegraded, DeadlineExceeded, LeaseLost, Quiesce
 from quiesce.text import clock_ms, format_duration
 from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, PUBLICATION_DONE, PUBLICATION_IN_DOUBT, PUBLICATION_UNSPECIFIED
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
-from quiesce.v1.node_pb2 import CheckpointPosition, NodeStatus
-from quiesce_coordinator.cluster_state.job_store import JobStore
+from quiesce.v1.node_pb2 import CheckpointPosition, NodeStatus, ReplicaLease
+from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
 from quiesce_coordinator.jobs.backup import cluster
 from quiesce_coordinator.jobs.backup.history import build_criteria
 from quiesce_coordinator.jobs.backup.impact import ImpactTracker, LatencyMonitor, build_manifest_impact, describe_impact
@@ -156,6 +159,10 @@ async def _run_attempts(runner: JobRunner, context: BackupContext, writer: JobWr
         if backup.publication == PUBLICATION_IN_DOUBT:
             # The manifest may exist, so another attempt could publish a second snapshot for this job.
             raise reasons.backup_failed(step=BackupStep.PUBLISH, detail=_NOT_SETTLED)
+        if backup.failed_attempts >= timeouts.attempts:
+            # The previous coordinator recorded the last failed attempt, but died before it could end the job.
+            detail = f"all {backup.failed_attempts} attempts failed. See `quiesce jobs show {job.id}`"
+            raise reasons.backup_failed(step=job.step, detail=detail)
         earlier_attempts = job.attempts - 1
         interruptions = earlier_attempts - backup.failed_attempts
         if interruptions > timeouts.takeovers:
@@ -193,7 +200,8 @@ def _record_failed_attempt(job: Job, failed: StepFailed) -> bool:
         return not backup.request.node_id or is_error(error, *_RESTART_ERRORS)
     if step in _CLUSTER_STEPS and isinstance(error, (ClusterDegraded, *_CLUSTER_ERRORS)):
         return True
-    return isinstance(error, LeaseLost)
+    # LeaseInUse means that another job's lease was granted late. The next attempt releases it before it chooses.
+    return isinstance(error, LeaseLost | errors.LeaseInUse)
 
 
 def is_replica_fault(step: BackupStep, error: QuiesceError) -> bool:
@@ -240,6 +248,8 @@ class BackupAttempt:
         self._lease = BackupLease(context.nodes, runner)
         # The voters that were healthy when the replica was chosen. The job does not wait for the other voters.
         self._voters: list[int] = []
+        # Whether this attempt drains the chosen replica. An operator may have drained it instead.
+        self._needs_drain = False
         # The replica's status after the end of its drain. It is empty until then, or if the replica is unreachable.
         self._replica_status = NodeStatus()
         # A more specific error to report instead of DeadlineExceeded if the current step times out.
@@ -248,7 +258,7 @@ class BackupAttempt:
     async def run(self) -> None:
         """Perform all steps of a backup: choose and drain a replica, upload its checkpoint, and publish the manifest.
 
-        The attempt holds the cluster's drain lease, which reserves the replica for this job. The FENCE step renews
+        The attempt holds the cluster's backup lease, which reserves the replica for this job. The FENCE step renews
         it just before publishing, to prove that the job still holds it.
 
         Raises:
@@ -268,7 +278,7 @@ class BackupAttempt:
             choose_ms = timeouts.choose_ms if self._job.attempts == 1 else timeouts.recover_ms
             choice = self._wait_for_replica(backup.request.node_id, choose_ms, survey)
             replica = await self._run_step(BackupStep.CHOOSE, choice, choose_ms)
-        if replica.is_leader and replica.drain:
+        if replica.is_leader and replica.needs_drain:
             await self._run_step(BackupStep.LEADERSHIP, self._transfer_leadership(), timeouts.leadership_ms)
 
         async with self._hold_lease() as tracker:
@@ -376,7 +386,7 @@ class BackupAttempt:
         return survey
 
     async def _can_preferred_replica_write(self, survey: ClusterSurvey, criteria: ReplicaCriteria) -> bool:
-        with contextlib.suppress(ClusterDegraded, errors.LeaseInUse), suppress_errors(reasons.unknown_node):
+        with contextlib.suppress(ClusterDegraded), suppress_errors(reasons.unknown_node):
             access = await self._survey_access([choose_replica(survey, criteria).node_id])
             return not access.refused and not access.unreachable
         return False
@@ -438,25 +448,27 @@ class BackupAttempt:
 
         A recent `survey` saves the first round of calls to the nodes.
         """
-        is_retry = self._job.attempts > 1
+        expects_recovery = self._job.attempts > 1
         timeout_s = timeout_ms / 1000
         spare_wait_s = timeout_s / 2
         while True:
-            may_recover = is_retry
+            may_recover = expects_recovery
             try:
                 criteria = await self._build_criteria(node_id)
                 survey = survey or await cluster.survey_cluster(self._nodes)
-                if survey.lease is not None and is_own_lease(survey.lease, self._job):
-                    # An earlier attempt failed to release its lease, or its lease was granted late.
-                    await self._nodes.release_lease(survey.lease.epoch)
-                    survey = replace(survey, lease=None)
+                if survey.backup_lease is not None:
+                    await self._clear_leftover_lease(survey.backup_lease)
+                    # The replica that the lease has drained needs a moment to return to service.
+                    expects_recovery = expects_recovery or not survey.backup_lease.keep_serving
+                    survey = None
+                    continue
 
                 # `transient` means that the cluster's current problem is likely to clear up by itself.
                 may_recover |= survey.transient
                 wait_for_spare = may_recover and self._runner.idle_s < spare_wait_s
                 replica = choose_replica(survey, replace(criteria, wait_for_spare=wait_for_spare))
                 break
-            except (ClusterDegraded, errors.LeaseInUse, *_CLUSTER_ERRORS) as error:
+            except (ClusterDegraded, *_CLUSTER_ERRORS) as error:
                 if not (may_recover or isinstance(error, _CLUSTER_ERRORS)):
                     raise
                 survey = None
@@ -466,6 +478,30 @@ class BackupAttempt:
 
         self._record_choice(replica, survey)
         return replica
+
+    async def _clear_leftover_lease(self, lease: ReplicaLease) -> None:
+        """Release a backup lease that an earlier attempt or another job left behind, or that was granted late.
+
+        If the other job is still running, first wait until that job or its lease ends. The step does not time out in
+        the meantime, because the other job has its own timeouts, and a lease that it no longer renews expires.
+        """
+        if not is_own_lease(lease, self._job):
+            if await self._is_owner_running(lease):
+                self._runner.add_event(f"waiting for the lease of {lease.owner}")
+            while await self._is_owner_running(lease):
+                self._runner.report_progress()
+                await asyncio.sleep(self._timeouts.poll_ms / 1000)
+                current_lease = await cluster.fetch_backup_lease(self._nodes)
+                if current_lease is None or current_lease.epoch != lease.epoch:
+                    return
+            self._runner.add_event(f"releasing the lease of {lease.owner}, which is no longer running")
+            # After a takeover this commit never returns, so a former leader cannot release its successor's lease.
+            await self._runner.commit()
+        await self._nodes.release_backup_lease(lease.epoch)
+
+    async def _is_owner_running(self, lease: ReplicaLease) -> bool:
+        jobs = (entry.value for entry in await self._context.store.list_newest_first())
+        return any(is_running(job) and is_own_lease(lease, job) for job in jobs)
 
     async def _build_criteria(self, node_id: int) -> ReplicaCriteria:
         jobs = [entry.value for entry in await self._context.store.list_newest_first()]
@@ -483,6 +519,7 @@ class BackupAttempt:
         backup.node_id = replica.node_id
         backup.replicas = len(survey.replicas)
         backup.epoch = 0
+        self._needs_drain = replica.needs_drain
         backup.drained = replica.drain
         backup.drain_reason = replica.drain_reason
         self._runner.add_event(f"node {replica.node_id} was chosen: {replica.reason}")
@@ -499,7 +536,7 @@ class BackupAttempt:
         self._runner.report_progress()
         # The new leader refuses to drain a node until it has heard from all nodes, so wait for that.
         replica = await self._wait_for_replica(node_id, self._timeouts.choose_ms)
-        if replica.is_leader and replica.drain:
+        if replica.is_leader and replica.needs_drain:
             raise ClusterDegraded(detail=f"node {node_id} became the leader again after the leadership transfer")
 
     def _skip_drain_or_raise(self, error: ClusterDegraded) -> None:
@@ -507,8 +544,9 @@ class BackupAttempt:
 
         Raise `error` instead if no drain was planned, or if the request requires one.
         """
-        if not self._backup.drained or self._backup.request.drain == DRAIN_ALWAYS:
+        if not self._needs_drain or self._backup.request.drain == DRAIN_ALWAYS:
             raise error
+        self._needs_drain = False
         self._backup.drained = False
         self._backup.drain_reason = error.message()
 
@@ -532,7 +570,7 @@ class BackupAttempt:
         await self._release_lease()
 
     async def _acquire_lease(self) -> ImpactTracker:
-        """Measure the baseline client latency, then acquire the drain lease, which starts any planned drain."""
+        """Measure the baseline client latency, then acquire the backup lease, which starts any planned drain."""
         backup = self._backup
         # After a takeover this commit never returns, which stops a former leader before it drains a replica.
         await self._runner.commit()
@@ -546,13 +584,18 @@ class BackupAttempt:
         backup.clients.CopyFrom(tracker.impact)
 
         try:
-            await self._lease.acquire()
+            await self._lease.acquire(drain=self._needs_drain)
         except ClusterDegraded as error:
             # The cluster can no longer spare the replica. A lease without a drain is still granted.
             self._skip_drain_or_raise(error)
-            await self._lease.acquire()
+            await self._lease.acquire(drain=self._needs_drain)
         backup.epoch = self._lease.epoch
-        state = "is drained" if backup.drained else f"keeps serving ({backup.drain_reason})"
+        if self._needs_drain:
+            state = "is drained"
+        elif backup.drained:
+            state = f"needs no drain ({backup.drain_reason})"
+        else:
+            state = f"keeps serving ({backup.drain_reason})"
         self._runner.add_event(f"node {backup.node_id} {state}, epoch {backup.epoch}")
         return tracker
 
@@ -580,7 +623,13 @@ class BackupAttempt:
         async with tracker.measure(self._backup.clients.CopyFrom):
             try:
                 draft, snapshot_digests = await upload_pages(
-                    runner, self._nodes, self._repository, self._writer.id, position.index, stall_s
+                    runner,
+                    self._nodes,
+                    self._repository,
+                    self._writer.id,
+                    position.index,
+                    stall_s,
+                    self._lease.follow_drain,
                 )
             except QuiesceError as error:
                 if not is_error(error, reasons.checksum_mismatch):
@@ -708,7 +757,12 @@ class BackupAttempt:
                 self._runner.add_event("lease released")
                 serving = self._await_serving()
                 status = await self._run_step(BackupStep.RETURN, serving, timeouts.return_ms, interruptible=False)
-                outcome = "is no longer drained, but its disk is slow" if status.disk_latency.slow else "serves again"
+                if cluster.is_in_maintenance(status):
+                    outcome = "stays drained for maintenance"
+                elif status.disk_latency.slow:
+                    outcome = "is no longer drained, but its disk is slow"
+                else:
+                    outcome = "serves again"
                 self._runner.add_event(f"node {backup.node_id} {outcome}")
 
     async def _await_serving(self) -> NodeStatus:

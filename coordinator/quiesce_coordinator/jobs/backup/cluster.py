@@ -33,11 +33,12 @@ from quiesce.v1.node_pb2 import (
     SERVING_STATE_SERVING,
     Member,
     NodeStatus,
+    ReplicaLease,
     RepositoryProtection,
     ServingState,
 )
-from quiesce_coordinator.jobs.backup.replicas import ClusterSurvey, CurrentLease, ReplicaContentId, ReplicaStatus
-from quiesce_core.base.log_time import compute_lease_end_ms
+from quiesce_coordinator.jobs.backup.replicas import ClusterSurvey, ReplicaContentId, ReplicaStatus
+from quiesce_core.base.leases import find_drain_lease
 from quiesce_core.server.daemon_client import DaemonAdmin
 
 log = structlog.get_logger()
@@ -50,7 +51,7 @@ UNREACHABLE_GRACE_S = 3.0
 
 
 async def survey_cluster(nodes: DaemonAdmin) -> ClusterSurvey:
-    """Return the state of all voters, the leader and the lease.
+    """Return the state of all voters, the leader and the leases.
 
     Raises:
         Unavailable: no node is reachable.
@@ -62,7 +63,13 @@ async def survey_cluster(nodes: DaemonAdmin) -> ClusterSurvey:
     # A learner is never drained, and its lag does not matter.
     voters = [member for member in leader.members if not member.learner]
     replicas = tuple(_build_replica_status(member, statuses.get(member.node_id), leader) for member in voters)
-    return ClusterSurvey(leader.cluster_id, leader.node_id, replicas, get_active_lease(leader))
+    return ClusterSurvey(
+        leader.cluster_id,
+        leader.node_id,
+        replicas,
+        backup_lease=_get_active_lease(leader, leader.backup_lease),
+        maintenance_lease=_get_active_lease(leader, leader.maintenance_lease),
+    )
 
 
 async def read_majority_clock_ms(nodes: DaemonAdmin) -> int:
@@ -166,7 +173,9 @@ def _build_replica_status(
     else:
         healthy = True
         serving = response.serving == SERVING_STATE_SERVING
-        transient = response.serving == SERVING_STATE_CATCHING_UP
+        # A follower learns of the end of its drain slightly later than the leader.
+        is_drain_ending = find_drain_lease(response, member.node_id) and not find_drain_lease(leader, member.node_id)
+        transient = response.serving == SERVING_STATE_CATCHING_UP or bool(is_drain_ending)
         state_name = ServingState.Name(response.serving).removeprefix("SERVING_STATE_")
         detail = f"is {state_name}"
 
@@ -194,6 +203,7 @@ def _build_replica_status(
         detail=detail,
         long_reads=status.long_reads,
         diverged=diverged,
+        has_disk_problem=status.disk.full or status.disk_latency.slow or status.disk_latency.hanging,
     )
 
 
@@ -202,34 +212,29 @@ def _find_own_member(status: NodeStatus) -> Member:
     return next((member for member in status.members if member.node_id == status.node_id), Member())
 
 
-def get_active_lease(status: NodeStatus) -> CurrentLease | None:
-    """Return the lease in a node's status, or None if there is none or it has expired."""
-    lease = status.lease
-    if not status.HasField("lease") or lease.expires_ms <= status.log_time_ms:
-        return None
-    return CurrentLease(
-        node_id=lease.node_id,
-        owner=lease.owner,
-        reason=lease.reason,
-        expires_ms=compute_lease_end_ms(status),
-        epoch=lease.epoch,
-        keep_serving=lease.keep_serving,
-    )
+def _get_active_lease(status: NodeStatus, lease: ReplicaLease) -> ReplicaLease | None:
+    """Return one of the leases in a node's status, or None if it is unset or has expired."""
+    return lease if lease.expires_ms > status.log_time_ms else None
 
 
-async def fetch_active_lease(nodes: DaemonAdmin) -> CurrentLease | None:
-    """Return the active lease according to the leader, or None."""
-    responses = to_status_protos(await nodes.statuses())
-    return get_active_lease(find_leader(responses))
+async def fetch_backup_lease(nodes: DaemonAdmin) -> ReplicaLease | None:
+    """Return the active backup lease according to the leader, or None."""
+    leader = find_leader(to_status_protos(await nodes.statuses()))
+    return _get_active_lease(leader, leader.backup_lease)
+
+
+def is_in_maintenance(status: NodeStatus) -> bool:
+    """Return whether an operator has drained the node that reports this status."""
+    return status.HasField("maintenance_lease") and status.maintenance_lease.node_id == status.node_id
 
 
 def has_returned(status: NodeStatus) -> bool:
     """Return whether a replica is back in service, as far as the backup is concerned."""
-    return status.serving == SERVING_STATE_SERVING or status.disk_latency.slow
+    return status.serving == SERVING_STATE_SERVING or status.disk_latency.slow or is_in_maintenance(status)
 
 
 async def await_serving(nodes: DaemonAdmin, node_id: int) -> NodeStatus:
-    """Poll a node until it serves clients again, unless its slow disk keeps it out of service. Return its status.
+    """Poll a node until it serves clients again, unless a slow disk or maintenance prevents that. Return its status.
 
     Transient errors are tolerated for `UNREACHABLE_GRACE_S`. There is no other deadline, because the caller cancels
     the wait when the step times out or the lease is lost.

@@ -3,6 +3,8 @@
 The lease excludes other backups, keeps the checkpoint from being deleted, and optionally drains the replica. It is
 identified by its epoch, the log index at which it was granted. It expires unless it is renewed, so a dead coordinator
 cannot keep a replica out of service.
+
+An operator's maintenance lease is separate. It ends the backup's drain, but never the backup's lease.
 """
 
 from __future__ import annotations
@@ -12,10 +14,12 @@ import contextlib
 from collections.abc import Iterator
 
 from quiesce.errors import DeadlineExceeded, LeaseInUse, LeaseLost, OutcomeUnknown, QuiesceError
+from quiesce.internal.v1.checkpoints_pb2 import SnapshotProgress
 from quiesce.text import format_duration
 from quiesce.v1.jobs_pb2 import Job
-from quiesce_coordinator.jobs.backup.cluster import fetch_active_lease
-from quiesce_coordinator.jobs.backup.replicas import CurrentLease
+from quiesce.v1.node_pb2 import ReplicaLease
+from quiesce_coordinator.jobs.backup.cluster import fetch_backup_lease
+from quiesce_coordinator.jobs.backup.replicas import describe_maintenance, explain_skipped_drain
 from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_core.server.daemon_client import DaemonAdmin
 
@@ -30,13 +34,13 @@ def build_lease_owner(job_id: str, attempt: int = 1) -> str:
     return f"backup {job_id} ({attempt})" if attempt > 1 else f"backup {job_id}"
 
 
-def is_own_lease(lease: CurrentLease, job: Job) -> bool:
+def is_own_lease(lease: ReplicaLease, job: Job) -> bool:
     """Return whether the job's current or an earlier attempt owns a lease. Later attempts belong to a successor."""
     return any(lease.owner == build_lease_owner(job.id, attempt) for attempt in range(1, job.attempts + 1))
 
 
 async def release_own_lease(nodes: DaemonAdmin, job: Job, epoch: int = 0) -> None:
-    """Release the job's drain lease, if it holds one. The nodes then delete their checkpoints.
+    """Release the job's backup lease, if it holds one. The nodes then delete their checkpoints.
 
     `epoch` identifies the lease. Pass 0 if it is unknown, and the lease is looked up first. Transient errors are
     retried forever, so the caller must set a timeout.
@@ -44,11 +48,11 @@ async def release_own_lease(nodes: DaemonAdmin, job: Job, epoch: int = 0) -> Non
     while True:
         try:
             if not epoch:
-                lease = await fetch_active_lease(nodes)
+                lease = await fetch_backup_lease(nodes)
                 if lease is None or not is_own_lease(lease, job):
                     return
                 epoch = lease.epoch
-            await nodes.release_lease(epoch)
+            await nodes.release_backup_lease(epoch)
             return
         except QuiesceError as error:
             if not error.retryable:
@@ -61,7 +65,7 @@ class BackupLease:
 
     Attributes:
         epoch: 0 until the lease is granted.
-        keeps_serving: the replica was never drained, or is returning to service.
+        keeps_serving: this lease never drained the replica, or its drain is ending.
         lost: a future that resolves to the error when the lease is lost.
     """
 
@@ -76,38 +80,39 @@ class BackupLease:
         self._renewed_s = 0.0
         self._renew_now = asyncio.Event()
         self._delayed_renewal: asyncio.TimerHandle | None = None
+        # Why the job ended its own drain, or an empty string if it has not.
+        self._return_reason = ""
         self.epoch = 0
         self.keeps_serving = False
         self.lost: asyncio.Future[QuiesceError] = self._loop.create_future()
 
-    async def acquire(self) -> None:
-        """Acquire the drain lease on the job's replica, and set `epoch`, which is 0 until the lease is granted.
+    async def acquire(self, *, drain: bool) -> None:
+        """Acquire the backup lease on the job's replica, and set `epoch`, which is 0 until the lease is granted.
 
         Any drain is soft: the replica fails its health checks, but still serves the calls that reach it.
 
         Raises:
-            LeaseInUse: another owner holds the lease.
+            LeaseInUse: another backup holds the lease.
             ClusterDegraded: the cluster cannot spare the replica.
             QuiesceError: the cluster is unavailable.
         """
         job = self._runner.job
         owner = build_lease_owner(job.id, job.attempts)
-        self.keeps_serving = not job.backup.drained
+        self.keeps_serving = not drain
         while not self.epoch:
             self._renewed_s = self._loop.time()
             try:
-                granted = await self._nodes.acquire_lease(
+                granted = await self._nodes.acquire_backup_lease(
                     job.backup.node_id,
                     owner,
                     f"snapshot {job.snapshot_id}",
                     self._ttl_s,
                     keep_serving=self.keeps_serving,
-                    soft=True,
                 )
                 self.epoch = granted.epoch
             except (LeaseInUse, OutcomeUnknown, DeadlineExceeded):
                 # This job may hold the lease despite the error, so check its owner.
-                lease = await fetch_active_lease(self._nodes)
+                lease = await fetch_backup_lease(self._nodes)
                 if lease is None or not is_own_lease(lease, job):
                     raise
                 if (lease.owner, lease.keep_serving) == (owner, self.keeps_serving):
@@ -115,7 +120,7 @@ class BackupLease:
                     self.epoch = lease.epoch
                 else:
                     # An earlier request was granted late. Release that lease and try again.
-                    await self._nodes.release_lease(lease.epoch)
+                    await self._nodes.release_backup_lease(lease.epoch)
 
     @contextlib.contextmanager
     def keep_alive(self) -> Iterator[None]:
@@ -134,11 +139,33 @@ class BackupLease:
         """
         if not self.keeps_serving:
             self.keeps_serving = True
+            self._return_reason = reason
             self._runner.add_event(f"node {self._runner.job.backup.node_id} returns to service: {reason}")
             self._delayed_renewal = self._loop.call_later(delay_s, self._renew_now.set)
 
+    def follow_drain(self, progress: SnapshotProgress) -> None:
+        """Update the job's `drained` and `drain_reason` if the replica reports that its drain has begun or ended."""
+        backup = self._runner.job.backup
+        in_maintenance = progress.HasField("maintenance_lease")
+        # Maintenance ends this lease's drain, even if the replica stays drained.
+        has_lost_drain = not self.keeps_serving and (in_maintenance or not progress.drained)
+        if progress.drained == backup.drained and not has_lost_drain:
+            return
+
+        if not in_maintenance:
+            reason = self._return_reason or "its drain was released or expired during the backup"
+        elif progress.drained:
+            reason = describe_maintenance(progress.maintenance_lease)
+        else:
+            reason = explain_skipped_drain(progress.maintenance_lease)
+        self.keeps_serving = True
+        backup.drained = progress.drained
+        backup.drain_reason = reason
+        priority = "at full speed" if progress.drained else f"at low priority while node {backup.node_id} serves"
+        self._runner.add_event(f"the backup continues {priority}: {reason}")
+
     async def renew(self) -> None:
-        """Renew the drain lease, retrying until it expires, so that an election does not waste hours of work.
+        """Renew the backup lease, retrying until it expires, so that an election does not waste hours of work.
 
         Raises:
             LeaseLost: the lease expired or was released.
@@ -154,7 +181,7 @@ class BackupLease:
             try:
                 # Limit each request to a third of the TTL, so that one that hangs leaves time for a retry.
                 async with asyncio.timeout_at(min(requested_s + self._ttl_s / 3, expires_s)):
-                    await self._nodes.renew_lease(self.epoch, self._ttl_s, keep_serving=self.keeps_serving)
+                    await self._nodes.renew_backup_lease(self.epoch, self._ttl_s, keep_serving=self.keeps_serving)
             except LeaseLost:
                 raise
             except (QuiesceError, TimeoutError) as error:

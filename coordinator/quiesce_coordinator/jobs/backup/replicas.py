@@ -11,9 +11,10 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 
 from quiesce import reasons
-from quiesce.errors import ClusterDegraded, QuiesceError, build_lease_in_use_error
+from quiesce.errors import ClusterDegraded, QuiesceError
 from quiesce.text import format_node_ids
 from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, DRAIN_AUTO, DRAIN_NEVER, Drain
+from quiesce.v1.node_pb2 import ReplicaLease
 
 # Lag is compared in steps of this many log entries. Smaller differences are noise, and must not cause the same replica
 # to be chosen every time.
@@ -40,19 +41,8 @@ class ReplicaStatus:
     long_reads: int = 0
     # An earlier backup found that the node differs from the majority, so it does not serve reads.
     diverged: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class CurrentLease:
-    """The lease that the cluster has granted. `expires_ms` is wall-clock time, for use in messages."""
-
-    node_id: int
-    owner: str
-    reason: str
-    expires_ms: int
-    epoch: int
-    # The node is not drained under this lease.
-    keep_serving: bool = False
+    # The node's disk is full, slow or hanging.
+    has_disk_problem: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +52,12 @@ class ClusterSurvey:
     cluster_id: str
     leader_id: int
     replicas: tuple[ReplicaStatus, ...]
-    lease: CurrentLease | None = None
+    backup_lease: ReplicaLease | None = None
+    maintenance_lease: ReplicaLease | None = None
+
+    def is_in_maintenance(self, node_id: int) -> bool:
+        """Return whether an operator has drained this node."""
+        return self.maintenance_lease is not None and self.maintenance_lease.node_id == node_id
 
     @property
     def transient(self) -> bool:
@@ -107,9 +102,26 @@ class ReplicaCandidate:
     eligible: bool
     is_leader: bool
     reason: str
+    # Whether the replica is out of service while it is read, and why or why not.
     drain: bool = True
-    # Why the replica is drained or not. The reason is the same for all candidates.
     drain_reason: str = ""
+    # An operator has drained the replica.
+    in_maintenance: bool = False
+
+    @property
+    def needs_drain(self) -> bool:
+        """Whether the backup must drain the replica itself."""
+        return self.drain and not self.in_maintenance
+
+
+def describe_maintenance(lease: ReplicaLease) -> str:
+    """Return which node an operator has drained and why, for a job's events and its `drain_reason`."""
+    return f"node {lease.node_id} is drained for {lease.owner}: {lease.reason}"
+
+
+def explain_skipped_drain(maintenance_lease: ReplicaLease) -> str:
+    """Return the `drain_reason` of a replica that keeps serving, because an operator has drained another one."""
+    return f"only one node can be drained, and {describe_maintenance(maintenance_lease)}"
 
 
 def choose_replica(survey: ClusterSurvey, criteria: ReplicaCriteria) -> ReplicaCandidate:
@@ -117,7 +129,6 @@ def choose_replica(survey: ClusterSurvey, criteria: ReplicaCriteria) -> ReplicaC
 
     Raises:
         UnknownNode: the requested node is not in the cluster.
-        LeaseInUse: another lease exists.
         ClusterDegraded: no replica can be backed up as requested.
     """
     return rank_candidates(survey, criteria)[0]
@@ -133,18 +144,18 @@ def rank_candidates(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[Re
     If no replica can be drained, or the request forbids draining, the replica keeps serving during the backup. A
     replica that already failed in this job is then eligible again, because it may be the only one left.
 
+    During maintenance, the backup drains no replica. It prefers the replica that the operator has drained.
+
     Raises:
-        UnknownNode, LeaseInUse, ClusterDegraded: see `choose_replica`.
+        UnknownNode, ClusterDegraded: see `choose_replica`.
     """
     node_ids = {replica.node_id for replica in survey.replicas}
     if criteria.node_id and criteria.node_id not in node_ids:
         known_ids = ", ".join(map(str, sorted(node_ids)))
         raise reasons.unknown_node(node_id=criteria.node_id, known=known_ids or "none")
-    if survey.lease is not None:
-        raise build_lease_in_use_error(
-            survey.lease.node_id, survey.lease.owner, survey.lease.reason, survey.lease.expires_ms
-        )
 
+    if survey.maintenance_lease is not None:
+        return _rank_during_maintenance(survey, criteria, survey.maintenance_lease)
     if criteria.drain == DRAIN_NEVER:
         return _rank_without_drain(survey, criteria, "the request does not allow draining")
     try:
@@ -161,7 +172,7 @@ def _rank_for_drain(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[Re
     """Rank the replicas for a backup with a drain. Raises ClusterDegraded if the cluster cannot spare a replica."""
     if down := [replica for replica in survey.replicas if not replica.healthy or replica.diverged]:
         raise ClusterDegraded(detail="; ".join(f"node {replica.node_id} {replica.detail}" for replica in down))
-    exclusions = {replica.node_id: _find_exclusion_reason(replica, criteria) for replica in survey.replicas}
+    exclusions = {replica.node_id: _find_exclusion_reason(survey, replica, criteria) for replica in survey.replicas}
     _require_eligible_replica(exclusions, criteria)
     # One replica is drained, and at least one other must serve in the meantime.
     serving = [replica for replica in survey.replicas if replica.serving]
@@ -171,15 +182,42 @@ def _rank_for_drain(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[Re
 
 
 def _rank_without_drain(survey: ClusterSurvey, criteria: ReplicaCriteria, drain_reason: str) -> list[ReplicaCandidate]:
+    exclusions = _find_exclusions_without_drain(survey, criteria)
+    _require_eligible_replica(exclusions, criteria)
+    return _sort_candidates(survey, criteria, exclusions, drain=False, drain_reason=drain_reason)
+
+
+def _rank_during_maintenance(
+    survey: ClusterSurvey, criteria: ReplicaCriteria, lease: ReplicaLease
+) -> list[ReplicaCandidate]:
+    """Rank the replicas while an operator has drained one of them. Only that replica satisfies DRAIN_ALWAYS."""
+    maintenance = describe_maintenance(lease)
+    exclusions = _find_exclusions_without_drain(survey, criteria)
+    if criteria.drain == DRAIN_ALWAYS:
+        for node_id in exclusions.keys() - {lease.node_id}:
+            exclusions[node_id] = exclusions[node_id] or f"cannot be drained while node {lease.node_id} is drained"
+    _require_eligible_replica(exclusions, criteria)
+
+    drain_reason = explain_skipped_drain(lease)
+    if exclusion := exclusions.get(lease.node_id):
+        drain_reason += f"; node {lease.node_id} {exclusion}"
+    return [
+        replace(candidate, drain=True, drain_reason=maintenance, in_maintenance=True)
+        if candidate.node_id == lease.node_id
+        else candidate
+        for candidate in _sort_candidates(survey, criteria, exclusions, drain=False, drain_reason=drain_reason)
+    ]
+
+
+def _find_exclusions_without_drain(survey: ClusterSurvey, criteria: ReplicaCriteria) -> dict[int, str]:
     retry_criteria = replace(criteria, tried=frozenset())
     exclusions = {}
     for replica in survey.replicas:
         if replica.healthy:
-            exclusions[replica.node_id] = _find_exclusion_reason(replica, retry_criteria)
+            exclusions[replica.node_id] = _find_exclusion_reason(survey, replica, retry_criteria)
         else:
             exclusions[replica.node_id] = replica.detail or "is down"
-    _require_eligible_replica(exclusions, criteria)
-    return _sort_candidates(survey, criteria, exclusions, drain=False, drain_reason=drain_reason)
+    return exclusions
 
 
 def _require_eligible_replica(exclusions: Mapping[int, str], criteria: ReplicaCriteria) -> None:
@@ -197,16 +235,21 @@ def _sort_candidates(
     """
 
     def build_sort_key(replica: ReplicaStatus) -> tuple[int, ...]:
+        in_maintenance = survey.is_in_maintenance(replica.node_id)
+        lag_steps = survey.compute_lag(replica) // LAG_STEP
+        # A node in maintenance has no clients to disturb. After a restart, however, it may be far behind.
+        is_idle = in_maintenance and not lag_steps
         # The most important criterion comes first. Lower is better, and False sorts before True.
         return (
             bool(exclusions[replica.node_id]),
             replica.node_id in criteria.tried,  # this job already failed on it
             replica.node_id in criteria.unreachable,  # it could not reach the repository
-            replica.node_id == survey.leader_id,
+            replica.node_id == survey.leader_id and not in_maintenance,  # a drained leader is about to step down
             replica.node_id in criteria.failed,  # its last backup failed
+            not is_idle,
             -replica.backup_priority,
             replica.long_reads,
-            survey.compute_lag(replica) // LAG_STEP,
+            lag_steps,
             replica.node_id == criteria.last_used,
             replica.node_id,
         )
@@ -224,9 +267,13 @@ def _sort_candidates(
     ]
 
 
-def _find_exclusion_reason(replica: ReplicaStatus, criteria: ReplicaCriteria) -> str:
+def _find_exclusion_reason(survey: ClusterSurvey, replica: ReplicaStatus, criteria: ReplicaCriteria) -> str:
     """Return why a healthy replica cannot be used, or an empty string if it is eligible."""
-    if not replica.serving:
+    if survey.is_in_maintenance(replica.node_id) and not replica.diverged:
+        # The drain hides whether the node would be fit to serve.
+        if replica.has_disk_problem:
+            return "has a full or slow disk"
+    elif not replica.serving:
         return replica.detail or "is not serving clients"
     if criteria.node_id not in (0, replica.node_id):
         return f"is not the requested node {criteria.node_id}"
@@ -241,7 +288,9 @@ def _describe_candidate(
     survey: ClusterSurvey, replica: ReplicaStatus, criteria: ReplicaCriteria, *, drain: bool
 ) -> str:
     """Describe the factors that determined an eligible replica's rank, for the job's events and for previews."""
-    if replica.node_id != survey.leader_id:
+    if survey.is_in_maintenance(replica.node_id):
+        remarks = ["is already drained for maintenance"]
+    elif replica.node_id != survey.leader_id:
         remarks = ["is a follower"]
     elif drain:
         remarks = ["is the leader; leadership would be transferred first"]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 
 from quiesce import reasons
 from quiesce.errors import QuiesceError, RepositoryUnreachable
@@ -28,12 +28,19 @@ from quiesce_core.server.daemon_client import DaemonAdmin
 
 
 async def upload_pages(
-    runner: JobRunner, nodes: DaemonAdmin, repository: RepositoryHandle, writer_id: str, log_index: int, stall_s: float
+    runner: JobRunner,
+    nodes: DaemonAdmin,
+    repository: RepositoryHandle,
+    writer_id: str,
+    log_index: int,
+    stall_s: float,
+    on_report: Callable[[SnapshotProgress], None],
 ) -> tuple[bytes, ReplicaContentId]:
     """Have the chosen replica upload its checkpoint to the repository, and record the statistics in the job.
 
     `writer_id` identifies the writer lease that protects the uploaded packs. `log_index` is the checkpoint's position,
-    which the replica may not have reached yet. `stall_s` is the idle timeout.
+    which the replica may not have reached yet. `stall_s` is the idle timeout. `on_report` receives each report of the
+    replica's worker.
 
     Returns:
         The encoded draft manifest, and the digests to compare with the other replicas.
@@ -53,7 +60,7 @@ async def upload_pages(
         stall_ms=round(stall_s * 1000),
     )
     responses = nodes.take_snapshot(backup.node_id, request, idle_s=stall_s)
-    draft, progress = await _follow_upload(runner, responses, repository.location)
+    draft, progress = await _follow_upload(runner, responses, repository.location, on_report)
 
     manifest = decode_draft(draft)
     backup.data_bytes = manifest.totals.bytes_raw
@@ -80,7 +87,10 @@ async def upload_pages(
 
 
 async def _follow_upload(
-    runner: JobRunner, responses: AsyncIterator[SnapshotProgress], repository_location: str
+    runner: JobRunner,
+    responses: AsyncIterator[SnapshotProgress],
+    repository_location: str,
+    on_report: Callable[[SnapshotProgress], None],
 ) -> tuple[bytes, SnapshotProgress]:
     """Relay a snapshot worker's progress to the job until it finishes. Return the draft manifest and final counters.
 
@@ -102,10 +112,12 @@ async def _follow_upload(
                 raise RepositoryUnreachable(repository=repository_location, detail=detail)
             was_overdue = wait.is_overdue
 
+            if not response.entries_behind:
+                on_report(response)
             draft = response.manifest_draft
             # A stuck or waiting worker keeps reporting, so only a change in the counters is treated as progress.
-            response.ClearField("manifest_draft")
-            response.ClearField("repository_wait")
+            for name in ("manifest_draft", "repository_wait", "drained", "maintenance_lease"):
+                response.ClearField(name)
             if response.entries_behind and not progress.entries_behind:
                 runner.add_event(f"node {node_id} has to apply {response.entries_behind:,} more log entries first")
             if response != progress:

@@ -60,12 +60,12 @@ async def wait_for_job_end(jobs: LeadingJobs, job_id: str) -> Job:
 HOLD = {
     "check": (RepositoryHandle, "check_writable"),
     "choose": (DaemonAdmin, "statuses"),
-    "acquire": (DaemonAdmin, "acquire_lease"),
+    "acquire": (DaemonAdmin, "acquire_backup_lease"),
     "checkpoint": (DaemonAdmin, "checkpoint"),
     "snapshot": (DaemonAdmin, "take_snapshot"),
-    "fence": (DaemonAdmin, "renew_lease"),
+    "fence": (DaemonAdmin, "renew_backup_lease"),
     "publish": (RepositoryHandle, "publish_draft"),
-    "release": (DaemonAdmin, "release_lease"),
+    "release": (DaemonAdmin, "release_backup_lease"),
 }
 
 
@@ -400,6 +400,6 @@ async def test_hanging_release_does_not_abort_the_shutdown(tmp_path: Path) -> No
     cluster = BackupCluster(tmp_path)
     cluster.worker_may_end.clear()
     one, _ = await start_job(cluster, new_repository(tmp_path), "snapshot")
-    cluster.hooks["release_lease"] = hang
+    cluster.hooks["release_backup_lease"] = hang
     await one.stop()
     assert not one.leadership.is_leader

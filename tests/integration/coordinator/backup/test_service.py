@@ -233,7 +233,7 @@ async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluste
 @pytest.mark.parametrize(
     ("call", "error", "raised"),
     [
-        ("acquire_lease", errors.InvalidRequest(detail="x"), errors.InvalidRequest),
+        ("acquire_backup_lease", errors.InvalidRequest(detail="x"), errors.InvalidRequest),
         ("worker", errors.RepositoryFull(repository="r", detail="x"), errors.RepositoryFull),
         ("statuses", errors.WrongCluster(actual="a", expected="b"), reasons.backup_failed),
     ],
@@ -276,7 +276,7 @@ async def test_backup_replaces_a_removed_replica(
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     _, client = running
-    cluster.fail["acquire_lease"] = [reasons.unknown_node(node_id=2, known="1, 3")]
+    cluster.fail["acquire_backup_lease"] = [reasons.unknown_node(node_id=2, known="1, 3")]
     job = await back_up(client)
     assert (job.state, job.backup.node_id) == (jobs_pb2.JOB_STATE_SUCCEEDED, 3)
 
@@ -351,7 +351,9 @@ async def test_serving_replica_replaces_dead_replica(
     assert cluster.calls["checkpoint"] == 2, "each attempt has its own log position"
 
 
-@pytest.mark.parametrize("call", ["check_repository", "acquire_lease", "acquire_lease_answer", "checkpoint"])
+@pytest.mark.parametrize(
+    "call", ["check_repository", "acquire_backup_lease", "acquire_backup_lease_answer", "checkpoint"]
+)
 async def test_replica_that_dies_before_its_checkpoint_is_replaced(
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, call: str
 ) -> None:
@@ -384,11 +386,79 @@ async def test_a_degraded_cluster_is_backed_up_without_draining(
     ]
 
 
+@pytest.mark.parametrize("drain", ["auto", "always", "never"])
+async def test_backup_reads_the_node_in_maintenance_and_leaves_it_drained(
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, drain: str
+) -> None:
+    _, client = running
+    admin = cluster.async_client.admin
+    lease = await admin.acquire_lease(3, "ada", "new disk", 3600)
+    job = await back_up(client, drain=drain)
+    assert (job.backup.node_id, job.backup.drained, cluster.drained) == (3, True, [])
+    assert job.backup.drain_reason == "node 3 is drained for ada: new disk"
+    assert any(event.text == "node 3 stays drained for maintenance" for event in job.events)
+    assert (await admin.status(3)).proto.maintenance_lease == lease.proto
+
+
+@pytest.mark.parametrize(
+    ("node_id", "drained", "reason"),
+    [
+        (2, True, "node 2 is drained for ada: new disk"),
+        (3, False, "only one node can be drained, and node 3 is drained for ada: new disk"),
+    ],
+)
+@pytest.mark.parametrize("moment", ["acquire_backup_lease", "checkpoint", "worker"])
+async def test_backup_continues_when_maintenance_begins(
+    running: tuple[Coordinator, AsyncBackups],
+    cluster: BackupCluster,
+    moment: str,
+    node_id: int,
+    drained: bool,
+    reason: str,
+) -> None:
+    _, client = running
+    admin = cluster.async_client.admin
+    cluster.hooks[moment] = lambda *_: admin.acquire_lease(node_id, "ada", "new disk", 3600)
+    job = await back_up(client)
+    assert (job.attempts, job.backup.node_id, job.backup.drained, job.backup.drain_reason) == (1, 2, drained, reason)
+    assert (await admin.members()).drained_node_id == node_id
+
+
+@pytest.mark.parametrize("is_maintenance", [True, False])
+async def test_backup_continues_when_an_operator_undrains_its_replica(
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, is_maintenance: bool
+) -> None:
+    _, client = running
+    admin = cluster.async_client.admin
+    if is_maintenance:
+        await admin.acquire_lease(2, "ada", "new disk", 3600)
+
+    async def undrain(*_: object) -> None:
+        lease = cluster.replica.state.store.state.leases.draining
+        assert lease is not None
+        await admin.release_lease(lease.epoch)
+
+    cluster.hooks["worker"] = undrain
+    job = await back_up(client)
+    assert (job.attempts, job.backup.node_id, job.backup.drained) == (1, 2, False)
+
+
+async def test_backup_releases_the_lease_of_a_job_that_has_ended(
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
+) -> None:
+    _, client = running
+    cluster.fail["release_backup_lease"] = [errors.InvalidRequest(detail="x")]
+    await back_up(client, lease=3600, node_id=2)
+    assert cluster.lease is not None
+    job = await back_up(client, node_id=2)
+    assert (job.attempts, job.backup.drained, cluster.lease) == (1, True, None)
+
+
 async def test_backup_handles_degradation_seen_only_by_leader(
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     _, client = running
-    cluster.fail["acquire_lease"] = [errors.ClusterDegraded(detail="node 3 is 99999 entries behind")]
+    cluster.fail["acquire_backup_lease"] = [errors.ClusterDegraded(detail="node 3 is 99999 entries behind")]
     job = await back_up(client)
     assert (job.state, job.backup.drained) == (jobs_pb2.JOB_STATE_SUCCEEDED, False)
     assert "99999 entries behind" in job.backup.drain_reason
@@ -431,7 +501,7 @@ async def test_snapshot_under_lost_lease_is_not_published(
     cluster.expire_lease()
     cluster.worker_may_end.set()
     job = await creating
-    assert (job.state, cluster.calls["acquire_lease"]) == (jobs_pb2.JOB_STATE_SUCCEEDED, 2), (
+    assert (job.state, cluster.calls["acquire_backup_lease"]) == (jobs_pb2.JOB_STATE_SUCCEEDED, 2), (
         "the job starts again under a new lease"
     )
     assert [summary.id for summary in await coordinator.snapshots.list()] == [job.snapshot_id]
@@ -453,7 +523,7 @@ async def test_lease_is_recovered_after_lost_drain_response(
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     _, client = running
-    cluster.fail["acquire_lease_answer"] = [errors.OutcomeUnknown(detail="the connection broke")]
+    cluster.fail["acquire_backup_lease_answer"] = [errors.OutcomeUnknown(detail="the connection broke")]
     assert (await back_up(client)).state == jobs_pb2.JOB_STATE_SUCCEEDED
     assert cluster.lease is None
 

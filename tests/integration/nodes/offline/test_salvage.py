@@ -97,9 +97,9 @@ def test_all_of_the_log_is_kept_and_counters_are_past_the_old_ones(old: Path, tm
 
 def test_no_node_is_drained_in_new_cluster(old: Path, tmp_path: Path) -> None:
     state = ReplicatedState(old, 1)
-    assert state.store.state.lease is not None
+    assert state.store.state.leases.maintenance is not None
     state.close()
-    assert salvage_and_open(old, tmp_path / "new").store.state.lease is None
+    assert salvage_and_open(old, tmp_path / "new").store.state.leases.maintenance is None
 
 
 def test_a_write_that_is_sent_again_is_applied_once(tmp_path: Path) -> None:

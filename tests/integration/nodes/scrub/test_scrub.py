@@ -225,7 +225,7 @@ def scrubbed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scrubb
 async def test_scrub_yields_then_finds_damage_and_remembers_it(scrubbed: ScrubbedNode, tmp_path: Path) -> None:
     scrubbed.replica.state.create_checkpoint(tmp_path / "sound")
     scrubbed.change_record()
-    scrubbed.replica.apply_ok(entries.acquire_lease(2))
+    scrubbed.replica.apply_ok(entries.acquire_backup_lease(2))
     async with scrubbed.start() as scrubber:
         deadline_ms = scrubber.get_status().deadline_ms
         scrubbed.now_ms += PERIOD_MS // 2

@@ -23,7 +23,7 @@ from quiesce_node.store import CheckpointReader
 from quiesce_node.store.engine import Engine
 from tests.support.nodes.entries import (
     Replica,
-    acquire_lease,
+    acquire_backup_lease,
     adopt,
     alter,
     change,
@@ -37,7 +37,7 @@ from tests.support.nodes.entries import (
     new_class,
     new_database,
     new_index,
-    release_lease,
+    release_backup_lease,
     renew,
     scan_cluster,
     tick,
@@ -73,7 +73,7 @@ def generate_entries(seed: int) -> list[CommittedEntry]:
         lambda n: write(create_in(3, b"{}"), database="other"),
         lambda n: command(drop_database=databases_pb2.DropDatabaseRequest(name="other")),
         lambda n: new_database("other"),
-        lambda n: acquire_lease(1, ttl_ms=rng.randrange(1, 99)),
+        lambda n: acquire_backup_lease(1, ttl_ms=rng.randrange(1, 99)),
         lambda n: checkpoint_command(rng.randrange(60)),
         lambda n: tick(n * 10),
     )
@@ -239,7 +239,7 @@ def test_checkpoint_is_exactly_at_log_position(tmp_path: Path) -> None:
     taken: list[tuple[int, int]] = []
     replica.state.on_checkpoint = lambda epoch, log_position: taken.append((epoch, log_position.index))
     replica.apply_ok(new_database())
-    [outcome] = replica.apply_ok(acquire_lease(2))
+    [outcome] = replica.apply_ok(acquire_backup_lease(2))
     epoch = outcome.lease.epoch
     entries = [
         entry(3, write(create_in(3, b'{"n":1}'))),
@@ -262,7 +262,7 @@ def test_checkpoint_is_exactly_at_log_position(tmp_path: Path) -> None:
     replica.apply_ok(checkpoint_command(epoch))
     with CheckpointReader(tmp_path / "checkpoints" / str(epoch)) as reader:
         assert reader.applied == (6, 1)
-    replica.apply_ok(release_lease(epoch))
+    replica.apply_ok(release_backup_lease(epoch))
     assert replica.state.checkpoints.list_epochs() == []
 
 
@@ -273,7 +273,7 @@ def test_the_store_is_not_synced_for_the_checkpoint_of_a_backup(
         raise AssertionError("clients would wait for this")
 
     replica = Replica(tmp_path)
-    [outcome] = replica.apply_ok(acquire_lease(1))
+    [outcome] = replica.apply_ok(acquire_backup_lease(1))
     for name in ("create_checkpoint", "flush", "sync"):
         monkeypatch.setattr(Engine, name, stop)
     monkeypatch.setattr(os, "fsync", stop)
@@ -286,35 +286,35 @@ def test_the_store_is_not_synced_for_the_checkpoint_of_a_backup(
 
 def test_other_replicas_take_no_checkpoint(tmp_path: Path) -> None:
     replica = Replica(tmp_path, node_id=1)
-    replica.apply_ok(acquire_lease(2))
+    replica.apply_ok(acquire_backup_lease(2))
     assert replica.apply_ok(checkpoint_command(1))[0].HasField("log_position")
     assert replica.state.checkpoints.list_epochs() == []
 
 
 def test_lease_released_in_checkpoint_entry_leaves_no_checkpoint(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    replica.apply_ok(acquire_lease(1))
-    replica.apply_ok(checkpoint_command(1), release_lease(1))
+    replica.apply_ok(acquire_backup_lease(1))
+    replica.apply_ok(checkpoint_command(1), release_backup_lease(1))
     assert replica.state.checkpoints.list_epochs() == []
 
 
 def test_lease_within_one_batch_of_entries_leaves_no_checkpoint(tmp_path: Path) -> None:
     """This happens on a replica that lags, and when the log is applied again after a power cut."""
     replica = Replica(tmp_path)
-    commands = [acquire_lease(1), checkpoint_command(1), release_lease(1)]
+    commands = [acquire_backup_lease(1), checkpoint_command(1), release_backup_lease(1)]
     replica.state.apply([entry(index, command) for index, command in enumerate(commands, 1)])
     assert replica.state.checkpoints.list_epochs() == []
 
 
 def test_start_removes_checkpoints_of_ended_leases(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    replica.apply_ok(acquire_lease(1, ttl_ms=1000))
+    replica.apply_ok(acquire_backup_lease(1, ttl_ms=1000))
     replica.apply_ok(checkpoint_command(1))
     for name in ("77", ".1.part"):
         (tmp_path / "checkpoints" / name).mkdir()
     replica.reopen()
     assert [path.name for path in (tmp_path / "checkpoints").iterdir()] == ["1"]
-    replica.apply_ok(release_lease(1))
+    replica.apply_ok(release_backup_lease(1))
     assert list((tmp_path / "checkpoints").iterdir()) == []
 
 
@@ -323,7 +323,7 @@ def test_every_voter_keeps_verification_checkpoint_until_lease_ends(tmp_path: Pa
     for replica in replicas:
         replica.apply_ok(adopt(1, 2), change(add=(3, "n:3")))
         replica.apply_ok(new_database())
-        replica.apply_ok(acquire_lease(2))
+        replica.apply_ok(acquire_backup_lease(2))
         # The lease's epoch is 3, the index of the entry that granted it.
         (outcome,) = replica.apply_ok(checkpoint_command(3, verify=True))
         assert outcome.log_position.index == 4
@@ -338,18 +338,18 @@ def test_every_voter_keeps_verification_checkpoint_until_lease_ends(tmp_path: Pa
         replica.apply_ok(renew(3, 60_000))
         replica.reopen()
         assert replica.state.checkpoints.list_epochs() == [3]
-        replica.apply_ok(release_lease(3))
+        replica.apply_ok(release_backup_lease(3))
         assert replica.state.checkpoints.list_epochs() == []
 
 
 def test_full_node_skips_verification_checkpoint_but_not_its_own(tmp_path: Path) -> None:
     replica = Replica(tmp_path, node_id=1)
     replica.state.may_verify = lambda: False
-    replica.apply_ok(acquire_lease(2))
+    replica.apply_ok(acquire_backup_lease(2))
     replica.apply_ok(checkpoint_command(1, verify=True))
     assert replica.state.checkpoints.list_epochs() == []
-    replica.apply_ok(release_lease(1))
-    replica.apply_ok(acquire_lease(1))
+    replica.apply_ok(release_backup_lease(1))
+    replica.apply_ok(acquire_backup_lease(1))
     replica.apply_ok(checkpoint_command(4, verify=True))
     assert replica.state.checkpoints.list_epochs() == [4]
 
@@ -359,7 +359,7 @@ def test_full_node_skips_verification_checkpoint_but_not_its_own(tmp_path: Path)
 
 def test_install_replaces_everything(tmp_path: Path) -> None:
     leader = Replica(tmp_path / "leader")
-    leader.apply_ok(new_database(), alter(new_class("Person"), new_index("Person", "name")), acquire_lease(1))
+    leader.apply_ok(new_database(), alter(new_class("Person"), new_index("Person", "name")), acquire_backup_lease(1))
     leader.write(create("Person", name="Ada"))
     follower = Replica(tmp_path / "follower", node_id=2)
     follower.apply_ok(new_database("stale"))
@@ -370,7 +370,7 @@ def test_install_replaces_everything(tmp_path: Path) -> None:
     old = follower.state.store.open_view()
     follower.state.install_checkpoint(tmp_path / "sent")
     assert follower.state.applied == (2, 1)
-    assert told == [leader.state.store.state.lease]
+    assert told == [leader.state.store.state.leases]
     # An open view keeps reading the old store, whose directory is removed when the view closes.
     assert [database.name for database in old.list_databases()] == ["stale"]
     old.close()

@@ -29,6 +29,7 @@ from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.snapshot.checksums import digest_definitions
 from quiesce_core.snapshot.manifest import ManifestPosition, decode_manifest
 from quiesce_node.store import Store
+from quiesce_node.store.metadata import Leases
 from quiesce_node.worker.orders import WorkerOrder
 from quiesce_node.worker.process import WorkerProgram, run_worker
 from quiesce_node.worker.runner import SNAPSHOT, VERIFICATION, CheckpointDigests, CheckpointWorkers
@@ -267,7 +268,7 @@ def build_workers(checkpoint: Path) -> CheckpointWorkers:
         node_id=2,
         cluster_id="c1",
         data=Mock(find_checkpoint=lambda _: (checkpoint, ManifestPosition(3, 1000, 5, 7))),
-        get_lease=lambda: ReplicaLease(node_id=2, epoch=7),
+        get_leases=lambda: Leases(backup=ReplicaLease(node_id=2, epoch=7)),
         is_disk_full=lambda: False,
         has_clients=lambda: False,
         on_damage=Mock(),

@@ -134,7 +134,7 @@ def test_nodes_headline() -> None:
     assert build_nodes_headline(whole).parts == ("None. All 3 nodes are serving clients.",)
     lease = ReplicaLease(node_id=2, owner="backup b", reason="snapshot s", expires_ms=NOW + 5)
     drained = build_nodes_headline(
-        [make_node(1), make_node(2, ServingState.SERVING_STATE_DRAINED, lease=lease), make_node(3)]
+        [make_node(1), make_node(2, ServingState.SERVING_STATE_DRAINED, backup_lease=lease), make_node(3)]
     )
     text = "Node 2 is drained: snapshot s"
     assert (drained.level, drained.parts) == (

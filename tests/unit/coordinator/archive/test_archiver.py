@@ -443,9 +443,9 @@ async def test_idle_cluster_gives_a_file_only_for_a_snapshot(cluster: LoggingClu
             cluster.advance()
         await running.wait_for(lambda: getattr(running.reports[-1].progress, "complete_ms", 0) == cluster.time_ms)
         assert cluster.archive.find_last_number() == number
-        epoch = cluster.advance(entries.acquire_lease(1)).lease.epoch
+        epoch = cluster.advance(entries.acquire_backup_lease(1)).lease.epoch
         cluster.advance(entries.checkpoint_command(epoch))
-        cluster.advance(entries.release_lease(epoch))
+        cluster.advance(entries.release_backup_lease(epoch))
         await running.wait_for(lambda: cluster.archive.find_last_number() != number)
     assert cluster.archive.find_last_number() == number + 1
     assert (len(describe_archive(cluster.archive).spans[0].checkpoints), cluster.read_archived()) == (1, [])

@@ -9,10 +9,10 @@ import pytest
 from quiesce import reasons
 from quiesce.errors import ClusterDegraded, ErrorKind, LeaseInUse
 from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, DRAIN_NEVER
+from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce_coordinator.jobs.backup.replicas import (
     LAG_STEP,
     ClusterSurvey,
-    CurrentLease,
     ReplicaCriteria,
     ReplicaStatus,
     choose_replica,
@@ -28,6 +28,39 @@ def cluster(**changes: dict[str, object]) -> ClusterSurvey:
         replica = ReplicaStatus(node_id, healthy=True, serving=True, match_index=10_000)
         replicas.append(replace(replica, **changes.get(f"n{node_id}", {})))  # type: ignore[arg-type]
     return ClusterSurvey("c", 1, tuple(replicas))
+
+
+def in_maintenance(node_id: int, **changes: object) -> ClusterSurvey:
+    """Return the same cluster, in which an operator has drained a node. `changes` overrides fields of that node."""
+    survey = cluster(**{f"n{node_id}": {"serving": False, **changes}})
+    return replace(survey, maintenance_lease=ReplicaLease(node_id=node_id, owner="ada", reason="new disk"))
+
+
+@pytest.mark.parametrize(
+    ("survey", "arguments", "chosen"),
+    [
+        (in_maintenance(3), {}, 3),
+        (in_maintenance(1), {}, 1),
+        (in_maintenance(3), {"drain": DRAIN_ALWAYS}, 3),
+        (in_maintenance(3), {"drain": DRAIN_NEVER}, 3),
+        (in_maintenance(3), {"node_id": 2}, 2),
+        (in_maintenance(3), {"tried": {3}}, 2),
+        (in_maintenance(3), {"unreachable": {3}}, 2),
+        (in_maintenance(3, nobackup=True), {}, 2),
+        (in_maintenance(3, nobackup=True), {"node_id": 3}, 3),
+        (in_maintenance(3, healthy=False), {"wait_for_spare": True}, 2),
+        (in_maintenance(3, diverged=True), {}, 2),
+        (in_maintenance(3, has_disk_problem=True), {}, 2),
+        (in_maintenance(3, match_index=0), {}, 2),
+    ],
+)
+def test_backup_prefers_the_node_in_maintenance_and_drains_none(
+    survey: ClusterSurvey, arguments: dict[str, object], chosen: int
+) -> None:
+    replica = choose_replica(survey, ReplicaCriteria(**arguments))  # type: ignore[arg-type]
+    assert (replica.node_id, replica.needs_drain) == (chosen, False)
+    assert replica.drain == survey.is_in_maintenance(chosen)
+    assert "is drained for ada: new disk" in replica.drain_reason
 
 
 @pytest.mark.parametrize(
@@ -93,7 +126,7 @@ def test_chooses_best_replica(survey: ClusterSurvey, arguments: dict[str, object
             ClusterDegraded,
             "only node serving",
         ),
-        (replace(cluster(), lease=CurrentLease(2, "backup x", "snapshot y", 0, 7)), {}, LeaseInUse, "backup x"),
+        (in_maintenance(3, healthy=False), {}, ClusterDegraded, "node 2 cannot be drained while node 3 is drained"),
     ],
 )
 def test_choice_fails_without_eligible_replica(

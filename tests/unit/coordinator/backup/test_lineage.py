@@ -135,7 +135,7 @@ async def test_a_refused_job_fails_before_it_drains_a_replica(tmp_path: Path) ->
     finally:
         await coordinator.stop()
     assert is_error(build_job_error(runner.job), reasons.lineage_conflict)
-    assert not cluster.calls["acquire_lease"]
+    assert not cluster.calls["acquire_backup_lease"]
 
 
 async def test_retention_deletes_what_was_handed_over_and_nothing_later(tmp_path: Path) -> None:

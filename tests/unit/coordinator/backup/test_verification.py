@@ -200,7 +200,7 @@ class NodesWithChecksums:
 async def cluster(tmp_path: Path) -> BackupCluster:
     """Node 2 has the lease, and all nodes have a checkpoint."""
     cluster = BackupCluster(tmp_path)
-    lease = await cluster.async_client.admin.acquire_lease(2, "owner", "reason", 60)
+    lease = await cluster.async_client.admin.acquire_backup_lease(2, "owner", "reason", 60)
     await cluster.async_client.admin.checkpoint(lease.epoch, verify=True)
     return cluster
 

@@ -190,10 +190,20 @@ def test_first_certificate_to_expire_in_the_chain_is_reported(
 
 
 def test_drain_of_a_backup_is_no_condition_for_six_hours() -> None:
-    lease = ReplicaLease(node_id=1, soft=True, acquired_ms=NOW_MS)
-    status = {"serving": SERVING_STATE_DRAINED, "lease": lease}
+    lease = ReplicaLease(node_id=1, acquired_ms=NOW_MS)
+    status = {"serving": SERVING_STATE_DRAINED, "backup_lease": lease}
     assert not find_problems(status | {"log_time_ms": NOW_MS + 5 * HOUR_MS})
     assert [*find_problems(status | {"log_time_ms": NOW_MS + 7 * HOUR_MS})] == [ConditionKind.NODE_NOT_SERVING]
+
+
+def test_maintenance_is_a_condition_also_during_a_backup() -> None:
+    status = {
+        "serving": SERVING_STATE_DRAINED,
+        "maintenance_lease": ReplicaLease(node_id=1, owner="ada", reason="new disk", acquired_ms=NOW_MS),
+        "backup_lease": ReplicaLease(node_id=1, keep_serving=True),
+        "log_time_ms": NOW_MS,
+    }
+    assert find_problems(status)[ConditionKind.NODE_NOT_SERVING].detail == "ada: new disk"
 
 
 @pytest.mark.parametrize(

@@ -240,10 +240,10 @@ async def test_full_disk_refuses_growth_first_and_backups_last(free: int) -> Non
         await proposals.propose(timeout_s=1, create_database={"name": "shop"})
     # A login starts with this check, so it must still pass.
     proposals.check_accepts_writes()
-    for command in ("drop_database", "release_lease", "advance_clock", "change_membership"):
+    for command in ("drop_database", "release_backup_lease", "advance_clock", "change_membership"):
         await proposals.propose(timeout_s=1, **{command: {}})
     system = {"create_database": {"name": "system"}, "alter_schema": {"database": "system"}}
-    for command, request in {"open_session": {}, "acquire_lease": {}, "checkpoint": {}, **system}.items():
+    for command, request in {"open_session": {}, "acquire_backup_lease": {}, "checkpoint": {}, **system}.items():
         with raises_error(reasons.disk_full) if free < RESERVE // 8 else contextlib.nullcontext():
             await proposals.propose(timeout_s=1, **{command: request})
     with raises_error(reasons.disk_full) if free < RESERVE // 8 else contextlib.nullcontext():

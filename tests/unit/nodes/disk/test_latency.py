@@ -13,6 +13,7 @@ from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce_node.disk.latency import DiskLatencyMonitor
 from quiesce_node.raft.peers import DiskState
 from quiesce_node.raft.timing import OperationTimer
+from quiesce_node.store.metadata import Leases
 from tests.support.nodes.scripted_consensus import ScriptedConsensus
 from tests.support.virtual_time import in_virtual_time
 
@@ -28,7 +29,7 @@ class MonitoredNode(ScriptedConsensus):
         self.fsync_timer = OperationTimer(asyncio.get_running_loop().time)
         self.transfers: list[object] = []
         self.state_transfers = SimpleNamespace(pacer=SimpleNamespace(list_transfers=lambda: self.transfers))
-        self.lease: ReplicaLease | None = None
+        self.leases = Leases()
         self.obstacle = ""
         stand_in: Any = self
         self.monitor = DiskLatencyMonitor(
@@ -103,6 +104,6 @@ async def test_slow_leader_finishes_its_state_transfer() -> None:
 @in_virtual_time
 async def test_node_that_a_backup_slows_refuses_no_read() -> None:
     node = MonitoredNode(700, 1, 1)
-    node.lease = ReplicaLease(node_id=1, soft=True)
+    node.leases = Leases(backup=ReplicaLease(node_id=1))
     await node.run_for(60)
     assert not node.obstacle

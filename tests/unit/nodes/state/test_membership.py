@@ -145,10 +145,10 @@ def test_the_lease_of_a_removed_node_ends_with_it(three: Replica) -> None:
     three.apply_ok(change(remove=3))
     assert told == []
     three.apply_ok(change(remove=2))
-    assert told == [None]
-    assert three.state.store.state.lease is None
+    assert told == [(None, None)]
+    assert three.state.store.state.leases.maintenance is None
     three.reopen()
-    assert three.state.store.state.lease is None
+    assert three.state.store.state.leases.maintenance is None
 
 
 @pytest.mark.parametrize("node_id", [3, 4, 9])

@@ -32,6 +32,7 @@ from quiesce_cli.terminal.options import (
 )
 from quiesce_cli.terminal.output import Column, Output, pass_output
 from quiesce_coordinator.health.state import get_cluster_levels
+from quiesce_core.base.leases import find_drain_lease
 from quiesce_node.levels import describe_level, explain_blocked_level
 
 _node_id_argument = click.argument("node_id", shell_complete=complete_nodes, type=click.IntRange(min=1))
@@ -88,19 +89,20 @@ def list_nodes(output: Output, cluster: str) -> None:
 def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) -> Iterator[str]:
     """Yield the messages printed below the node table.
 
-    They explain why the cluster's feature level cannot be raised, which nodes hold a drain lease (for example for
-    a backup), and which nodes have problems. `statuses` pairs each member with its status or the request's error.
+    They explain why the cluster's feature level cannot be raised, which nodes are drained or being backed up, and
+    which nodes have problems. `statuses` pairs each member with its status or the request's error.
     """
     level, supported = get_cluster_levels(statuses)
     if reason := explain_blocked_level(level, supported, [member.node_id for member, _ in statuses]):
         yield reason
 
     reachable_statuses = [status for _, status in statuses if isinstance(status, NodeStatus)]
-    # Several nodes report the same drain lease, so deduplicate by its epoch.
-    leases = {status.lease.epoch: status.lease for status in reachable_statuses if status.HasField("lease")}
-    for lease in leases.values():
-        state = "is serving, and holds a checkpoint for" if lease.keep_serving else "is drained for"
-        yield f"Node {lease.node_id} {state} {lease.owner}: {lease.reason}"
+    # Every node reports the cluster's leases, but a lagging node may report leases that have ended.
+    newest = max(reachable_statuses, key=lambda status: status.applied_index, default=NodeStatus())
+    for lease in (newest.maintenance_lease, newest.backup_lease):
+        if lease.node_id:
+            state = "holds a checkpoint for" if lease.keep_serving else "is drained for"
+            yield f"Node {lease.node_id} {state} {lease.owner}: {lease.reason}"
 
     for member, status in statuses:
         if isinstance(status, QuiesceError) and is_error(status, reasons.node_repairing):
@@ -165,7 +167,8 @@ def drain_node(output: Output, node_id: int, ttl_ms: int, reason: str, cluster: 
 
     $ quiesce nodes drain 2 --for 10m --reason "new disk"
 
-    A drained node does not serve clients, but it still replicates writes and counts towards the quorum.
+    A drained node does not serve clients, but it still replicates writes and counts towards the quorum. Backups
+    continue. If a backup has drained another node, that node returns to service.
     """
     owner = f"{get_os_user_name()}@{socket.gethostname()}"
     lease = connect_cluster(cluster).admin.acquire_lease(node_id, owner, reason, ttl_ms / 1000).proto
@@ -184,9 +187,11 @@ def undrain_node(output: Output, node_id: int, cluster: str) -> None:
     """Return a drained node to service.
 
     $ quiesce nodes undrain 2
+
+    A backup that is reading the node continues at low priority.
     """
     client = connect_cluster(cluster)
-    lease = _find_drain_lease(client, node_id)
+    lease = _fetch_drain_lease(client, node_id)
     if lease is None:
         output.print_result({"node_id": node_id, "epoch": None}, f"Node {node_id} is not drained.")
     else:
@@ -194,14 +199,12 @@ def undrain_node(output: Output, node_id: int, cluster: str) -> None:
         output.print_result({"node_id": node_id, "epoch": lease.epoch}, f"Node {node_id} is returning to service.")
 
 
-def _find_drain_lease(client: Client, node_id: int) -> ReplicaLease | None:
+def _fetch_drain_lease(client: Client, node_id: int) -> ReplicaLease | None:
     """Return the lease under which a node is drained, or None. Uses the leader's status, which is the most recent."""
     client.admin.members()
     for _, status in to_status_protos(client.admin.statuses()):
         if isinstance(status, NodeStatus) and status.role == NodeRole.NODE_ROLE_LEADER:
-            lease = status.lease
-            is_drained = status.HasField("lease") and lease.node_id == node_id and not lease.keep_serving
-            return lease if is_drained else None
+            return find_drain_lease(status, node_id)
     raise InvalidRequest(detail=f"cannot undrain node {node_id} while the cluster has no leader. Try again later")
 
 

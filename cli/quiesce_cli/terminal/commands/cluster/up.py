@@ -39,6 +39,7 @@ from quiesce_cli.terminal.formatting import get_os_user_name
 from quiesce_cli.terminal.options import DIRECTORY, FIRST_PORT, NEW_REPOSITORY, count_option, resolve_addresses
 from quiesce_cli.terminal.output import Output
 from quiesce_cli.terminal.supervisor import COORDINATOR, Supervisor
+from quiesce_core.base.leases import find_drain_lease
 from quiesce_core.base.network import list_listener_hosts
 from quiesce_core.base.paths import parse_named_repositories
 from quiesce_core.server.access import hash_token
@@ -422,7 +423,8 @@ async def _wait_for_nodes(layout: ClusterLayout) -> int:
 def _is_node_ready(status: NodeStatus) -> bool:
     # A drained replica counts as ready. Either a lease from before the restart will expire, or the replica has
     # diverged and needs the running cluster for its repair.
-    is_drained = status.HasField("lease") or status.serving == ServingState.SERVING_STATE_DRAINED
+    has_lease = find_drain_lease(status, status.node_id) is not None
+    is_drained = has_lease or status.serving == ServingState.SERVING_STATE_DRAINED
     return status.serving == ServingState.SERVING_STATE_SERVING or is_drained
 
 
