@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from quiesce.contexts import Contexts, get_contexts_path
+from quiesce.contexts import Contexts, get_contexts_path, read_contexts
 from quiesce_core.base.durable_files import write_user_file
 
 
@@ -19,3 +19,15 @@ def write_contexts(contexts: Contexts) -> None:
     """
     content = msgspec.json.format(msgspec.json.encode(contexts), indent=2) + b"\n"
     write_user_file(get_contexts_path(), content, secret=True, replace=True)
+
+
+def store_token(context_name: str, token: str, cluster_id: str = "") -> None:
+    """Save a user's token in a context, which then stops using the CA's key. Raises FileUnusable."""
+    contexts = read_contexts()
+    context = contexts.contexts[context_name]
+    # Never overwrite a stored id: commands must still detect that a different cluster now uses these addresses.
+    stored_cluster_id = context.cluster_id or cluster_id
+    contexts.contexts[context_name] = msgspec.structs.replace(
+        context, token=token, uses_ca_key=False, cluster_id=stored_cluster_id
+    )
+    write_contexts(contexts)

@@ -106,6 +106,7 @@ class ClusterPlan:
         standby: whether the cluster follows the archive after the restore.
         standby_heartbeat: the value of the coordinator setting `standby_heartbeat`.
         helm_values: the operator's own Helm chart values, as YAML.
+        first_admin_token_hash: the hash of the first administrator's token. Empty if the cluster is restored.
     """
 
     name: str
@@ -118,6 +119,7 @@ class ClusterPlan:
     standby: bool = False
     standby_heartbeat: str = ""
     helm_values: str = ""
+    first_admin_token_hash: str = ""
 
     @property
     def node_addresses(self) -> str:
@@ -176,6 +178,8 @@ def _format_node_config(plan: ClusterPlan, host: Host) -> str:
         "members": format_members({member.node_id: member.node_address for member in plan.hosts}),
         "repository": plan.repositories[DEFAULT_REPOSITORY],
     }
+    if plan.first_admin_token_hash:
+        first_start["first_admin_token_hash"] = plan.first_admin_token_hash
     if plan.await_restore:
         first_start["await_restore"] = True
     if plan.staging:

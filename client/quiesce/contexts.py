@@ -27,8 +27,11 @@ class ClusterContext(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cluster_id: str = ""
     # The path to the cluster's CA certificate, or empty if the cluster does not use TLS.
     ca: str = ""
-    # The token from `quiesce users login`.
+    # A user's token, for example from `quiesce users login`.
     token: str = ""
+    # Whether commands authenticate with the CA's key, which is stored next to `ca`, because the cluster has no user for
+    # this context yet. `quiesce init --from-kit` sets this, and saving a token ends it. Applications never use the key.
+    uses_ca_key: bool = False
 
     @property
     def is_insecure(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -67,6 +68,8 @@ class NodeConfig:
     staging: bool
     # The repository in which a new node looks for snapshots of its cluster. Empty to skip the check.
     repository: str
+    # Empty if a new cluster starts without users.
+    first_admin_token_hash: str
     # None disables TLS and user accounts.
     certificates: Path | None
     # None falls back to the environment variable QUIESCE_KEY_FILE.
@@ -129,6 +132,14 @@ def _parse_join_addresses(key: str, value: object) -> tuple[str, ...]:
 def _parse_cluster_name(key: str, value: object) -> str:
     name = parse_text(key, value)
     return parse_cluster_name(key, name) if name else ""
+
+
+def _parse_token_hash(key: str, value: object) -> str:
+    token_hash = parse_text(key, value).lower()
+    if token_hash and re.fullmatch(r"[0-9a-f]{64}", token_hash) is None:
+        # The message omits the value, which may be the token itself.
+        raise InvalidConfiguration(detail=f"{key}: the value must be a SHA-256 hash, as 64 hexadecimal digits")
+    return token_hash
 
 
 def _parse_backup_priority(key: str, value: object) -> int | None:
@@ -210,6 +221,12 @@ KEYS = (
         "Repository to check when the node starts without data. If it contains snapshots of this cluster, wait for "
         "`quiesce restore` instead of creating an empty cluster.",
         "ADDRESS", rare=True,
+    ),
+    ConfigKey(
+        "first_admin_token_hash", _parse_token_hash, "",
+        "SHA-256 hash of a token. A new cluster creates the user `first-admin` with this token, only once. A restored "
+        "cluster ignores this setting.",
+        "HASH", rare=True,
     ),
     *SECURITY_KEYS,
     *LOG_KEYS,

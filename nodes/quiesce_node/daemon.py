@@ -61,6 +61,7 @@ from quiesce_core.server.shares import Pool
 from quiesce_node.api.audit import AuditService
 from quiesce_node.api.changes import ChangeLogTrimmer, ChangesService
 from quiesce_node.api.databases import DatabasesService
+from quiesce_node.api.first_admin import create_first_admin
 from quiesce_node.api.node import NodeService, build_node_metrics
 from quiesce_node.api.records import RecordsService
 from quiesce_node.api.users import UsersService, UserTokens
@@ -635,7 +636,7 @@ class RunningNode:
         databases = DatabasesService(calls, reads, proposals, scheduler)
         databases_pb2_grpc.add_DatabasesServicer_to_server(databases, clients)
         database_recovery_pb2_grpc.add_DatabaseRecoveryServicer_to_server(databases, clients)
-        self._tokens = UserTokens(reads, self._state)
+        self._tokens = UserTokens(reads, self._state, self._config.first_admin_token_hash)
         users = UsersService(calls, self._tokens, proposals, self._state)
         users_pb2_grpc.add_UsersServicer_to_server(users, clients)
         audit = AuditService(calls, reads, proposals)
@@ -743,6 +744,7 @@ class RunningNode:
             self._index_builder.run(),
             self._tokens.confirm_periodically(),
             self._forward_audit_entries(),
+            self._create_first_admin(),
             self._become_voter(),
             warn_while_leaderless(
                 lambda: self._consensus.get_status().leader_id,
@@ -758,6 +760,12 @@ class RunningNode:
             return
         async with DaemonClient(self._list_client_addresses()) as client:
             await self._server.authorizer.audit.run(client.admin.append_audit_entries)
+
+    async def _create_first_admin(self) -> None:
+        if token_hash := self._config.first_admin_token_hash:
+            await create_first_admin(token_hash, self._consensus, self._state, self._proposals)
+        # Wait forever, because the node stops when any background task returns.
+        await asyncio.Event().wait()
 
     async def _become_voter(self) -> None:
         if self._config.promote:

@@ -16,7 +16,7 @@ import click
 from click.core import ParameterSource
 from click.shell_completion import CompletionItem
 
-from quiesce.contexts import ClusterContext, read_contexts
+from quiesce.contexts import ClusterContext, find_context_by_address, read_contexts
 from quiesce.text import parse_duration_ms, parse_rate_bytes, parse_retention_ms
 from quiesce_cli.terminal.output import FORMATS, Output
 from quiesce_core.base.advanced_option import HELP_ALL_KEY
@@ -196,6 +196,7 @@ _CONTEXT_KEY = "quiesce.context"
 _EXPLICIT_ADDRESS_KEY = "quiesce.given."
 _ADDRESS_SOURCE_KEY = "quiesce.source."
 _NO_ADDRESS_KEY = "quiesce.unused"
+_PREFERS_CA_KEY = "quiesce.prefers_ca_key"
 
 
 def resolve_addresses(ctx: click.Context, option_name: str) -> str:
@@ -226,7 +227,38 @@ def find_credentials(addresses: str, ctx: click.Context | None = None) -> Creden
     """Return the credentials that a command (default: the running one) uses for `addresses`. Raises FileUnusable."""
     from quiesce_core.server.daemon_certificate import find_command_credentials
 
+    ctx = ctx or click.get_current_context(silent=True)
+    if named_context := find_key_holder_context(addresses, ctx):
+        from quiesce_cli.key_holder import build_key_holder_credentials
+
+        return build_key_holder_credentials(*named_context)
     return find_command_credentials(addresses, get_selected_context(ctx))
+
+
+def prefer_ca_key() -> None:
+    """Make the running command authenticate with the key of its context's CA, if that key is on this machine."""
+    click.get_current_context().meta[_PREFERS_CA_KEY] = True
+
+
+def find_key_holder_context(addresses: str, ctx: click.Context | None) -> tuple[str, ClusterContext] | None:
+    """Return the name and context whose CA key a command uses for `addresses`, or None if it has other credentials."""
+    from quiesce.rpc.credentials import CA_VARIABLE, TOKEN_VARIABLE
+    from quiesce_core.server.daemon_certificate import CERTIFICATES_VARIABLE
+
+    if any(os.environ.get(name) for name in (CERTIFICATES_VARIABLE, CA_VARIABLE, TOKEN_VARIABLE)):
+        return None
+    named_context = find_context_by_address(addresses, get_selected_context(ctx))
+    if named_context is None:
+        return None
+    _, context = named_context
+    if context.uses_ca_key:
+        return named_context
+    if ctx is None or _PREFERS_CA_KEY not in ctx.meta:
+        return None
+
+    from quiesce_cli.key_holder import has_ca_key
+
+    return named_context if has_ca_key(context) else None
 
 
 def add_source_cluster_option(function: Decorated) -> Decorated:

@@ -13,6 +13,7 @@ import asyncio
 import contextvars
 import hashlib
 import inspect
+import secrets
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
@@ -109,6 +110,12 @@ ROLE_RIGHTS: Mapping[Role.ValueType, Rights] = {
     ROLE_PURGER: frozenset({RIGHT_PURGE}),
     ROLE_AUDITOR: frozenset({RIGHT_AUDIT}),
 }
+# The user whose token `quiesce init` saves for a new cluster.
+FIRST_ADMIN = "first-admin"
+# The roles of the administrators that `quiesce init` and `quiesce restore` set up: every right of the public protocol.
+SETUP_ADMIN_ROLES = (ROLE_ADMIN, ROLE_PURGER)
+# The caller's name when a command authenticates with the certificate authority's key.
+KEY_HOLDER = "key-holder"
 # Users who are restricted to specific databases cannot use these rights. The cluster runs only one backup, drain lease
 # and restore drill at a time, and fair shares cannot protect them from a caller who may cancel any backup or delete any
 # policy. The audit log mentions all databases and users, and its hash chain could not be verified if it were filtered.
@@ -130,7 +137,7 @@ _UNPRIVILEGED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE}
 _REPAIR_RIGHTS = {RIGHT_CONNECT, RIGHT_MONITOR, RIGHT_MEMBERS}
 _TOKEN_CACHE_SIZE = 1_000
 # Bounds how long a signed token keeps working after its certificate authority is removed. The token's own expiry is
-# not enough, because `quiesce init` issues one that is valid for a year.
+# not enough, because the signer chooses it.
 _TOKEN_CACHE_TTL_S = 10.0
 # How often to recheck the rights of callers with open streams.
 REAUTHORIZE_INTERVAL_S = 5.0
@@ -296,6 +303,20 @@ def require_right(required_right: Right.ValueType) -> None:
         caller.require_right(required_right)
 
 
+def read_bearer_token(context: Context) -> str:
+    """Return the token in a call's metadata. Raises NotAuthenticated if there is none, or its scheme is wrong."""
+    value = dict(context.invocation_metadata() or ()).get(AUTHORIZATION)
+    if not isinstance(value, str) or value.strip() in ("", BEARER.strip()):
+        raise NotAuthenticated(detail="no token was provided")
+    if not value.startswith(BEARER):
+        # The message omits the value, which is probably a valid token.
+        raise NotAuthenticated(
+            detail=f"the `{AUTHORIZATION}` header does not start with `{BEARER.strip()}`. "
+            f"Send it as `{AUTHORIZATION}: {BEARER}TOKEN`"
+        )
+    return value.removeprefix(BEARER)
+
+
 class _VerifiedToken(NamedTuple):
     caller: Caller
     # When the token must be verified again, in Unix seconds.
@@ -349,10 +370,7 @@ class Authorizer:
             NotAuthenticated: the token is missing or invalid.
             QuiesceError: this server cannot check tokens right now, but another node may be able to.
         """
-        token = dict(context.invocation_metadata() or ()).get(AUTHORIZATION)
-        if not isinstance(token, str) or not token.startswith(BEARER):
-            raise NotAuthenticated(detail="no token was provided")
-        token = token.removeprefix(BEARER)
+        token = read_bearer_token(context)
         # Daemons send JSON Web Tokens, which consist of three dot-separated parts.
         if token.count(".") == 2:
             return self._authenticate_daemon(token)
@@ -613,6 +631,11 @@ class MethodAccess:
             result=entry.result,
             subject=dict(entry.subject),
         )
+
+
+def generate_token() -> str:
+    """Return a new random token for a user. It contains no dots, which tells it apart from a daemon's token."""
+    return secrets.token_urlsafe(32)
 
 
 def hash_token(token: str) -> str:

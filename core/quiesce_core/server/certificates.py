@@ -32,7 +32,13 @@ from quiesce.rpc.tls import DNS_NAME, read_file
 from quiesce_core.base.durable_files import build_write_error, fsync, write_user_file
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 from quiesce_core.server.expiry import CertificateExpiry
-from quiesce_core.server.signed_tokens import compute_expiry, get_common_name, get_dns_names, get_ip_addresses
+from quiesce_core.server.signed_tokens import (
+    compute_expiry,
+    get_common_name,
+    get_dns_names,
+    get_ip_addresses,
+    sign_token_with_key,
+)
 
 _AUTHORITY_KEY = "ca.key"
 # The new CA key during a rotation. The file exists only until `add_authority` finishes.
@@ -299,7 +305,31 @@ def issue_certificate(
             detail=f"`{name}` is not a valid name. Use only lower-case letters, digits and hyphens, as in node-1"
         )
     all_hosts = (DNS_NAME, *_LOOPBACK_HOSTS, *_read_previous_hosts(directory), *hosts)
-    alternative_names = dict.fromkeys(map(_parse_host, all_hosts))
+    certificate, key = _create_certificate(authority_directory, name, days, all_hosts)
+
+    write_user_file(directory / AUTHORITY, read_file(authority_directory / AUTHORITY), replace=True)
+    write_user_file(directory / KEY, _encode_private_key(key), secret=True, replace=True)
+    write_user_file(directory / CERTIFICATE, certificate.public_bytes(serialization.Encoding.PEM), replace=True)
+    return read_certificate_info(directory / CERTIFICATE)
+
+
+def sign_token_with_authority(authority_directory: Path, name: str) -> str:
+    """Return a token with a daemon's rights that lasts a few minutes, for a caller who holds the CA's key.
+
+    The certificate that signs the token is never stored, so no credential is left behind.
+
+    Raises:
+        FileUnusable: the authority cannot be read or has expired.
+    """
+    certificate, key = _create_certificate(authority_directory, name, days=1, hosts=[DNS_NAME])
+    return sign_token_with_key(certificate, key)
+
+
+def _create_certificate(
+    authority_directory: Path, name: str, days: int, hosts: Iterable[str]
+) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+    """Generate a key, and a certificate for it. See `issue_certificate` for the arguments and errors."""
+    alternative_names = dict.fromkeys(map(_parse_host, hosts))
 
     authority_key, issuer, _ = _read_authorities(authority_directory)
     now = datetime.now(UTC)
@@ -322,11 +352,7 @@ def issue_certificate(
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key()), critical=False)
         .sign(authority_key, hashes.SHA256())
     )
-
-    write_user_file(directory / AUTHORITY, read_file(authority_directory / AUTHORITY), replace=True)
-    write_user_file(directory / KEY, _encode_private_key(key), secret=True, replace=True)
-    write_user_file(directory / CERTIFICATE, certificate.public_bytes(serialization.Encoding.PEM), replace=True)
-    return read_certificate_info(directory / CERTIFICATE)
+    return certificate, key
 
 
 def _read_previous_hosts(directory: Path) -> tuple[str, ...]:

@@ -49,6 +49,11 @@ def sign_token(certificate_path: Path, key_path: Path, ttl_s: int = _TOKEN_TTL_S
     return _sign_claims(certificate_path, key_path, claims)
 
 
+def sign_token_with_key(certificate: x509.Certificate, private_key: Any) -> str:
+    """Return a short-lived token like `sign_token`, for a certificate and key that exist only in memory."""
+    return _encode_claims(certificate, private_key, {"exp": int(time.time()) + _TOKEN_TTL_S})
+
+
 def sign_statement(certificate_path: Path, key_path: Path, statement: str) -> str:
     """Sign a string. The result is safe to publish: without `exp` it is not a valid token. Raises FileUnusable."""
     return _sign_claims(certificate_path, key_path, {"statement": statement})
@@ -73,6 +78,10 @@ def _sign_claims(certificate_path: Path, key_path: Path, claims: dict[str, Any])
         ) from None
     if private_key.public_key() != certificate.public_key():
         raise FileUnusable(file=certificate_path, detail=f"it does not match the key {key_path}")
+    return _encode_claims(certificate, private_key, claims)
+
+
+def _encode_claims(certificate: x509.Certificate, private_key: Any, claims: dict[str, Any]) -> str:
     chain = [base64.b64encode(certificate.public_bytes(Encoding.DER)).decode()]
     return jwt.encode(claims, private_key, algorithm=_select_jwt_algorithm(private_key), headers={"x5c": chain})
 
@@ -115,14 +124,6 @@ def _verify_claims(token: str, authorities: bytes, *, required: str) -> _Verifie
 def read_token_user(token: str) -> str:
     """Return a token's `on_behalf_of` user. The token must already have passed `verify_token`."""
     return str(jwt.decode(token, options={"verify_signature": False}).get("sub", ""))
-
-
-def read_token_expiry_ms(token: str) -> int:
-    """Return a signed token's expiry in Unix milliseconds, without verifying it. Return 0 for a user's token."""
-    try:
-        return int(jwt.decode(token, options={"verify_signature": False})["exp"]) * 1000
-    except (jwt.PyJWTError, KeyError, TypeError, ValueError):
-        return 0
 
 
 def compute_authority_fingerprints(authorities: bytes) -> list[str]:

@@ -13,7 +13,6 @@ import base64
 import math
 import os
 import re
-import secrets
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -32,7 +31,7 @@ from quiesce.text import clock_ms
 from quiesce.v1 import records_pb2, users_pb2, users_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_USERS
 from quiesce.v1.users_pb2 import Token, TokenInfo, User
-from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller, hash_token
+from quiesce_core.server.access import CALLER, FIRST_ADMIN, KEY_HOLDER, ROLE_RIGHTS, Caller, generate_token, hash_token
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context, get_forwarded_host, get_peer_host
 from quiesce_core.server.log_in_delays import LogInDelays, LogInSource
@@ -46,8 +45,8 @@ Result = TypeVar("Result")
 
 _USER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,99}")
 # The names in Quiesce's own certificates are reserved, because the audit log, the history and sessions identify
-# callers by name alone.
-_DAEMON_NAME_PATTERN = re.compile(r"(node|coordinator)(-\d+)?|daemon|first-admin", re.IGNORECASE)
+# callers by name alone. Only the cluster itself creates the first administrator.
+_RESERVED_NAME_PATTERN = re.compile(rf"(node|coordinator)(-\d+)?|daemon|{KEY_HOLDER}|{FIRST_ADMIN}", re.IGNORECASE)
 _PASSWORD_CHARACTERS = range(8, 1_001)
 _DESCRIPTION_CHARACTERS = 200
 # The public id of a token is a prefix of its hash, with this length.
@@ -70,9 +69,10 @@ _TOKEN_CONFIRM_INTERVAL_S = 2.0
 class UserTokens:
     """Resolves tokens to users for the server's `Authorizer`, using an in-memory index of the replicated accounts."""
 
-    def __init__(self, reads: ViewProvider, state: ReplicatedState) -> None:
+    def __init__(self, reads: ViewProvider, state: ReplicatedState, first_admin_token_hash: str = "") -> None:
         self._reads = reads
         self._state = state
+        self._first_admin_token_hash = first_admin_token_hash
         # The accounts from which `_tokens` was built.
         self._cached_accounts: Mapping[str, Account] = {}
         # Maps a token hash to its caller and its expiry time in milliseconds (0 if it never expires).
@@ -103,6 +103,9 @@ class UserTokens:
             except QuiesceError:
                 # Do not reject the token, because another node may accept it.
                 raise NoLeader from None
+            if hash_token(token) == self._first_admin_token_hash and not self._state.store.state.is_first_admin_closed:
+                # The cluster has just started, and its leader is about to create this user. Let the client retry.
+                raise NoLeader
             caller = self._look_up_token(token)
         if caller is None:
             raise NotAuthenticated(detail="the token is unknown, revoked or expired, or its user is locked")
@@ -193,8 +196,8 @@ class UsersService(users_pb2_grpc.UsersServicer):
                 detail=f"`{request.name}` is not a valid user name. Use 1 to 100 letters, digits or the characters "
                 "`._-@`, starting with a letter or digit"
             )
-        if _DAEMON_NAME_PATTERN.fullmatch(request.name):
-            raise InvalidRequest(detail=f"the name `{request.name}` is reserved for daemons. Choose a different name")
+        if _RESERVED_NAME_PATTERN.fullmatch(request.name):
+            raise InvalidRequest(detail=f"the name `{request.name}` is reserved by Quiesce. Choose a different name")
         user = User(name=request.name, roles=request.roles, databases=request.databases, created_ms=clock_ms())
         _validate_user(user)
         password_hash = await self._hasher.validate_and_hash(request.password, context) if request.password else ""
@@ -319,7 +322,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
         For a login, `verified_account` is the account as it was when its password was verified. The login fails if
         the password has changed since, so that the old password cannot yield a token after the change.
         """
-        token = secrets.token_urlsafe(32)
+        token = generate_token()
         now_ms = clock_ms()
         info = TokenInfo(
             id=hash_token(token),

@@ -311,6 +311,11 @@ def _change_account(working: WorkingState, request: ChangeAccount, log_index: in
     current_version = 0 if current_account is None else current_account.version
     if request.expected_version != current_version:
         raise reasons.user_changed(user=name)
+    if request.is_first_admin:
+        # The proposer checks this too, but a new leader may not have applied the earlier creation yet.
+        if working.state.is_first_admin_closed:
+            raise reasons.user_changed(user=name)
+        working.close_first_admin()
     if current_account is None and len(working.state.accounts) >= USERS:
         raise InvalidRequest(detail=f"the cluster has reached the limit of {USERS} users. Delete unused users first")
     if request.delete:

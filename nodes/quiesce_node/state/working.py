@@ -144,6 +144,11 @@ class WorkingState:
             accounts[name] = account
         self.state = replace(self.state, accounts=MappingProxyType(accounts))
 
+    def close_first_admin(self) -> None:
+        """Record that the cluster must never again create the administrator from a node's configuration."""
+        self.pending.put(META, keys.FIRST_ADMIN_CLOSED, b"\x01")
+        self.state = replace(self.state, is_first_admin_closed=True)
+
     def set_audit(self, audit: AuditState) -> None:
         """Set the audit log state, which records where each chain begins and ends."""
         self.pending.put(META, keys.AUDIT, audit.SerializeToString(deterministic=True))

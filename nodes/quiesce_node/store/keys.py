@@ -41,6 +41,7 @@ AUDIT = b"audit"
 DIVERGED = b"diverged"
 CHANGE_LOG = b"log-of-changes"
 REPLICATION = b"replication"
+FIRST_ADMIN_CLOSED = b"first-admin-closed"
 
 # Index, term, and the number of applied commands of the next entry. The last is 0 unless that entry is partly applied.
 APPLIED_VALUE = struct.Struct(">QQI")

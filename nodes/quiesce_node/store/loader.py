@@ -298,6 +298,8 @@ class StoreLoader:
         batch[keys.APPLIED] = keys.APPLIED_VALUE.pack(index, term, 0)
         highest_database_id = max(self._databases, default=0)
         batch[keys.NEXT_DATABASE] = max(highest_database_id + 1, self._next_database).to_bytes(4, "big")
+        # The nodes may still have the configuration of the original cluster, whose first administrator was revoked.
+        batch[keys.FIRST_ADMIN_CLOSED] = b"\x01"
         batch[keys.FORMAT] = STORE_FORMAT
         self._store.commit(batch, replace(self._store.state, applied=(index, term)))
 

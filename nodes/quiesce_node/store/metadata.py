@@ -67,6 +67,8 @@ class StoreState(Struct, frozen=True):
     databases: Mapping[str, CompiledSchema] = field(default_factory=lambda: MappingProxyType({}))
     # The users by name.
     accounts: Mapping[str, Account] = field(default_factory=lambda: MappingProxyType({}))
+    # True once the first administrator was created, and in every restored store. It never becomes false again.
+    is_first_admin_closed: bool = False
     # Where each chain of the audit log begins and ends.
     audit: AuditState = field(default_factory=AuditState)
     next_database: int = 1
@@ -160,6 +162,7 @@ def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Databas
             membership=Membership.FromString(membership) if membership else None,
             level=level,
             accounts=MappingProxyType({account.user.name: account for account in accounts}),
+            is_first_admin_closed=engine.get(META, keys.FIRST_ADMIN_CLOSED) is not None,
             audit=AuditState.FromString(engine.get(META, keys.AUDIT) or b""),
             next_database=int.from_bytes(engine.get(META, keys.NEXT_DATABASE) or b"\x01", "big"),
             diverged=DivergedNodes.FromString(engine.get(META, keys.DIVERGED) or b""),

@@ -178,10 +178,6 @@ def key_leaked(reader: ProductionReader) -> None:
         follow_up_to("QUIESCE_KEY_FILE=new.key")
         for host in site.hosts.values():
             shutil.copy(site.operator / "new.key", host.config / "repository.key")
-        follow_up_to("certs rotate")
-        (site.operator / "password").write_text("correct horse battery")
-        reader.run("quiesce users create ada --role admin --password-file password")
-        reader.run("quiesce users login ada --password-file password")
         follow_up_to("certs issue")
         distribute_authority()
         follow_up_to("--finish")

@@ -127,7 +127,7 @@ def test_staging_shares_data_but_no_credentials(production: Production) -> None:
     production.deploy("staging")
     production.run(*shlex.split(restore)[1:])
     production.wait_for_coordinator()
-    assert production.run_json("users")["users"] == []
+    assert [user["name"] for user in production.run_json("users")["users"]] == ["restore-admin"]
     production.run("users", "create", "application", "--role", "reader", "--no-password")
     user_token = production.run("users", "tokens", "create", "application").strip()
     contexts = json.loads((production.operator / "quiesce" / "contexts.json").read_text())["contexts"]

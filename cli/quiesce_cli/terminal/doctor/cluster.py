@@ -5,16 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from quiesce import __version__
-from quiesce.rpc.credentials import Credentials
-from quiesce.text import format_duration, format_protection, format_time
+from quiesce.text import format_duration, format_protection
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.conditions_pb2 import HealthReport
 from quiesce_cli.terminal.doctor import Diagnosis
 from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity, Topic
 from quiesce_coordinator.health.rules import find_conditions
 from quiesce_coordinator.health.state import HealthState
-from quiesce_core.server.expiry import EXPIRY_WARNING_MS
-from quiesce_core.server.signed_tokens import read_token_expiry_ms
 
 # Small clock corrections leave log time slightly ahead, which is not worth a warning.
 _MAX_LOG_TIME_AHEAD_MS = 60_000
@@ -91,11 +88,11 @@ def _condition_to_diagnosis(topic: Topic, condition: Condition) -> Diagnosis:
     return Diagnosis(topic, condition.severity, text, remedy, condition.kind, condition.subject)
 
 
-def diagnose_own_machine(report: HealthReport, state: HealthState, credentials: Credentials) -> Iterator[Diagnosis]:
+def diagnose_own_machine(report: HealthReport, state: HealthState) -> Iterator[Diagnosis]:
     """Yield the problems that the coordinator's health `report` does not cover.
 
     These are clock skew and unreachable nodes as seen from this machine, a version mismatch between this command and
-    the nodes, an expiring token, and log timestamps that are ahead of the nodes' clocks. `state` contains the node
+    the nodes, and log timestamps that are ahead of the nodes' clocks. `state` contains the node
     statuses that this command fetched directly.
     """
     # Evaluate the health rules on this machine's view, and keep only what the coordinator did not report.
@@ -115,18 +112,6 @@ def diagnose_own_machine(report: HealthReport, state: HealthState, credentials: 
             Severity.WARNING,
             f"This command is version {__version__}, but the nodes run {max(versions)}",
             "Use the same version as the nodes, because they reject requests that they do not recognize.",
-        )
-
-    # Only signed tokens contain an expiry time, so `expires_ms` is 0 for a user's token. It is also 0 with a daemon
-    # certificate, where the credential is a function that signs new tokens.
-    token = credentials["token"]
-    expires_ms = read_token_expiry_ms(token) if isinstance(token, str) else 0
-    if 0 < expires_ms < state.now_ms + EXPIRY_WARNING_MS:
-        yield Diagnosis(
-            "this machine",
-            Severity.WARNING,
-            f"Your access token is only valid until {format_time(expires_ms)}",
-            "Create an administrator account and log in with it. See docs/guide/security.md",
         )
 
     # Log time, the timestamp on Raft entries, follows the majority's clocks but never goes back. The health report

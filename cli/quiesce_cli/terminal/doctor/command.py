@@ -16,7 +16,7 @@ from quiesce_cli.terminal.doctor import Diagnosis, run_checks
 from quiesce_cli.terminal.doctor.cluster import diagnose_cluster, diagnose_own_machine
 from quiesce_cli.terminal.doctor.host import HOST_CHECKS, HostedDaemon, read_daemon_config
 from quiesce_cli.terminal.doctor.status import read_health
-from quiesce_cli.terminal.options import cluster_option, coordinator_option, find_credentials
+from quiesce_cli.terminal.options import cluster_option, coordinator_option
 from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_coordinator.health.conditions import ConditionKind, Severity
 from quiesce_coordinator.health.state import HealthState
@@ -108,7 +108,7 @@ def run_all_checks(config_files: Sequence[Path], cluster: str, coordinator: str)
     # Node configurations contain no coordinator addresses. If only nodes run here, the coordinator may simply be at
     # another address, so failing to reach it is only a warning.
     hosts_only_nodes = bool(daemons) and all(daemon.node_id for daemon in daemons)
-    for finding in (*diagnose_cluster(report), *diagnose_own_machine(report, state, find_credentials(cluster))):
+    for finding in (*diagnose_cluster(report), *diagnose_own_machine(report, state)):
         if finding.kind == ConditionKind.NO_COORDINATOR and hosts_only_nodes and not report.coordinators:
             text = f"No coordinator is reachable at {coordinator}, so backups were not checked"
             remedy = "If the coordinator runs on another machine, specify its address with --coordinator."

@@ -404,6 +404,9 @@ def test_loaded_store_equals_applied_store(people: Replica, tmp_path: Path) -> N
     old.pop(PAGES)
     # Snapshots do not contain the highest versions.
     old[META] = [row for row in old[META] if not row[0].startswith(keys.HIGHEST_VERSION_PREFIX)]
+    # A restored cluster never creates the first administrator, even if its nodes have the original configuration.
+    assert loaded.state.store.state.is_first_admin_closed
+    new[META] = [row for row in new[META] if row[0] != keys.FIRST_ADMIN_CLOSED]
     assert new == old
     assert loaded.write(create("Person", name="next", city="next")).write.written[0].position == 2500
     assert loaded.apply_refused(write(create("Person", name="0", city="elsewhere", x=1)))[0] == "DUPLICATE_KEY"

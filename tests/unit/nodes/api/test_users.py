@@ -86,6 +86,19 @@ def test_accounts_survive_a_restart_and_a_deleted_one_does_not_return(tmp_path: 
     assert list(again.state.store.state.accounts) == ["bob"]
 
 
+def test_first_admin_is_created_only_once(tmp_path: Path) -> None:
+    """A leader with the original configuration may propose the creation again, at any time."""
+    creation = command(change_account={"account": Account(user=User(name="first-admin")), "is_first_admin": True})
+    replica = Replica(tmp_path)
+    replica.apply_ok(creation)
+    replica.apply_ok(change("first-admin", replica.state.store.state.accounts["first-admin"].version, delete=True))
+    assert replica.apply_refused(creation)[0] == "USER_CHANGED"
+    replica.state.close()
+    restarted = Replica(tmp_path)
+    assert restarted.apply_refused(creation)[0] == "USER_CHANGED"
+    assert not restarted.state.store.state.accounts
+
+
 class FakeLeader:
     """The calls and the proposals of a node that leads."""
 
@@ -282,7 +295,7 @@ def test_limited_administrator_reaches_nothing_beyond_its_own_permissions(
         asyncio.run(try_all())
 
 
-@pytest.mark.parametrize("name", ["coordinator", "Coordinator-2", "node-1", "daemon", "first-admin"])
+@pytest.mark.parametrize("name", ["coordinator", "Coordinator-2", "node-1", "daemon", "first-admin", "key-holder"])
 async def test_user_cannot_have_the_name_of_a_daemon(name: str) -> None:
     leader: Any = AccountsInMemory()
     with pytest.raises(InvalidRequest, match="reserved"):

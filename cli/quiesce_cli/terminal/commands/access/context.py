@@ -99,20 +99,26 @@ def add_context(output: Output, name: str, cluster: str, coordinator: str, ca: P
     # Tokens are only sent over TLS, so a context without a CA does not keep its token.
     token = previous.token if previous and ca else ""
     credentials = Credentials(ca=ca or "", token=token, insecure=insecure)
+    uses_ca_key = False
+    if previous and previous.uses_ca_key and previous.ca == str(ca):
+        from quiesce_cli.key_holder import build_key_holder_credentials
+
+        uses_ca_key = True
+        credentials = build_key_holder_credentials(name, previous)
     # The check above allows omitting both options only for a cluster on this machine. Try its default credentials.
     is_local_without_options = not (ca or insecure)
     # The id is empty if the request fails. The context is saved anyway.
     cluster_id = fetch_cluster_id(cluster, find_credentials(cluster) if is_local_without_options else credentials)
 
     verb = "changed" if name in contexts.contexts else "added"
-    contexts.contexts[name] = ClusterContext(cluster, coordinator, cluster_id, str(ca or ""), token)
+    contexts.contexts[name] = ClusterContext(cluster, coordinator, cluster_id, str(ca or ""), token, uses_ca_key)
     contexts.current = contexts.current or name
     write_contexts(contexts)
 
     text = f"Context `{name}` {verb}."
     if contexts.current == name:
         text += " It is the current context."
-    if ca is not None and not token:
+    if ca is not None and not (token or uses_ca_key):
         output.print_message("To get a token, log in: quiesce users login")
     elif token and not cluster_id:
         output.print_message(

@@ -5,17 +5,16 @@ from __future__ import annotations
 from typing import TextIO
 
 import click
-import msgspec
 
 from quiesce import reasons
 from quiesce.client import Client
-from quiesce.contexts import ClusterContext, find_context_by_address, read_contexts
+from quiesce.contexts import ClusterContext, find_context_by_address
 from quiesce.errors import NotAuthenticated, suppress_errors
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import format_time
 from quiesce.v1.access_pb2 import Role
 from quiesce.v1.users_pb2 import TokenInfo, User
-from quiesce_cli.context_file import write_contexts
+from quiesce_cli.context_file import store_token
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.commands.access.audit import show_audit_log
@@ -244,7 +243,7 @@ def login(output: Output, user: str | None, password_file: TextIO | None, cluste
     name, _ = _find_tls_context(cluster)
     token = connect_cluster(cluster, _PASSWORD_TIMEOUT_S).users.log_in(user, read_password(password_file)).proto
     with _connect_with_token(cluster, token.token) as client:
-        _store_token(name, token.token, client.admin.members().cluster_id)
+        store_token(name, token.token, client.admin.members().cluster_id)
     output.print_result(
         {"user": user, "context": name, "info": token.info},
         f"Logged in as `{user}` until {format_time(token.info.expires_ms)}. The token is saved in context `{name}`.",
@@ -261,13 +260,14 @@ def logout(output: Output, cluster: str) -> None:
     """
     name, context = _find_tls_context(cluster)
     if context.token:
-        # The token may already be expired or revoked. The token created by `quiesce init` belongs to no user.
+        # The token may already be expired or revoked.
         with (
             _connect_with_token(cluster, context.token) as client,
             suppress_errors(NotAuthenticated, reasons.unknown_token, reasons.unknown_user),
         ):
             client.users.revoke_tokens()
-        _store_token(name, "")
+    if context.token or context.uses_ca_key:
+        store_token(name, "")
     output.print_result({"context": name}, f"Logged out of context `{name}`.")
 
 
@@ -284,12 +284,3 @@ def _find_tls_context(cluster: str) -> tuple[str, ClusterContext]:
             "See `quiesce context add --help`."
         )
     return named_context
-
-
-def _store_token(context_name: str, token: str, cluster_id: str = "") -> None:
-    contexts = read_contexts()
-    context = contexts.contexts[context_name]
-    # Never overwrite a stored id: commands must still detect that a different cluster now uses these addresses.
-    stored_cluster_id = context.cluster_id or cluster_id
-    contexts.contexts[context_name] = msgspec.structs.replace(context, token=token, cluster_id=stored_cluster_id)
-    write_contexts(contexts)

@@ -49,6 +49,7 @@ from quiesce.v1.node_pb2 import (
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce.v1.snapshots_pb2 import SnapshotDetails
 from quiesce_cli.terminal.clients import DaemonStartWait, connect_cluster, connect_coordinator
+from quiesce_cli.terminal.commands.access.restore_admin import log_in_after_restore
 from quiesce_cli.terminal.completion import complete_snapshots
 from quiesce_cli.terminal.formatting import RepositoryWaitPrinter, format_snapshot_protection, show_restore_progress
 from quiesce_cli.terminal.options import (
@@ -65,6 +66,7 @@ from quiesce_cli.terminal.options import (
     find_credentials,
     key_file_option,
     names_option,
+    prefer_ca_key,
     refuse_unused_key_file,
     require_repository_address,
     skip_address_resolution,
@@ -238,6 +240,9 @@ def restore_snapshot(
     To restore into a directory on this machine, specify --data and --repository, then start the cluster with
     `quiesce up`. If you use --data without --repository, SNAPSHOT must be a file written by `quiesce snapshots save`.
 
+    Waiting nodes have no users, so the command authenticates with the ca.key that `quiesce init` left next to your
+    context's CA certificate, or with QUIESCE_CERTIFICATES.
+
     To resume an interrupted restore, run the same command again.
     """
     if standby and not targets:
@@ -279,6 +284,8 @@ def restore_snapshot(
         source = replace(source, repository=build_past_address(address, bucket_time) if bucket_time else address)
         _restore_from_address(output, source, local, options)
     else:
+        # Waiting nodes have no users, so they cannot check the token in the context.
+        prefer_ca_key()
         wait = DaemonStartWait(output, wait_ms)
         nodes = _parse_member_options(members) if members else _fetch_waiting_members(cluster, wait)
         _restore_into_waiting_nodes(output, source, nodes, options, wait)
@@ -669,6 +676,9 @@ def _restore_into_waiting_nodes(
             "Make sure that the staging cluster does not trust the original cluster's authority."
         )
     lines.append(f"Protection of the repository: {format_snapshot_protection(details.summary)}.")
+    # A standby that replicates the primary's users cannot have a user of its own.
+    if not options.dry_run and not (options.standby and plan.with_users):
+        lines += log_in_after_restore(output, ",".join(addresses))
     output.print_result(summary.to_json(), "\n".join(lines), members=members, protection=details.summary.protection)
 
 

@@ -13,7 +13,6 @@ import math
 import os
 import shlex
 import shutil
-import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -34,11 +33,10 @@ from quiesce.errors import (
     UnknownSnapshot,
     is_error,
 )
-from quiesce.text import DAY_MS, clock_ms, format_protection, format_time
+from quiesce.text import clock_ms, format_protection, format_time
 from quiesce_cli.context_file import write_contexts
 from quiesce_cli.helm_release import SECRETS_FILE, VALUES_FILE, check_buckets, read_helm_values, write_release_files
 from quiesce_cli.host_directories import (
-    CERTIFICATE_DAYS,
     CERTIFICATES_DIRECTORY,
     ClusterPlan,
     Host,
@@ -69,16 +67,14 @@ from quiesce_core.repository.maintenance.recovery_kit import (
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.storage.protection import PLAIN_VARIABLE, Protection
-from quiesce_core.server.certificates import create_authority, issue_certificate
-from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
-from quiesce_core.server.signed_tokens import sign_token
+from quiesce_core.server.access import FIRST_ADMIN, generate_token, hash_token
+from quiesce_core.server.certificates import create_authority
+from quiesce_core.server.daemon_certificate import AUTHORITY
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.lineage import Lineage, select_cluster_snapshots
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 
 _UNFINISHED_MARKER = "init.unfinished"
-# The name under which the initial admin token appears in the audit log.
-_FIRST_ADMIN = "first-admin"
 # The name of production's repository in a staging cluster.
 _SOURCE_REPOSITORY = "source"
 
@@ -214,7 +210,7 @@ def init_cluster(
     $ quiesce init shop --host a --host b --host c --repository s3://backups
 
     NAME is the cluster name. Use three or five hosts. The command also creates the encrypted repositories, the
-    certificate authority, the recovery kit, and a context with full access to the cluster.
+    certificate authority, the recovery kit, and a context with the token of the user `first-admin`.
 
     To rebuild a cluster after losing all of its hosts, use --from-kit, and specify only the settings that differ from
     the kit. If a repository was lost too, use --repository or --repositories to specify where to recreate it.
@@ -289,6 +285,8 @@ def init_cluster(
             _create_repositories(prepared, addresses, new_keys, lock_days or 0, compression or DEFAULT_COMPRESSION)
 
         unique_keys = list(dict.fromkeys(key for key in prepared.keys if key))
+        # A restored cluster has the users of its backup. `quiesce restore` saves a token once that cluster runs.
+        admin_token = generate_token() if hosts and kit is None else ""
         plan = ClusterPlan(
             name=name,
             hosts=hosts,
@@ -300,6 +298,7 @@ def init_cluster(
             standby=standby,
             standby_heartbeat=standby_heartbeat,
             helm_values=helm_values,
+            first_admin_token_hash=hash_token(admin_token) if admin_token else "",
         )
         authority = directory / CERTIFICATES_DIRECTORY
         if own_kit is None:
@@ -319,7 +318,7 @@ def init_cluster(
         # Write the kit late, because a retry never deletes it: it may be the operator's only copy.
         write_kit(directory / DEFAULT_KIT_FILE, new_kit, clock_ms())
         if hosts:
-            prepared.warnings += _write_admin_context(context_name, authority, plan)
+            prepared.warnings += _write_admin_context(context_name, authority, plan, admin_token)
         (directory / _UNFINISHED_MARKER).unlink()
         fsync(directory)
     except OSError as error:
@@ -635,15 +634,16 @@ def _write_cluster_files(
         write_release_files(directory, plan, source_repository, source_cluster)
 
 
-def _write_admin_context(name: str, authority: Path, plan: ClusterPlan) -> list[str]:
-    """Save and select a context for the first administrator. Return a warning if it replaced a different context."""
+def _write_admin_context(name: str, authority: Path, plan: ClusterPlan, token: str) -> list[str]:
+    """Save and select a context, which uses the CA's key if `token` is empty. Return a warning if it replaced one."""
     contexts = read_contexts()
     previous = contexts.contexts.get(name)
     contexts.contexts[name] = ClusterContext(
         plan.node_addresses,
         plan.coordinator_addresses,
         ca=str(authority / AUTHORITY),
-        token=_sign_admin_token(authority),
+        token=token,
+        uses_ca_key=not token,
     )
     contexts.current = name
     write_contexts(contexts)
@@ -655,18 +655,6 @@ def _write_admin_context(name: str, authority: Path, plan: ClusterPlan) -> list[
         "(see `quiesce context add --help`)."
     )
     return [warning]
-
-
-def _sign_admin_token(authority: Path) -> str:
-    """Return a token with all rights. It is not tied to a user, so it works while the cluster awaits a restore."""
-    # Discard the signing key, because it would also grant access to the internal ports.
-    with tempfile.TemporaryDirectory(dir=authority) as temp_name:
-        directory = Path(temp_name)
-        issue_certificate(authority, _FIRST_ADMIN, directory, days=CERTIFICATE_DAYS)
-        token = sign_token(directory / CERTIFICATE, directory / KEY, CERTIFICATE_DAYS * DAY_MS // 1000)
-    # Make the deletion durable, so that the key cannot reappear after a power failure.
-    fsync(authority)
-    return token
 
 
 def _format_next_command(plan: ClusterPlan, prepared: PreparedRepositories) -> str:
@@ -700,7 +688,11 @@ def _format_next_steps(
     """Format the summary, followed by the numbered steps that the operator must take to start the cluster."""
     lines = [*report, f"Alarms: {plan.alarms.describe()}.", f"Cluster {plan.name} is prepared in {directory}."]
     if plan.hosts:
-        lines.append(f"The current context is now `{context}`. Its token grants all rights.")
+        if plan.await_restore:
+            access = f"Until it has a user's token, it authenticates with {directory / CERTIFICATES_DIRECTORY}/ca.key."
+        else:
+            access = f"It has the token of the user `{FIRST_ADMIN}`."
+        lines.append(f"The current context is now `{context}`. {access}")
     lines += ["", f"1. Store {directory / DEFAULT_KIT_FILE} off-site. {KIT_SECRECY}"]
     if plan.hosts:
         lines += _format_host_steps(plan)

@@ -15,7 +15,6 @@ import contextlib
 import os
 import secrets
 import signal
-from collections.abc import Sequence
 from pathlib import Path
 
 import click
@@ -29,10 +28,9 @@ from quiesce.client.admin import to_status_protos
 from quiesce.contexts import LOCAL, ClusterContext, find_context_by_address, read_contexts
 from quiesce.errors import InvalidConfiguration, QuiesceError, is_error
 from quiesce.rpc.conversion import to_protos
-from quiesce.text import format_amount
-from quiesce.v1.access_pb2 import ROLE_ADMIN
+from quiesce.text import clock_ms, format_amount
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
-from quiesce.v1.users_pb2 import User
+from quiesce_cli.administrators import choose_admin_name, is_token_usable
 from quiesce_cli.context_file import write_contexts
 from quiesce_cli.terminal.child_command import QUIESCE_COMMAND
 from quiesce_cli.terminal.formatting import get_os_user_name
@@ -42,7 +40,6 @@ from quiesce_cli.terminal.supervisor import COORDINATOR, Supervisor
 from quiesce_core.base.leases import find_drain_lease
 from quiesce_core.base.network import list_listener_hosts
 from quiesce_core.base.paths import parse_named_repositories
-from quiesce_core.server.access import hash_token
 from quiesce_core.server.daemon_certificate import AUTHORITY, allow_plain_text, get_daemon_credentials, use_certificates
 from quiesce_core.server.server import open_listening_socket
 from quiesce_node.offline.cluster_layout import (
@@ -285,13 +282,10 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
         async with _connect_nodes(layout, READY_TIMEOUT_S) as client:
             users = to_protos(await client.users.list())
             token = previous.token if previous is not None else ""
-            token_ids = tuple(info.id for user in users if not user.locked for info in user.tokens)
-            # A token's id is a prefix of its hash.
-            can_reuse_token = hash_token(token).startswith(token_ids)
-            if not can_reuse_token:
+            if not is_token_usable(token, users, clock_ms()):
                 # A restored cluster may have no user who can log in. Creating an admin is no privilege escalation,
                 # because the caller already holds the certificate authority's key, which grants all rights.
-                admin_name = _choose_admin_name(users)
+                admin_name = choose_admin_name(_ADMIN_USER, users)
                 if all(user.name != admin_name for user in users):
                     access |= {"user": admin_name, "password": secrets.token_urlsafe(12)}
                     await client.users.create(admin_name, password=access["password"], roles=["admin"])
@@ -303,17 +297,6 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
         contexts.contexts[name] = context
         write_contexts(contexts)
     return access
-
-
-def _choose_admin_name(users: Sequence[User]) -> str:
-    """Return the first of `admin`, `admin-2` and so on that is either free or an administrator of all databases."""
-    unsuitable_names = {user.name for user in users if user.locked or user.databases or ROLE_ADMIN not in user.roles}
-    name = _ADMIN_USER
-    number = 1
-    while name in unsuitable_names:
-        number += 1
-        name = f"{_ADMIN_USER}-{number}"
-    return name
 
 
 def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], *, is_new: bool) -> str:
