@@ -211,6 +211,7 @@ class ArchiveStatus(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     SUCCESSOR_ID_FIELD_NUMBER: _builtins.int
+    PROTECTED_SINCE_MS_FIELD_NUMBER: _builtins.int
     policy: _builtins.str
     repository: _builtins.str
     lag_ms: _builtins.int
@@ -220,6 +221,10 @@ class ArchiveStatus(_message.Message):
     """The snapshot from which the end of the window is restored. It selects this timeline if there are several."""
     successor_id: _builtins.str
     """The standby that replaced this cluster, if any. The window ends at the takeover, even if the archive continues."""
+    protected_since_ms: _builtins.int
+    """The time of the policy's oldest snapshot from which the archive is unbroken up to its end. It is 0 until continuous
+    backup protects new writes. Earlier periods may depend on snapshots that the policy does not keep.
+    """
     @_builtins.property
     def archived(self) -> _changes_pb2.ChangePosition:
         """The repository contains all changes up to this position, apart from gaps. Unset if there is no change file yet."""
@@ -266,10 +271,11 @@ class ArchiveStatus(_message.Message):
         cluster_id: _builtins.str = ...,
         snapshot_id: _builtins.str = ...,
         successor_id: _builtins.str = ...,
+        protected_since_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "restorable", b"restorable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "cluster_id", b"cluster_id", "copies", b"copies", "earlier", b"earlier", "histograms", b"histograms", "lag_ms", b"lag_ms", "periods", b"periods", "policy", b"policy", "repository", b"repository", "restorable", b"restorable", "snapshot_id", b"snapshot_id", "snapshots_ms", b"snapshots_ms", "successor_id", b"successor_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "cluster_id", b"cluster_id", "copies", b"copies", "earlier", b"earlier", "histograms", b"histograms", "lag_ms", b"lag_ms", "periods", b"periods", "policy", b"policy", "protected_since_ms", b"protected_since_ms", "repository", b"repository", "restorable", b"restorable", "snapshot_id", b"snapshot_id", "snapshots_ms", b"snapshots_ms", "successor_id", b"successor_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

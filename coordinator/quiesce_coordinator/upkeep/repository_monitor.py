@@ -38,6 +38,7 @@ from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions, WindowMark
 from quiesce_coordinator.repositories.threads import stop_on_exit
 from quiesce_coordinator.upkeep.archive_state import ArchiveState, ArchiveStateStore
+from quiesce_coordinator.upkeep.pruner import SnapshotOwner
 from quiesce_coordinator.upkeep.queue import (
     ARCHIVING_ROLES,
     UpkeepContext,
@@ -47,7 +48,13 @@ from quiesce_coordinator.upkeep.queue import (
     postpone_on_error,
 )
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
-from quiesce_coordinator.upkeep.window import WindowRequirement, WindowState, assess_window, describe_timeline
+from quiesce_coordinator.upkeep.window import (
+    WindowRequirement,
+    WindowState,
+    assess_window,
+    describe_timeline,
+    explain_needed_snapshot,
+)
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.throttle import Throttle
@@ -303,7 +310,10 @@ class RepositoryMonitor:
 
         unusable_ids = {*window.damaged_ids, *window.damaged_manifests, *inventory.missing}
         for policy in self._select_direct_policies(policies, watch.location):
-            await self._back_up_if_needed(policy, unusable_ids, watch.timeline if policy is continuous_policy else None)
+            cause = ""
+            if policy is continuous_policy and watch.timeline is not None:
+                cause = explain_needed_snapshot(watch.timeline, watch.requirement)
+            await self._back_up_if_needed(policy, unusable_ids, cause)
         self._request_scrub(watch, window, inventory, policies)
 
     async def _load_cluster_history(self) -> _ClusterHistory:
@@ -409,8 +419,8 @@ class RepositoryMonitor:
         def read_timeline(repository: Repository) -> tuple[Timeline, WindowRequirement]:
             window = compute_window(repository)
             timeline = window.get_timeline(history.timeline_id)
-            # The outline loads lazily. Load it in this thread, so that it never blocks the event loop.
-            _ = timeline.outline
+            # Outlines load lazily. Load them in this thread, so that they never block the event loop.
+            _ = [other.outline for other in window.timelines.values()]
             return timeline, _build_requirement(watch.location, LineageRule(window), policy, history)
 
         watch.timeline, watch.requirement = await context.get_repository(watch.location).run(read_timeline)
@@ -448,10 +458,9 @@ class RepositoryMonitor:
         previous = entry.value if entry else WindowState(watch.location, since_ms=0)
         await self._windows.put(entry, assess_window(previous, timeline, watch.requirement))
 
-    async def _back_up_if_needed(self, policy: BackupPolicy, unusable_ids: set[str], timeline: Timeline | None) -> None:
-        """Start a backup if the latest state cannot be restored: initially, after a gap, or after damage."""
+    async def _back_up_if_needed(self, policy: BackupPolicy, unusable_ids: set[str], cause: str) -> None:
+        """Start a backup if the policy's last snapshot is unusable, or if its window needs one because of `cause`."""
         name = policy.spec.name
-        cause = timeline.explain_lost_end() if timeline else ""
         if policy.last_snapshot_id in unusable_ids:
             cause = f"snapshot {policy.last_snapshot_id} is missing or damaged"
         if not cause:
@@ -564,6 +573,8 @@ def _build_requirement(
         earlier=restorable[:_MAX_EARLIER_WINDOWS],
         has_begun=bool(archive and archive.progress),
         end=rule.find_end(rule.window.get_timeline(history.timeline_id)),
+        policy=policy.spec.name,
+        is_owned=SnapshotOwner(history.lineage.cluster_id, policy.spec, history.decisions).owns_snapshot,
     )
 
 

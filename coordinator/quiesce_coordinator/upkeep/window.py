@@ -4,6 +4,9 @@ A window can be shorter than required for two reasons: continuous backup was ena
 The repository alone cannot tell these apart. Each assessment therefore stores a baseline: the point where the window
 started when it was last healthy. If the start moves past the baseline while the window is too short, data was lost.
 
+The window is the one that retention keeps, so it starts at one of the policy's own snapshots. Any other snapshot may
+make earlier times restorable for a while, but its deletion is no loss.
+
 A "span" is a stretch of the archive, and a "range" is what one snapshot can restore; see `Timeline`. This module does
 no I/O once the timeline's outline is loaded.
 """
@@ -12,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -23,6 +26,7 @@ from quiesce_core.repository.archive.archive_format import MINUTE_MS
 from quiesce_core.repository.archive.lineage_rule import TimelineEnd
 from quiesce_core.repository.archive.outline import ArchiveOutline
 from quiesce_core.repository.archive.window import Period, RecoveryRange, Timeline
+from quiesce_core.snapshot.manifest import Manifest
 
 
 class _HistogramScale(NamedTuple):
@@ -48,9 +52,10 @@ class WindowState(msgspec.Struct, frozen=True):
         since_ms: copied from `ArchiveState`. If the two differ, continuous backup was restarted and this is obsolete.
         status: an encoded `ArchiveStatus`, without the lag.
         promised_start: the baseline, which is where the window started when it was last healthy.
-        needs_snapshot: whether the latest changes cannot be restored.
+        needs_snapshot: whether the latest changes cannot be restored, or the policy's window has not started.
         gap: the newest gap in the archive, if a gap makes the window shorter than the policy requires.
         loss: a period that cannot be restored for another reason. Never set together with `gap`.
+        policy: the name of the policy to which the baseline applies.
     """
 
     location: str
@@ -60,6 +65,7 @@ class WindowState(msgspec.Struct, frozen=True):
     needs_snapshot: bool = False
     gap: Period | None = None
     loss: Period | None = None
+    policy: str = ""
 
 
 class WindowRequirement(NamedTuple):
@@ -75,47 +81,72 @@ class WindowRequirement(NamedTuple):
     has_begun: bool = True
     # Set if a standby has replaced this cluster.
     end: TimelineEnd | None = None
+    # The name of the policy, and whether its retention rules apply to a snapshot.
+    policy: str = ""
+    is_owned: Callable[[Manifest], bool] = lambda _: True
 
 
 def assess_window(previous: WindowState, timeline: Timeline, requirement: WindowRequirement) -> WindowState:
     """Detect whether a period that used to be restorable was lost, and return the new state of the recovery window.
 
     `current_ranges` are restorable without a break up to the end of the archive. The baseline (stored as
-    `promised_start`) is where they started when the window was last healthy. It follows their start unless that
-    would give up a required period. For example, if 7 days are required and yesterday's change file disappears,
-    the start jumps to today's snapshot, but the baseline stays a week back and reveals the loss.
+    `promised_start`) is where the policy's window started within them when it was last healthy. It follows that start
+    unless this would give up a required period. For example, if 7 days are required and yesterday's change file
+    disappears, the start jumps to today's snapshot, but the baseline stays a week back and reveals the loss.
 
     The result has a `gap` if changes are missing from the archive, or a `loss` if a period cannot be restored for
     another reason, such as a clock error.
     """
     current_ranges = _list_current_ranges(timeline)
-    current_start = None
-    if current_ranges:
-        current_start = WindowMark(current_ranges[0].start.log_index, current_ranges[0].start_ms)
+    current_start = _mark_start(current_ranges[0]) if current_ranges else None
+    oldest_own = next((part for part in current_ranges if requirement.is_owned(part.snapshot)), None)
 
-    was_backup_restarted = previous.since_ms != requirement.since_ms
+    was_backup_restarted = (previous.since_ms, previous.policy) != (requirement.since_ms, requirement.policy)
     baseline = None if was_backup_restarted else previous.promised_start
-    if _can_move_baseline(baseline, timeline, current_ranges, requirement):
-        baseline = current_start
+    if current_ranges and requirement.has_begun:
+        baseline = _move_baseline(baseline, timeline, current_ranges, oldest_own, requirement)
 
     gap = None
     loss = None
-    if baseline is not None and (current_start is None or current_start.index != baseline.index):
+    if baseline is not None and (current_start is None or current_start.index > baseline.index):
         gap = _find_archive_gap(timeline, baseline)
         if gap is None:
             loss = _describe_lost_period(timeline, baseline, current_start)
     elif current_ranges:
         loss = _find_clock_gap(timeline, requirement)
 
+    status = _build_status(timeline, requirement)
+    if oldest_own is not None and requirement.has_begun and requirement.end is None:
+        status.protected_since_ms = oldest_own.start_ms
+    is_starting = oldest_own is None and gap is None and loss is None
     return WindowState(
         location=previous.location,
         since_ms=requirement.since_ms,
-        status=_build_status(timeline, requirement).SerializeToString(),
+        status=status.SerializeToString(),
         promised_start=baseline,
-        needs_snapshot=not current_ranges,
+        needs_snapshot=not current_ranges or is_starting,
         gap=gap,
         loss=loss,
+        policy=requirement.policy,
     )
+
+
+def explain_needed_snapshot(timeline: Timeline, requirement: WindowRequirement) -> str:
+    """Return why the policy must take a snapshot to protect the latest changes, or an empty string."""
+    if cause := timeline.explain_lost_end():
+        return cause
+    if not timeline.outline.spans:
+        return ""
+    last_span = timeline.outline.spans[-1]
+    # Include snapshots that the archive has not reached yet.
+    bases = (part.snapshot for part in timeline.ranges if part.span is last_span or part.start > last_span.until)
+    if any(map(requirement.is_owned, bases)):
+        return ""
+    return "the newest changes depend on a snapshot that this policy does not keep"
+
+
+def _mark_start(part: RecoveryRange) -> WindowMark:
+    return WindowMark(part.start.log_index, part.start_ms)
 
 
 def _list_current_ranges(timeline: Timeline) -> list[RecoveryRange]:
@@ -127,22 +158,28 @@ def _list_current_ranges(timeline: Timeline) -> list[RecoveryRange]:
     return timeline.list_joined_ranges(archived_ranges[-1])
 
 
-def _can_move_baseline(
+def _move_baseline(
     baseline: WindowMark | None,
     timeline: Timeline,
     current_ranges: Sequence[RecoveryRange],
+    oldest_own: RecoveryRange | None,
     requirement: WindowRequirement,
-) -> bool:
-    """Return whether the window is healthy, so that the start of `current_ranges` can become the new baseline."""
-    if not current_ranges or not requirement.has_begun:
-        return False
-    if baseline is None:
-        return True
-    if current_ranges[0].start.log_index <= max(baseline.index, requirement.accepted.index):
-        # Nothing was lost, or an operator accepted the loss.
-        return True
-    # The start moved forward, for example through retention. That is fine if the window is still long enough.
-    return timeline.measure_ms(current_ranges) >= requirement.window_ms
+) -> WindowMark | None:
+    """Return the start of the policy's window as the new baseline, or the old baseline if a required period is lost.
+
+    `oldest_own` is the first of `current_ranges` that starts at one of the policy's snapshots.
+    """
+    first = timeline.find_window_start(current_ranges, requirement.window_ms, requirement.is_owned)
+    if first is not None:
+        # The window has its full length, so anything older may be deleted.
+        return _mark_start(first)
+
+    # The window is still growing, so retention keeps all of the policy's snapshots.
+    start = None if oldest_own is None else _mark_start(oldest_own)
+    if baseline is None or (start is not None and start.index <= baseline.index):
+        return start
+    is_loss_accepted = max(baseline.index, current_ranges[0].start.log_index) <= requirement.accepted.index
+    return start if is_loss_accepted else baseline
 
 
 def _find_archive_gap(timeline: Timeline, baseline: WindowMark) -> Period | None:
@@ -162,7 +199,7 @@ def _find_clock_gap(timeline: Timeline, requirement: WindowRequirement) -> Perio
     """Return the newest period in the required window that cannot be restored by time because of a clock error."""
     required_start_ms = timeline.outline.spans[-1].until_ms - requirement.window_ms
     oldest_ms = max(required_start_ms, requirement.accepted.time_ms)
-    gaps = [gap for gap in timeline.list_clock_gaps(with_downtime=False) if gap.end_ms > oldest_ms]
+    gaps = [gap for gap in timeline.list_clock_errors() if gap.end_ms > oldest_ms]
     return max(gaps, default=None)
 
 

@@ -4,6 +4,8 @@
 2. What the checked window calls restorable is not refused.
 3. What the model knows to be retained, undamaged and unambiguous is called restorable.
 4. Unless the user names a cluster, the answer is from the history that lineage_model.py allows.
+5. A stop is restorable, unless another history covers it.
+6. The status reports a loss only after damage, lost changes or wrong clocks, and always after lost changes.
 """
 
 from __future__ import annotations
@@ -30,12 +32,14 @@ from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, com
 from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
 from quiesce_core.repository.storage.request_pool import RequestPool
 from tests.robustness.backup_histories.lineage_model import LineageModel
-from tests.robustness.backup_histories.world import RECORD_IDS, WINDOW_MS, Cluster, Records, Site, World
+from tests.robustness.backup_histories.world import RECORD_IDS, WINDOW_MS, Cluster, Records, Site, State, World
 
 _ROUTINE = {
     "write": 10,
     "archive": 9,
     "back_up": 3,
+    "back_up_otherwise": 1,
+    "delete_other_snapshot": 1.5,
     "prune": 2,
     "copy": 2,
     "check_repository": 1,
@@ -51,6 +55,7 @@ _FAULTS = {
     "fail_over": 1.5,
     "promote_obsolete_standby": 0.6,
     "lose_cluster": 1.0,
+    "stop_cluster": 1.5,
 }
 _STEPS = 40
 
@@ -71,6 +76,8 @@ def run_history(seed: int) -> Counter[str]:
                 assert not promised or promised == [checker.list_recent_points() for checker in checkers]
                 if step == "copy":
                     checkers[1].check_holes_are_filled()
+                if step not in ("write", "announce_promotions"):
+                    checkers[0].check_alarm()
             for checker in checkers:
                 checker.check_all()
         except Exception as error:
@@ -106,6 +113,8 @@ class _Checker:
         self.lineages = LineageModel(world, site)
         self.answers: Counter[str] = Counter()
         self._restored: dict[tuple[str, ChangePosition], Records] = {}
+        # The timelines whose window has begun.
+        self._protected_ids: set[str] = set()
 
     # --- the model
 
@@ -149,10 +158,34 @@ class _Checker:
         times_ms = [state.true_ms for state in cluster.states if state.log_index in file.indexes]
         return not self.world.excursions or (
             self.has_all_jumps(cluster)
+            # A stop between two jumps hides that they cancel out, so more times are doubtful.
+            and not cluster.stops
             and all(
                 times_ms[-1] + 4_000 < start_ms or times_ms[0] - 6_000 > end_ms + max(error_ms, 0)
                 for start_ms, end_ms, error_ms in self.world.excursions
             )
+        )
+
+    def list_rivals(self, cluster: Cluster, before: State, after: State) -> list[Cluster]:
+        """Return the other clusters that existed during a stop, except for the primaries that the cluster replaced."""
+        replaced_ids = {parent.cluster_id for parent in cluster.lineage.ancestors if parent.takeover}
+        return [
+            other
+            for other in self.world.clusters
+            if other is not cluster
+            and other.states[0].true_ms < after.true_ms
+            and before.true_ms < other.states[-1].true_ms
+            # Only a snapshot shows who the other cluster is.
+            and (other.id not in replaced_ids or not self.site.has_manifest(other))
+        ]
+
+    def borders_doubtful_stop(self, cluster: Cluster, state: State) -> bool:
+        """Return whether a state is at either end of a stop that may be a gap, which includes its endpoints."""
+        good = self.list_good_indexes(cluster) if cluster.stops else set()
+        return any(
+            self.world.excursions or self.list_rivals(cluster, before, after) or before.log_index not in good
+            for before, after in cluster.stops
+            if state in (before, after)
         )
 
     def find_last_stored_index(self, cluster: Cluster) -> int:
@@ -198,6 +231,11 @@ class _Checker:
             if not self.has_all_jumps(cluster):
                 # Nothing says which clock was right. The time is then as the clocks showed it.
                 expected += (state.records for state in states if 0 <= target.time_ms - state.shown_ms < 2_000)
+                expected += (
+                    before.records
+                    for before, after in cluster.stops
+                    if before.shown_ms <= target.time_ms < after.shown_ms
+                )
         else:
             index = target.position.index or self.find_last_stored_index(cluster)
             expected = [state.records for state in states if state.log_index == index]
@@ -235,6 +273,7 @@ class _Checker:
             for cluster in self.world.clusters:
                 if cluster.files:
                     self.check_cluster(cluster, own.get_timeline(cluster.timeline_id), is_checked=is_checked)
+                    self.check_stops(cluster, is_checked=is_checked)
             if is_checked and len(self.world.clusters) > 1:
                 others = [cluster for cluster in self.world.clusters if cluster is not self.world.production]
                 for asker in (None, self.world.production, self.world.random.choice(others)):
@@ -281,7 +320,7 @@ class _Checker:
             if self.world.excursions:
                 continue
             for state in cluster.states:
-                if {state.log_index, state.log_index + 1} <= good:
+                if {state.log_index, state.log_index + 1} <= good and not self.borders_doubtful_stop(cluster, state):
                     yield format_exact_time(state.true_ms)
             last_index = self.find_last_stored_index(cluster)
             # A repository that knows of lost changes after that index must refuse to call it the end.
@@ -314,6 +353,8 @@ class _Checker:
             assert part or state.log_index not in good, f"position {state.log_index} is not called restorable"
             targets[str(state.log_index)] = part.snapshot.snapshot_id if part else None
             times_ms |= {time_ms + state.log_index % 3 - 1 for time_ms in (state.true_ms, state.shown_ms)}
+            if self.borders_doubtful_stop(cluster, state):
+                continue
             if {state.log_index, state.log_index + 1} <= good and self.is_clear_time(cluster, state.log_index + 1):
                 assert any(period.start_ms <= state.true_ms <= period.end_ms for period in periods), (
                     f"{state} is not called restorable"
@@ -342,6 +383,44 @@ class _Checker:
             and max(good, default=0) >= max(entry.indexes[-1] for entry in (*cluster.files, *cluster.snapshots))
         ):
             assert error is None or len(self.world.clusters) > 1, f"the end is undamaged, but: {error}"
+
+    def check_stops(self, cluster: Cluster, *, is_checked: bool) -> None:
+        """Restore times at the start, in the middle and at the end of each stop."""
+        good = self.list_good_indexes(cluster)
+        for before, after in cluster.stops:
+            rivals = self.list_rivals(cluster, before, after)
+            has_archived_rival = any(
+                before.true_ms < state.true_ms < after.true_ms and {state.log_index, state.log_index + 1} <= indexes
+                for other in rivals
+                for indexes in [self.list_good_indexes(other)]
+                for state in other.states
+            )
+            for time_ms in (before.true_ms + 1, (before.true_ms + after.true_ms) // 2, after.true_ms - 1):
+                text = format_exact_time(time_ms)
+                error = self.compare(text, source_cluster=cluster.id)
+                if not is_checked or self.world.excursions:
+                    continue
+                if has_archived_rival and sum(other.id == cluster.id for other in self.world.clusters) == 1:
+                    assert error, f"{text} is restored from a stop that another history covers"
+                    self.answers["stop with a rival"] += 1
+                elif not rivals and {before.log_index, after.log_index} <= good:
+                    assert not error, f"{text} is in a clean stop, but: {error}"
+                    self.answers["clean stop"] += 1
+
+    def check_alarm(self) -> None:
+        """Compare the alarms about production's window with the model."""
+        cluster = self.world.production
+        if not cluster.is_archiving:
+            return
+        window = self.world.assess_window(self.site, cluster)
+        alarm = window.gap or window.loss
+        has_lost_changes = not all(file.names for file in cluster.files)
+        if not (self.site.damaged or has_lost_changes or self.world.excursions):
+            assert not alarm, f"a false alarm: {alarm}"
+        if cluster.timeline_id in self._protected_ids and not cluster.files[-1].names:
+            assert alarm, "changes were lost without an alarm"
+        if not window.needs_snapshot:
+            self._protected_ids.add(cluster.timeline_id)
 
     def check_holes_are_filled(self) -> None:
         first = self.world.first

@@ -33,6 +33,7 @@ from quiesce.v1.databases_pb2 import DATABASE_STATE_ONLINE, Database, RecordClus
 from quiesce_coordinator.cluster_state.change_log import has_diverged
 from quiesce_coordinator.repositories.lineage import LineageDecisions
 from quiesce_coordinator.upkeep import pruner
+from quiesce_coordinator.upkeep.window import WindowRequirement, WindowState, assess_window
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.lineage_rule import LineageRule
@@ -42,6 +43,7 @@ from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive
 from quiesce_core.repository.maintenance.copying import copy_snapshot, heal_copy
 from quiesce_core.repository.maintenance.damage import scrub_repository
+from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.checksums import RecordTally
@@ -55,6 +57,7 @@ from tests.support.nodes.snapshots import MemoryStore, take_snapshot
 START_MS = 1_700_000_000_000
 WINDOW_MS = 15_000
 _MAX_CLUSTERS = 4
+_CONTINUOUS_POLICY = "nightly"
 RECORD_IDS = [(cluster, position) for cluster in (3, 4, 5) for position in (0, 1)]
 Records = dict[tuple[int, int], bytes]
 
@@ -100,6 +103,8 @@ class Stored(NamedTuple):
     snapshot_id: str = ""
     # For a change file: it has all changes before this time.
     until_ms: int = 0
+    # For a snapshot: the policy that took it, if any.
+    policy: str = ""
 
 
 @dataclass
@@ -118,6 +123,8 @@ class Cluster:
     end: ArchiveEnd | None = None
     is_running: bool = True
     accepts_writes: bool = True
+    # For each stop: the states before and after it.
+    stops: list[tuple[State, State]] = field(default_factory=list)
 
     @property
     def id(self) -> str:
@@ -164,6 +171,11 @@ def _follow_archive(primary: Cluster, last_file: Stored) -> Replication:
     return Replication(role=CLUSTER_ROLE_PRIMARY, source=source, cursor=cursor)
 
 
+def _build_owner(cluster: Cluster) -> pruner.SnapshotOwner:
+    spec = make_rules(keep_last=1, continuous_ms=WINDOW_MS)
+    return pruner.SnapshotOwner(cluster.id, spec, LineageDecisions(timeline=cluster.timeline_id))
+
+
 def _create_store() -> MemoryStore:
     store = MemoryStore()
     clusters = [RecordCluster(id=number, name=f"c{number}", next_position=2) for number in (3, 4, 5)]
@@ -191,6 +203,8 @@ class World:
         self.trials: list[tuple[Cluster, Cluster]] = []
         # The ids of the trial clusters that their original has seen, by the location of the repository.
         self.seen_trials: dict[str, set[str]] = {site.location: set() for site in self.sites}
+        # The last assessment of each window, by the location of the repository and the timeline id.
+        self._windows: dict[tuple[str, str], WindowState] = {}
         self.production = self._start_cluster(Lineage("aaaa", "shop"), _create_store())
         self._begin_archive(self.production)
 
@@ -213,6 +227,10 @@ class World:
         cluster.end = self._open_archive(cluster).start(
             ChangePosition(cluster.store.index), cluster.state.change_log.time_ms
         )
+        if self.random.random() < 0.3:
+            # Another policy is faster, so the archive's first base is not the continuous policy's own snapshot.
+            self._back_up(cluster, "other")
+            self._archive(cluster)
         self._back_up(cluster)
         self._archive(cluster)
 
@@ -293,7 +311,21 @@ class World:
         if cluster := self._choose_archiving_cluster():
             self._back_up(cluster)
 
-    def _back_up(self, cluster: Any) -> None:
+    def back_up_otherwise(self) -> None:
+        """Take a snapshot with a second policy, or without a policy."""
+        if cluster := self._choose_archiving_cluster():
+            self._back_up(cluster, self.random.choice(("other", "")))
+
+    def delete_other_snapshot(self) -> None:
+        """Delete a snapshot that the continuous policy did not take, as its own policy or an operator would."""
+        site = self.random.choice(self.sites)
+        snapshots = self._choose_cluster().snapshots
+        if others := [entry for entry in snapshots if entry.policy != _CONTINUOUS_POLICY]:
+            remove_snapshot(
+                site.repository, self.random.choice(others).snapshot_id, lambda _: None, now_ms=self.true_ms
+            )
+
+    def _back_up(self, cluster: Any, policy: str = _CONTINUOUS_POLICY) -> None:
         self._tick()
         index = cluster.store.index
         lineage = cluster.lineage
@@ -305,24 +337,21 @@ class World:
             cluster.store, self.first.repository, snapshot_id, cluster_id=lineage.cluster_id, publish=False
         )
         manifest = replace(
-            draft, log_position=ManifestPosition(2, index, self.true_ms + self.node_error_ms, 5), policy="nightly",
+            draft, log_position=ManifestPosition(2, index, self.true_ms + self.node_error_ms, 5), policy=policy,
             checkpoint_log_time_ms=cluster.state.log_time_ms, timeline=cluster.timeline_id, cluster_name=lineage.name,
             earlier_timelines=cluster.earlier_timelines, ancestors=list(lineage.ancestors),
         )  # fmt: skip
         self.first.repository.publish_manifest(manifest)
         names = [storage.format_manifest_name(snapshot_id), *list_snapshot_objects(manifest)]
-        cluster.snapshots.append(Stored(range(index, index + 1), names, snapshot_id))
+        cluster.snapshots.append(Stored(range(index, index + 1), names, snapshot_id, policy=policy))
 
     def prune(self) -> None:
         cluster = self._choose_cluster()
         repository = self.random.choice(self.sites).repository
         if not cluster.is_archiving:
             return
-        decisions = LineageDecisions(timeline=cluster.timeline_id)
         constraints = pruner.CopyConstraints()
-        owner = pruner.SnapshotOwner(
-            cluster.lineage.cluster_id, make_rules(keep_last=1, continuous_ms=WINDOW_MS), decisions
-        )
+        owner = _build_owner(cluster)
         now_ms = self.true_ms + min(self.node_error_ms, self.archiver_error_ms)
         # Retention trusts a snapshot until a check has found its damage.
         for site in self.sites:
@@ -333,6 +362,14 @@ class World:
             if not decision.keep:
                 pruner.remove_expired_snapshot(repository, owner, constraints, decision.snapshot_id, kept_ids, now_ms)
         pruner.prune_change_files(repository, owner, now_ms)
+
+    def assess_window(self, site: Site, cluster: Cluster) -> WindowState:
+        """Assess a window as the coordinator of a cluster does. This is not a step."""
+        key = site.location, cluster.timeline_id
+        timeline = compute_window(site.repository).get_timeline(cluster.timeline_id)
+        requirement = WindowRequirement(window_ms=WINDOW_MS, is_owned=_build_owner(cluster).owns_snapshot)
+        self._windows[key] = assess_window(self._windows.get(key, WindowState(site.location, 0)), timeline, requirement)
+        return self._windows[key]
 
     def copy(self) -> None:
         source = self.first.repository
@@ -442,6 +479,24 @@ class World:
                     with contextlib.suppress(DamagedObject):
                         PromotionMarkers(site.repository, promotion.old.id).put(promotion.marker)
 
+    def stop_cluster(self) -> None:
+        """Stop all clusters for minutes, and start them again. One may stop earlier, while the others still write."""
+        cluster = self._choose_cluster()
+        stopped = [other for other in self.clusters if other.is_running]
+        others = [other for other in stopped if other is not cluster]
+        downtime_ms = self.random.choice((70_000, 1_500_000))
+        if others and self.random.random() < 0.5:
+            cluster.is_running = False
+            for _ in range(3):
+                self.true_ms += 2_000
+                self.write(self.random.choice(others))
+            cluster.is_running = True
+        last_states = [other.states[-1] for other in stopped]
+        self.true_ms += downtime_ms
+        self._tick()
+        for other, last_state in zip(stopped, last_states, strict=True):
+            other.stops.append((last_state, other.states[-1]))
+
     def lose_cluster(self) -> None:
         if sum(cluster.is_running for cluster in self.clusters) > 1:
             self._choose_cluster().is_running = False
@@ -480,6 +535,7 @@ class World:
         cluster.timeline_id = f"{lost.lineage.cluster_id}_{len(self.clusters)}"
         cluster.files = []
         cluster.snapshots = []
+        cluster.stops = []
         self._begin_archive(cluster)
 
     def jump_clocks(self) -> None:

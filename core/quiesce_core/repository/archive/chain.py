@@ -144,15 +144,20 @@ def open_chain(
     window = window or compute_window(archive.repository)
     generations: list[Generation] = []
     for takeover in takeovers:
-        timeline = replace(window.get_timeline(takeover.timeline_id), archive=archive.open_other(takeover.timeline_id))
+        timeline = _reopen_timeline(window, archive.open_other(takeover.timeline_id))
         generation = Generation(timeline.end_at(takeover), takeover.position)
         if not generation.list_spans():
             break
         generations.insert(0, generation)
-    own = Generation(replace(window.get_timeline(archive.timeline_id), archive=archive))
+    own = Generation(_reopen_timeline(window, archive))
     if own.list_spans() or not generations:
         generations.append(own)
     return ArchiveChain(generations)
+
+
+def _reopen_timeline(window: RecoveryWindow, archive: Archive) -> Timeline:
+    """Return the timeline of `archive`, which reads its outline again through that handle."""
+    return replace(window.get_timeline(archive.timeline_id), archive=archive, outlines={})
 
 
 def _begins_at_promotion(timeline: Timeline) -> bool:

@@ -12,8 +12,9 @@ All times are Unix milliseconds. See docs/formats/archive.md, "The recovery wind
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass, replace
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import msgspec
@@ -24,12 +25,12 @@ from quiesce_core.base.cached_attribute import cached_attribute
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
-from quiesce_core.repository.archive.archive_format import ArchiveSpan, ChangeFileHeader
-from quiesce_core.repository.archive.clocks import find_wrong_times, merge_intervals, subtract_intervals
+from quiesce_core.repository.archive.archive_format import MAX_QUIET_MS, MINUTE_MS, ArchiveSpan, ChangeFileHeader
+from quiesce_core.repository.archive.clocks import Interval, find_wrong_times, merge_intervals, subtract_intervals
 from quiesce_core.repository.archive.outline import ArchiveOutline, describe_archive
 from quiesce_core.repository.repository import ObjectListing, Repository
 from quiesce_core.repository.storage import storage
-from quiesce_core.snapshot.lineage import is_timeline_of
+from quiesce_core.snapshot.lineage import Lineage, is_timeline_of
 from quiesce_core.snapshot.manifest import Manifest, SnapshotState, Takeover
 
 
@@ -79,6 +80,8 @@ class Timeline:
         damaged_ids: the snapshots that depend on a missing or damaged object.
         damaged_names: the objects that a repository check marked as damaged.
         takeover, successor_id: see `end_at`.
+        repository_timelines: all timelines of the repository. If None, they are read when they are needed.
+        outlines: the outlines that were already read, by timeline id. Copies of a timeline share this cache.
     """
 
     archive: Archive
@@ -87,27 +90,27 @@ class Timeline:
     damaged_names: Collection[str] | None = None
     takeover: Takeover | None = None
     successor_id: str = ""
+    repository_timelines: Sequence[Timeline] | None = field(default=None, repr=False)
+    outlines: dict[str, ArchiveOutline] = field(default_factory=dict, repr=False)
 
     @property
     def id(self) -> str:
         """The id of the timeline."""
         return self.archive.timeline_id
 
-    @cached_attribute
+    @property
     def outline(self) -> ArchiveOutline:
         """What the archive covers."""
-        return describe_archive(self.archive, self.damaged_names)
+        if self.id not in self.outlines:
+            self.outlines[self.id] = describe_archive(self.archive, self.damaged_names)
+        return self.outlines[self.id]
 
     def end_at(self, takeover: Takeover, successor_id: str = "") -> Timeline:
         """Return a copy whose ranges and periods end where a standby took over. Its archive is not truncated.
 
         It has no ranges if the standby followed another timeline of the cluster.
         """
-        timeline = replace(self, takeover=takeover, successor_id=successor_id)
-        if "outline" in vars(self):
-            # Share the cached outline, so that the archive is not read again.
-            vars(timeline)["outline"] = self.outline
-        return timeline
+        return replace(self, takeover=takeover, successor_id=successor_id)
 
     def add_file(self, header: ChangeFileHeader) -> bool:
         """Append a new change file without reading the repository. Return False if the window must be recomputed."""
@@ -115,7 +118,8 @@ class Timeline:
             return False
         self.outline.add_header(header)
         vars(self).pop("ranges", None)
-        return bool(header.previous) and not header.span.gap
+        # A clock jump may be a stop of the cluster, during which another history may have appeared in the repository.
+        return bool(header.previous) and not header.span.gap and not header.span.clock_jumps
 
     @cached_attribute
     def ranges(self) -> list[RecoveryRange]:
@@ -209,15 +213,67 @@ class Timeline:
             return f"snapshot {snapshot_id} needs an object that is missing or damaged"
         return "the newest changes have no base snapshot"
 
-    def list_clock_gaps(self, *, with_downtime: bool = True) -> list[Period]:
-        """Return the periods with unreliable timestamps. They can be restored by position, but not by time."""
-        spans = self.outline.spans
-        faults = list(find_wrong_times([jump for span in spans for jump in span.clock_jumps]))
-        wrong = [interval for span in spans for interval in span.skewed_ms or ()]
-        wrong += (interval for interval, is_certain in faults if is_certain)
-        gaps = [Period(*interval, "the clocks jumped or disagreed") for interval in merge_intervals(wrong)]
-        unknown = (interval for interval, is_certain in faults if with_downtime and not is_certain)
-        return gaps + [Period(*interval, "the cluster was down, or its clocks jumped") for interval in unknown]
+    def list_clock_errors(self) -> list[Period]:
+        """Return the periods in which the clocks are known to have been wrong."""
+        wrong = [interval for span in self.outline.spans for interval in span.skewed_ms or ()]
+        wrong += (interval for interval, is_certain in self._find_wrong_times() if is_certain)
+        return [Period(*interval, "the clocks jumped or disagreed") for interval in merge_intervals(wrong)]
+
+    def _list_stops(self) -> list[Interval]:
+        """Return the long periods without log entries. The cluster was down, or restarted with wrong clocks."""
+        return [interval for interval, is_certain in self._find_wrong_times() if not is_certain]
+
+    def _find_wrong_times(self) -> Iterator[tuple[Interval, bool]]:
+        return find_wrong_times([jump for span in self.outline.spans for jump in span.clock_jumps])
+
+    def list_clock_gaps(self) -> list[Period]:
+        """Return the periods that can be restored by position, but not by time: clock errors, and doubtful stops.
+
+        Any other stop of the cluster is no gap. A time within it restores the state in which the cluster stopped.
+        """
+        errors = self.list_clock_errors()
+        stops = self._list_stops()
+        change_minutes = sorted(self.outline.changes_by_minute) if stops else []
+        gaps = list(errors)
+        for start_ms, end_ms in stops:
+            is_unbroken = any(span.after_ms <= start_ms and end_ms <= span.until_ms for span in self.outline.ranges)
+            # The minutes at both ends also contain the changes just before and after the stop.
+            later = bisect_right(change_minutes, start_ms // MINUTE_MS)
+            has_changes = later < len(change_minutes) and change_minutes[later] < end_ms // MINUTE_MS
+            # A restart that corrects slow clocks looks like a stop. Their error is recorded only up to the last file.
+            has_clock_error = any(
+                error.start_ms <= end_ms and start_ms <= error.end_ms + MAX_QUIET_MS for error in errors
+            )
+            if not is_unbroken or has_changes or has_clock_error:
+                gaps.append(Period(start_ms, end_ms, "the cluster was down, or its clocks jumped"))
+            elif other_id := self._find_other_history(start_ms, end_ms):
+                gaps.append(Period(start_ms, end_ms, f"the cluster was down, and {other_id} has a different history"))
+        return gaps
+
+    def _find_other_history(self, start_ms: int, end_ms: int) -> str:
+        """Return the id of a related timeline that existed during a period, or an empty string.
+
+        For example, a restored cluster may have served the application while this cluster was down. A user who asks
+        for that time expects its writes, and must not silently get the state of the stopped cluster.
+        """
+        if self.repository_timelines is None:
+            self.repository_timelines = list(compute_window(self.archive.repository).timelines.values())
+        for other in self.repository_timelines:
+            if other.id != self.id and self._may_compete_with(other):
+                times_ms = other.list_times_ms()
+                if times_ms and min(times_ms) < end_ms and start_ms < max(times_ms):
+                    return other.id
+        return ""
+
+    def _may_compete_with(self, other: Timeline) -> bool:
+        """Return whether two timelines share a cluster name or an ancestor. Only snapshots can rule that out."""
+        if not self.snapshots or not other.snapshots:
+            return True
+        lineage = Lineage.from_manifest(self.snapshots[-1])
+        other_lineage = Lineage.from_manifest(other.snapshots[-1])
+        if any(parent.takeover and parent.cluster_id == other_lineage.cluster_id for parent in lineage.ancestors):
+            return False  # the history of a replaced primary ends at the takeover, even if it keeps running
+        return lineage.name == other_lineage.name or not set(lineage.cluster_ids).isdisjoint(other_lineage.cluster_ids)
 
     def list_restorable_times(self, ranges: Collection[RecoveryRange]) -> list[Period]:
         """Return the periods within these ranges that can be restored by time."""
@@ -225,9 +281,36 @@ class Timeline:
         covered = merge_intervals((part.start_ms, part.end_ms) for part in ranges)
         return [Period(*times) for interval in covered for times in subtract_intervals(interval, unreliable)]
 
-    def measure_ms(self, ranges: Collection[RecoveryRange]) -> int:
-        """Return the total restorable time in these ranges, excluding clock jumps."""
-        return sum(period.end_ms - period.start_ms for period in self.list_restorable_times(ranges))
+    def measure_ranges_ms(self, ranges: Sequence[RecoveryRange]) -> list[int]:
+        """Return how much each range counts towards the length of a policy's window.
+
+        Clock errors and stops do not count. Otherwise, one restart with a clock that is a week ahead would expire a
+        whole window of seven days.
+        """
+        excluded = [*((error.start_ms, error.end_ms) for error in self.list_clock_errors()), *self._list_stops()]
+        return [
+            sum(end_ms - start_ms for start_ms, end_ms in subtract_intervals((part.start_ms, part.end_ms), excluded))
+            for part in ranges
+        ]
+
+    def find_window_start(
+        self, ranges: Sequence[RecoveryRange], window_ms: int, is_owned: Callable[[Manifest], bool]
+    ) -> RecoveryRange | None:
+        """Return the range with which a policy's window of `window_ms` starts, or None if `ranges` do not fill it.
+
+        This is the one definition of a policy's window: retention keeps it, and the status checks it. The window starts
+        at the policy's newest snapshot that is followed by `window_ms` of archived time. Only snapshots that pass
+        `is_owned` qualify, because the policy cannot prevent the deletion of any other snapshot.
+
+        Time is counted backwards from the end of the archive, without reading a clock. Neither a clock jump nor a
+        stopped archiver can therefore make retention delete the window.
+        """
+        remaining_ms = window_ms
+        for part, length_ms in zip(reversed(ranges), reversed(self.measure_ranges_ms(ranges)), strict=True):
+            remaining_ms -= length_ms
+            if remaining_ms <= 0 and part.span and is_owned(part.snapshot):
+                return part
+        return None
 
     def list_gaps(self) -> Iterator[Period]:
         """Yield the period that each archive gap makes unrestorable, which lasts until the next snapshot."""
@@ -260,7 +343,10 @@ class RecoveryWindow:
 
     def get_timeline(self, timeline_id: str) -> Timeline:
         """Return a timeline, which is empty if the repository contains no data for it."""
-        return self.timelines.setdefault(timeline_id, Timeline(Archive(self.repository, timeline_id), []))
+        if timeline_id not in self.timelines:
+            archive = Archive(self.repository, timeline_id)
+            self.timelines[timeline_id] = Timeline(archive, [], repository_timelines=list(self.timelines.values()))
+        return self.timelines[timeline_id]
 
     def is_abandoned(self, timeline: Timeline) -> bool:
         """Return whether a timeline was abandoned, because an operator confirmed a new lineage after it."""
@@ -276,19 +362,15 @@ class RecoveryWindow:
     ) -> dict[str, int]:
         """Return, by timeline id, the first log index that retention must keep for `window_ms` of restorable time.
 
-        `timeline_ids` must be ordered newest first. The window is extended back to a snapshot that passes `is_owned`.
-        Timelines that are not needed are omitted.
-
-        Restorable time is counted backwards from the end of the archive, without reading a clock. Neither a clock jump
-        nor a stopped archiver can therefore make retention delete the window.
+        `timeline_ids` must be ordered newest first. Timelines that are not needed are omitted. See
+        `Timeline.find_window_start` for the definition of the window.
         """
         starts: dict[str, int] = {}
         remaining_ms = window_ms
         for timeline in map(self.get_timeline, timeline_ids):
-            for part in reversed(timeline.ranges):
-                remaining_ms -= timeline.measure_ms([part])
-                if remaining_ms <= 0 and part.span and is_owned(part.snapshot):
-                    return starts | {timeline.id: part.start.log_index}
+            if (first := timeline.find_window_start(timeline.ranges, remaining_ms, is_owned)) is not None:
+                return starts | {timeline.id: first.start.log_index}
+            remaining_ms -= sum(timeline.measure_ranges_ms(timeline.ranges))
             # This timeline is too short to fill the window, so keep all of it.
             if timeline.outline.spans:
                 starts[timeline.id] = timeline.outline.spans[0].after.log_index
@@ -324,5 +406,9 @@ def compute_window(repository: Repository) -> RecoveryWindow:
     for manifest in sorted(manifests, key=get_snapshot_position):
         if manifest.complete:
             timelines[manifest.timeline_id].snapshots.append(manifest)
+    # Link to copies, because a reference cycle would keep all manifests in memory until a full garbage collection.
+    copies = [replace(timeline) for timeline in timelines.values()]
+    for timeline in timelines.values():
+        timeline.repository_timelines = copies
     damaged_manifests = {storage.parse_manifest_name(damage.fields["object"]) or "": damage for damage in damages}
     return RecoveryWindow(repository, manifests, damaged_ids, damaged_manifests, timelines)

@@ -195,7 +195,7 @@ def _verify_archive_headers(timeline: Timeline, findings: RepositoryFindings) ->
     """Verify all change file headers and group summaries. A run of missing files is reported once, under its first."""
     archive = timeline.archive
     outline = describe_archive(archive, (), trust_summaries=False)
-    timeline.outline = outline
+    timeline.outlines[timeline.id] = outline
 
     details = dict.fromkeys(outline.unchained_numbers, "it or the file before it was replaced")
     for lost in outline.lost_numbers:

@@ -418,7 +418,7 @@ def _explain_hidden_end(window: RecoveryWindow, timeline: Timeline, selector: st
     for other in window.timelines.values():
         if other in known or other.snapshots or not other.outline.spans:
             continue
-        has_wrong_times = any(candidate.list_clock_gaps(with_downtime=False) for candidate in (timeline, other))
+        has_wrong_times = any(candidate.list_clock_errors() for candidate in (timeline, other))
         if has_wrong_times or other.outline.spans[-1].until_ms > last.end_ms:
             return f"the archive of cluster {other.id} has no snapshot, and may be newer"
     return ""
@@ -439,7 +439,7 @@ def _resolve_idle_time(
     is_fully_archived = ChangePosition.from_message(change_log.last) <= span.until
     if not (is_between_end_and_now and is_fully_archived):
         return None
-    if any(gap.end_ms >= span.until_ms for gap in timeline.list_clock_gaps(with_downtime=False)):
+    if any(gap.end_ms >= span.until_ms for gap in timeline.list_clock_errors()):
         return None  # the clocks cannot be trusted at the end of the archive
     return resolve_position(timeline, span.until, time_ms)
 

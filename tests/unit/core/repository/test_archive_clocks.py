@@ -1,4 +1,4 @@
-"""Which times a sequence of jumps and restarts makes unusable. tests/robustness/backup_histories has no downtime."""
+"""Which times a sequence of jumps and restarts makes unusable."""
 
 import pytest
 
