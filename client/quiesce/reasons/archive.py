@@ -149,6 +149,16 @@ def archive_behind(*, repository: object, time: object, seconds: object) -> None
 
 
 @define_error(
+    QuiesceError,
+    Status.FAILED_PRECONDITION,
+    exit_code=ExitCode.ATTENTION,
+    message="Policy {policy} was saved, but its continuous backup does not protect new writes, because {cause}.",
+    remedy="Run `quiesce status` to see what to fix, and whether the recovery window has started since.",
+)
+def protection_not_started(*, policy: object, cause: object) -> None: ...
+
+
+@define_error(
     UnknownStatement,
     Status.NOT_FOUND,
     message="There is no statement {statement} in this cluster's archive in repository {repository}.",

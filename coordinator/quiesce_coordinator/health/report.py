@@ -78,7 +78,7 @@ async def fetch_health(
     """
     state, answer = await asyncio.gather(
         fetch_node_state(client.admin, split_addresses(cluster), client.cluster_id),
-        _ask_coordinators(coordinator, credentials, GetHealthRequest(refresh=refresh)),
+        ask_coordinators(coordinator, credentials, GetHealthRequest(refresh=refresh)),
     )
     cluster_id = build_report(state, ()).cluster_id
     error: QuiesceError
@@ -102,7 +102,7 @@ async def fetch_health(
     return build_report(state, find_conditions(state)), state
 
 
-async def _ask_coordinators(
+async def ask_coordinators(
     addresses: str, credentials: Credentials, request: GetHealthRequest
 ) -> HealthReport | QuiesceError:
     """Request the health report from all coordinators concurrently, so that a hung one does not block the others.

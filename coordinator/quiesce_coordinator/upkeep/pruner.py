@@ -147,6 +147,12 @@ def _plan_from_manifests(
     intact_ids = {manifest.snapshot_id for manifest in own_manifests} - window.damaged_ids
     verified = read_verified_times(window.repository, intact_ids)
     window_starts = owner.find_window_starts(window)
+    window_reasons = {
+        manifest.snapshot_id: _explain_window_reason(manifest, window_starts, owner.spec.continuous_ms)
+        for manifest in own_manifests
+    }
+    for snapshot_id in _find_displaced_bases(own_manifests, window_starts):
+        window_reasons[snapshot_id] = "the recovery window would start from it if no later backup had been requested"
 
     candidates = []
     for manifest in own_manifests:
@@ -160,13 +166,26 @@ def _plan_from_manifests(
             databases=None if manifest.complete else frozenset(database.name for database in manifest.databases),
             log_index=manifest.log_position.index if is_own_cluster else 0,
             manual=manifest.manual_run,
-            window_reason=_explain_window_reason(manifest, window_starts, owner.spec.continuous_ms),
+            window_reason=window_reasons[manifest.snapshot_id],
             pending_copies=constraints.find_pending_copies(manifest) if is_own_cluster else (),
         )
         candidates.append(candidate)
     if upcoming:
         candidates.append(upcoming)
     return plan_retention(candidates, owner.spec, {**constraints.pins, **pins}, now_ms)
+
+
+def _find_displaced_bases(manifests: Sequence[Manifest], window_starts: Mapping[str, int]) -> Iterator[str]:
+    """Yield each scheduled snapshot that a requested one has replaced as the start of the recovery window.
+
+    It must be kept, because the right to take backups must never cause the deletion of a scheduled snapshot.
+    """
+    for timeline_id, start in window_starts.items():
+        bases = [manifest for manifest in manifests if manifest.timeline_id == timeline_id and manifest.complete]
+        if any(manifest.manual_run and manifest.log_position.index == start for manifest in bases):
+            earlier = [manifest for manifest in bases if not manifest.manual_run and manifest.log_position.index < start]
+            if earlier:
+                yield max(earlier, key=lambda manifest: manifest.log_position.index).snapshot_id
 
 
 def _explain_window_reason(manifest: Manifest, window_starts: Mapping[str, int], window_ms: int) -> str:

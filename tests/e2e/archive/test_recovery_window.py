@@ -6,11 +6,13 @@ tests/robustness/backup_histories draws many more combinations of these faults, 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
 import shutil
 import signal
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -22,6 +24,7 @@ from dev.harness.daemon import Daemon
 from dev.harness.launcher import Launcher
 from dev.harness.waiting import until
 from quiesce import errors, reasons
+from quiesce.text import clock_ms, format_exact_time
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.window import compute_window
@@ -50,6 +53,23 @@ def customize_python(monkeypatch: pytest.MonkeyPatch, directory: Path, code: str
     monkeypatch.setattr(Daemon, "launcher", launcher)
 
 
+def control_clocks(monkeypatch: pytest.MonkeyPatch, directory: Path) -> Callable[[int], None]:
+    """Return a function that sets how many seconds the clocks of all processes are ahead."""
+
+    def set_clocks(error_s: int) -> None:
+        (directory / "next").write_text(str(error_s))
+        (directory / "next").replace(directory / "clock")
+        # Tokens contain timestamps, so this process needs the same clock.
+        monkeypatch.setattr(time, "time_ns", lambda: time.clock_gettime_ns(time.CLOCK_REALTIME) + error_s * 10**9)
+        monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
+        # The nodes compare their clocks only now and then.
+        time.sleep(1)
+
+    set_clocks(0)
+    customize_python(monkeypatch, directory, _WRONG_CLOCK.format(file=str(directory / "clock")))
+    return set_clocks
+
+
 def flip_bit(path: Path) -> None:
     data = bytearray(path.read_bytes())
     data[-20] ^= 1
@@ -68,17 +88,7 @@ def find_change_file(repository: Path, tag: str) -> Path:
 def test_jump_of_all_clocks_gives_no_wrong_state_and_deletes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def set_clocks(error_s: int) -> None:
-        (tmp_path / "next").write_text(str(error_s))
-        (tmp_path / "next").replace(tmp_path / "clock")
-        # Tokens contain timestamps, so this process needs the same clock.
-        monkeypatch.setattr(time, "time_ns", lambda: time.clock_gettime_ns(time.CLOCK_REALTIME) + error_s * 10**9)
-        monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
-        # The nodes compare their clocks only now and then.
-        time.sleep(1)
-
-    set_clocks(0)
-    customize_python(monkeypatch, tmp_path, _WRONG_CLOCK.format(file=str(tmp_path / "clock")))
+    set_clocks = control_clocks(monkeypatch, tmp_path)
     with open_shop(tmp_path) as shop:
         shop.run("policies", "update", CONTINUOUS_POLICY, "--keep-last", "1", "--continuous", "1h")
         before = shop.insert("a")
@@ -109,6 +119,42 @@ def test_jump_of_all_clocks_gives_no_wrong_state_and_deletes_nothing(
     )
     assert (earlier, later[:2]) == ("a", "ab")
     assert "4 records" in shop.restore("--at", "end").output
+
+
+@pytest.mark.promise("P17", fault="the cluster is stopped for 25 minutes")
+@pytest.mark.long
+def test_stop_of_the_cluster_is_no_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_clocks = control_clocks(monkeypatch, tmp_path)
+    with open_shop(tmp_path) as shop:
+        shop.insert("a")
+        shop.cluster.stop()
+        during = format_exact_time(clock_ms() + 600_000)
+        set_clocks(1_500)
+        shop.cluster.start()
+        shop.insert("b")
+        assert [period["gap"] for period in shop.wait_for_conditions()["archive"]["periods"]] == [""]
+        assert "Gap" not in shop.run("status", "--repository", shop.address)
+        assert shop.read_tags("--at", during) == "a"
+        assert "1 record," in shop.restore("--at", during).output
+        shop.run("recover", "--at", during, "--database", "shop", "--replace", "--yes")
+        assert shop.read_tags() == "a"
+
+
+@pytest.mark.promise("P19", fault="the first snapshot belongs to no policy, and is deleted")
+@pytest.mark.long
+def test_window_starts_at_the_policys_own_snapshot(tmp_path: Path) -> None:
+    with open_shop(tmp_path) as shop:
+        update = ("policies", "update", CONTINUOUS_POLICY)
+        shop.run(*update, "--no-continuous", "--pause")
+        shop.wait_for_status(lambda status: not status["archive"])
+        until(lambda: shop.try_run("history", "--database", "shop").code, 30, "the change log is off")
+        refused(shop.try_run(*update, "--continuous", "7d", "--wait"), reasons.protection_not_started, "paused")
+        other_id = json.loads(shop.run("backup", "--output", "json").splitlines()[-1])["snapshot_id"]
+        assert "protects all writes" in shop.run(*update, "--resume", "--wait")
+        after_wait = shop.insert("a")
+        shop.run("snapshots", "delete", other_id, "--yes")
+        shop.wait_for_conditions()
+        assert shop.read_tags("--at", after_wait) == "a"
 
 
 @pytest.mark.promise("P17", fault="a second cluster writes to the repository")

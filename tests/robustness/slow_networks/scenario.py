@@ -144,9 +144,7 @@ class _Scenario:
         self._coordinator = resources.enter_context(coordinator)
         self._application = Application(self._client, plan.seed)
         self._coordinator.policies.create(_POLICY, cron="0 0 1 1 *", retry_pause=1, continuous=timedelta(days=1))
-        # The scheduler would start it some seconds later.
-        self._coordinator.backups.create(policy=_POLICY)
-        first_job = self._wait_for_policy_backup(previous_job_id="")
+        first_job = self._back_up_with_policy()
         self._first_restorable_index = self._read_log_index(_PRIMARY, first_job.snapshot_id)
 
     def _run_step(self, step: Step) -> None:
@@ -222,26 +220,17 @@ class _Scenario:
             raise OperationFailed(job.error.message)
         return job.snapshot_id
 
-    def _wait_for_policy_backup(self, previous_job_id: str) -> Job:
-        def find_ended_job() -> Job | None:
-            job_id = self._coordinator.policies.get(_POLICY).job_id
-            if job_id in ("", previous_job_id):
-                return None
-            with suppress_errors(reasons.unknown_job):
-                job = self._coordinator.backups.get(job_id).proto
-                return None if job.state == JOB_STATE_RUNNING else job
-            return None
-
-        job = until(find_ended_job, _OPERATION_TIMEOUT_S, "the backup of the policy ends", every_s=0.5)
-        assert job is not None
+    def _back_up_with_policy(self) -> Job:
+        backups = self._coordinator.backups
+        job_id = backups.create(policy=_POLICY).id
+        until(lambda: backups.get(job_id).ended, _OPERATION_TIMEOUT_S, "the backup of the policy ends", every_s=0.5)
+        job = backups.get(job_id).proto
         self._check_backup(job)
         return job
 
     def _copy_by_policy(self) -> None:
         policies = self._coordinator.policies
-        previous_job_id = policies.get(_POLICY).job_id
-        backups.create(policy=_POLICY)
-        snapshot_id = self._wait_for_policy_backup(previous_job_id).snapshot_id
+        snapshot_id = self._back_up_with_policy().snapshot_id
         policies.update(_POLICY, copy_to=[_COPY])
         copy = self._open_directly(_COPY)
 

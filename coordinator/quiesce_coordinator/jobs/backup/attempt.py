@@ -37,7 +37,8 @@ from quiesce.text import clock_ms, format_duration
 from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, PUBLICATION_DONE, PUBLICATION_IN_DOUBT, PUBLICATION_UNSPECIFIED
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import CheckpointPosition, NodeStatus, ReplicaLease
-from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
+from quiesce_coordinator.cluster_state.job_store import JobStore
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce_coordinator.jobs.backup import cluster
 from quiesce_coordinator.jobs.backup.history import build_criteria
 from quiesce_coordinator.jobs.backup.impact import ImpactTracker, LatencyMonitor, build_manifest_impact, describe_impact
@@ -501,7 +502,7 @@ class BackupAttempt:
 
     async def _is_owner_running(self, lease: ReplicaLease) -> bool:
         jobs = (entry.value for entry in await self._context.store.list_newest_first())
-        return any(is_running(job) and is_own_lease(lease, job) for job in jobs)
+        return any(is_unfinished(job) and is_own_lease(lease, job) for job in jobs)
 
     async def _build_criteria(self, node_id: int) -> ReplicaCriteria:
         jobs = [entry.value for entry in await self._context.store.list_newest_first()]

@@ -24,7 +24,7 @@ def policies(monkeypatch: pytest.MonkeyPatch) -> Mock:
 
 
 def test_each_option_names_a_field() -> None:
-    names = {str(option.name) for option in create_policy.params if option.expose_value} - {"coordinator"}
+    names = {str(option.name) for option in create_policy.params if option.expose_value} - {"coordinator", "wait"}
     assert names - {"name", "database"} == PolicySettings.__optional_keys__ - {"databases"}
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import tzinfo
 from functools import partial
 from pathlib import Path
@@ -28,6 +28,7 @@ from quiesce_cli.json_forms import format_enum
 from quiesce_cli.schedule_text import format_schedule
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.commands.backups.backup import add_backup_options
+from quiesce_cli.terminal.commands.backups.protection import report_protection, wait_for_protection_option
 from quiesce_cli.terminal.completion import complete_policies
 from quiesce_cli.terminal.formatting import format_properties
 from quiesce_cli.terminal.options import (
@@ -48,10 +49,6 @@ from quiesce_core.base.advanced_option import AdvancedOption
 Result = TypeVar("Result")
 
 _SHOWN_RUNS = 3
-_CONTINUOUS_NOTE = (
-    "\nContinuous backup is on. The recovery window starts at a snapshot, so one is taken now if needed. "
-    "Run `quiesce status` to see the window."
-)
 
 
 @click.group(name="policies", invoke_without_command=True)
@@ -194,9 +191,10 @@ def _collect_settings(option_values: dict[str, Any]) -> dict[str, Any]:
 @click.argument("name")
 @_add_spec_options
 @add_yes_option
+@wait_for_protection_option
 @coordinator_option
 @pass_output
-def create_policy(output: Output, /, name: str, coordinator: str, **option_values: Any) -> None:
+def create_policy(output: Output, /, name: str, coordinator: str, wait: bool, **option_values: Any) -> None:
     """Create a policy that runs backups on a schedule. Either --cron or --every is required.
 
     $ quiesce policies create nightly --cron "30 2 * * *" --keep-daily 30
@@ -206,7 +204,7 @@ def create_policy(output: Output, /, name: str, coordinator: str, **option_value
         raise click.UsageError("A policy needs a schedule, for example --every 1d or --cron '30 2 * * *'.")
     policies = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies
     policy = _call_with_confirmation(output, partial(policies.create, name, **settings)).proto
-    _print_changed_policy(output, policy, "created", settings)
+    _print_changed_policy(output, policy, "created", report_protection(output, coordinator, policy, wait=wait))
 
 
 def _call_with_confirmation(output: Output, change: Callable[..., Result]) -> Result:
@@ -231,12 +229,12 @@ def _print_policy(output: Output, policy: Policy, text: str, **extra: object) ->
         output.print_result(policy, text, **extra)
 
 
-def _print_changed_policy(output: Output, policy: Policy, verb: str, changes: dict[str, Any]) -> None:
+def _print_changed_policy(output: Output, policy: Policy, verb: str, protection: str) -> None:
     for warning in policy.warnings:
         output.print_message(f"Warning: {warning}.")
     outlook = _describe_outlook(policy)
-    if changes.get("continuous") and not policy.paused:
-        outlook += _CONTINUOUS_NOTE
+    if protection:
+        outlook += f"\n{protection}"
     _print_policy(output, policy, f'Policy "{policy.spec.name}" {verb}. {outlook}')
 
 
@@ -256,6 +254,7 @@ def _describe_outlook(policy: Policy) -> str:
 @click.option("--no-assertions", is_flag=True, help="Remove all queries that were added with --assert.")
 @_add_spec_options
 @add_yes_option
+@wait_for_protection_option
 @coordinator_option
 @pass_output
 def update_policy(
@@ -269,6 +268,7 @@ def update_policy(
     no_continuous: bool,
     no_drill: bool,
     no_assertions: bool,
+    wait: bool,
     **option_values: Any,
 ) -> None:
     """Update, pause or resume a policy.
@@ -301,7 +301,10 @@ def update_policy(
     verbs = ["changed"] if settings else []
     if pause is not None:
         verbs.append("paused" if pause else "resumed")
-    _print_changed_policy(output, policy, " and ".join(verbs), settings)
+    protection = ""
+    if wait or pause is False or settings.keys() & {"continuous", "repository"}:
+        protection = report_protection(output, coordinator, policy, wait=wait)
+    _print_changed_policy(output, policy, " and ".join(verbs), protection)
 
 
 @policies_group.command("apply", cls=MutatingCommand)
@@ -316,9 +319,10 @@ def update_policy(
 )
 @click.option("--dry-run", is_flag=True, help="Show the differences, without changing anything.")
 @add_yes_option
+@wait_for_protection_option
 @coordinator_option
 @pass_output
-def apply_policies(output: Output, path: Path, dry_run: bool, coordinator: str) -> None:
+def apply_policies(output: Output, path: Path, dry_run: bool, wait: bool, coordinator: str) -> None:
     """Create or change policies so that they match a file.
 
     $ quiesce policies apply -f policies.yaml --dry-run
@@ -327,7 +331,7 @@ def apply_policies(output: Output, path: Path, dry_run: bool, coordinator: str) 
     default. Policies that are not in the file are left alone, and paused policies stay paused. If the file contains a
     mistake, nothing is changed. A change that shortens retention or the recovery window asks for confirmation.
     """
-    from quiesce_cli.terminal.policy_file import describe_file, format_differences, read_policy_file
+    from quiesce_cli.terminal.policy_file import describe_file, read_policy_file
 
     entries = read_policy_file(path)
     policies = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies
@@ -342,20 +346,32 @@ def apply_policies(output: Output, path: Path, dry_run: bool, coordinator: str) 
         detail = f"policy `{name}` at line {line}: {error.fields['detail']} No policy was changed"
         raise FileUnusable(file=describe_file(path), detail=detail) from error
 
-    lines = []
     for change in changes:
-        policy = change.policy
-        for warning in policy.warnings:
-            output.print_message(f"Warning about policy `{policy.spec.name}`: {warning}.")
-        action = format_enum(change, "action")
-        lines.append(
-            f'Policy "{policy.spec.name}" {action}{" (dry run)" if dry_run else ""}. {_describe_outlook(policy)}'
-        )
-        if dry_run and change.action != policies_pb2.POLICY_ACTION_UNCHANGED:
-            lines += format_differences(change.previous if change.HasField("previous") else None, policy.spec)
-        if change.loss:
-            lines.append(f"This change needs confirmation. {change.loss}")
-    output.print_result({"changes": changes}, "\n".join(lines) or "The file lists no policies.", dry_run=dry_run)
+        for warning in change.policy.warnings:
+            output.print_message(f"Warning about policy `{change.policy.spec.name}`: {warning}.")
+    lines = [line for change in changes for line in _format_change(change, dry_run=dry_run)]
+    for change in changes:
+        continuous_ms = change.policy.spec.continuous_ms
+        is_turned_on = change.action != policies_pb2.POLICY_ACTION_UNCHANGED and not change.previous.continuous_ms
+        if continuous_ms and not dry_run and (wait or is_turned_on):
+            lines.append(report_protection(output, coordinator, change.policy, wait=wait))
+    text = "\n".join(filter(None, lines)) or "The file lists no policies."
+    output.print_result({"changes": changes}, text, dry_run=dry_run)
+
+
+def _format_change(change: policies_pb2.PolicyChange, *, dry_run: bool) -> Iterator[str]:
+    """Yield the lines that report what `apply` did with one policy. A dry run also shows the differences."""
+    from quiesce_cli.terminal.policy_file import format_differences
+
+    policy = change.policy
+    action = format_enum(change, "action") + (" (dry run)" if dry_run else "")
+    yield f'Policy "{policy.spec.name}" {action}. {_describe_outlook(policy)}'
+    if change.action == policies_pb2.POLICY_ACTION_CREATED and policy.paused:
+        yield "It is paused because this cluster was restored, and the original cluster may use the same repositories."
+    if dry_run and change.action != policies_pb2.POLICY_ACTION_UNCHANGED:
+        yield from format_differences(change.previous if change.HasField("previous") else None, policy.spec)
+    if change.loss:
+        yield f"This change needs confirmation. {change.loss}"
 
 
 @policies_group.command(name="list")
