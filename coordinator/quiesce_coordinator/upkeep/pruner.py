@@ -183,7 +183,9 @@ def _find_displaced_bases(manifests: Sequence[Manifest], window_starts: Mapping[
     for timeline_id, start in window_starts.items():
         bases = [manifest for manifest in manifests if manifest.timeline_id == timeline_id and manifest.complete]
         if any(manifest.manual_run and manifest.log_position.index == start for manifest in bases):
-            earlier = [manifest for manifest in bases if not manifest.manual_run and manifest.log_position.index < start]
+            earlier = [
+                manifest for manifest in bases if not manifest.manual_run and manifest.log_position.index < start
+            ]
             if earlier:
                 yield max(earlier, key=lambda manifest: manifest.log_position.index).snapshot_id
 

@@ -21,10 +21,10 @@ from dev.harness.cluster import Cluster, set_variables
 from dev.harness.s3_proxy import Proxy, running_proxy
 from dev.harness.s3_server import BUCKET, S3Server
 from dev.harness.waiting import PATIENCE, until
-from quiesce import Client, reasons
+from quiesce import Client
 from quiesce.client import Coordinator
 from quiesce.client.admin import to_status_protos
-from quiesce.errors import QuiesceError, suppress_errors
+from quiesce.errors import QuiesceError
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job

@@ -32,13 +32,13 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, TypeVar
 
 from quiesce import errors, reasons
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import ClusterDegraded, DeadlineExceeded, LeaseLost, QuiesceError, is_error, suppress_errors
 from quiesce.text import clock_ms, format_duration
 from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, PUBLICATION_DONE, PUBLICATION_IN_DOUBT, PUBLICATION_UNSPECIFIED
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import CheckpointPosition, NodeStatus, ReplicaLease
 from quiesce_coordinator.cluster_state.job_store import JobStore
-from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce_coordinator.jobs.backup import cluster
 from quiesce_coordinator.jobs.backup.history import build_criteria
 from quiesce_coordinator.jobs.backup.impact import ImpactTracker, LatencyMonitor, build_manifest_impact, describe_impact

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import replace
 
 from quiesce import reasons
 from quiesce.client.coordinator.jobs import is_unfinished
@@ -171,7 +170,4 @@ class BackupHandler(JobHandler):
         jobs = [entry.value for entry in await self.store.list_newest_first()]
         check_may_wait(job, jobs)
         survey = await survey_cluster(self._client.admin)
-        if any(map(is_unfinished, jobs)):
-            # The running backup will have released its lease when it is this job's turn.
-            survey = replace(survey, lease=None)
         return rank_candidates(survey, build_criteria(job.backup.request, jobs, clock_ms()))
