@@ -17,7 +17,7 @@ from dev.harness.cli import quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
 from quiesce import reasons
-from quiesce.errors import InvalidRequest, LeaseInUse, QuiesceError, is_error
+from quiesce.errors import BackupRunning, InvalidRequest, QuiesceError, is_error
 from quiesce.records import create
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import jobs_pb2, node_pb2
@@ -136,9 +136,9 @@ def test_a_second_backup_is_refused_and_the_first_can_be_cancelled(cluster: Clus
         first = Backup(cluster, rate_limit=1_000, repository="fresh", lease=6)
         job = first.wait_for("snapshot")
         began = time.monotonic()
-        second = Backup(cluster)
+        second = Backup(cluster, fail_if_busy=True)
         second.end()
-        assert isinstance(second.error, LeaseInUse)
+        assert isinstance(second.error, BackupRunning)
         assert second.error.fields["job_id"] == job.id
         assert first.is_alive(), "the second backup must be refused immediately"
         # The backup takes longer than a lease without renewal.

@@ -146,7 +146,7 @@ def test_policy_reports_verification_age_and_raises_alarm(cluster: Cluster) -> N
     try:
         early = run_drill(cluster, "--policy", "nightly")
         assert early.failure is UnknownSnapshot, early.error
-        assert policies(cluster, "run", "nightly").code == 0
+        assert quiesce("backup", "--policy", "nightly", "--coordinator", cluster.coordinator_address).code == 0
 
         def shown() -> dict[str, object]:
             return dict(json.loads(policies(cluster, "show", "nightly", "--output", "json").output))

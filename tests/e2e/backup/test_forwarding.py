@@ -21,43 +21,12 @@ from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce_coordinator.api.forwarding import FORWARDED_KEY
 from tests.support.e2e.backup import PEOPLE, SLOW, find_leading_coordinator
+from tests.support.e2e.grpcurl import GrpcurlCall, create_token
 from tests.support.e2e.people import DATABASE, make_database
 
 CREATE = "quiesce.v1.Backups/Create"
 # The snapshot takes a few seconds, so that the test can act while it runs.
 SLOW_BACKUP = {"full": True, "rate_limit": 4 * SLOW}
-
-
-@dataclass(frozen=True, slots=True)
-class Reply:
-    exit_code: int
-    messages: list[Any]
-    error: str
-
-
-class GrpcurlCall:
-    """One run of grpcurl, with TLS and a token, and without a name override."""
-
-    def __init__(self, cluster: Cluster, address: str, token: str, method: str, request: Any, *options: str) -> None:
-        command = [program("grpcurl", "conda-forge's package grpcurl"), "-cacert", str(cluster.credentials["ca"])]
-        command += ["-H", f"authorization: Bearer {token}", "-d", json.dumps(request), *options, address, method]
-        self._process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-
-    def finish(self) -> Reply:
-        try:
-            output, error = self._process.communicate(timeout=120)
-        finally:
-            self._process.kill()
-        messages = json.loads("[" + output.replace("\n}\n{", "\n},{") + "]")
-        return Reply(self._process.returncode, messages, error)
-
-    def wait_for_success(self) -> Any:
-        """Return the job in the last message."""
-        reply = self.finish()
-        assert reply.exit_code == 0, reply.error
-        job = reply.messages[-1]["job"]
-        assert job["state"] == "JOB_STATE_SUCCEEDED"
-        return job
 
 
 @pytest.fixture(scope="module")
@@ -66,12 +35,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         with running.client() as client:
             make_database(client, PEOPLE)
         yield running
-
-
-def create_token(cluster: Cluster, name: str, role: str) -> str:
-    with cluster.client() as client:
-        client.users.create(name, roles=[role])
-        return client.users.create_token(name).token
 
 
 def find_follower_address(cluster: Cluster) -> str:
@@ -156,14 +119,14 @@ def test_call_that_cannot_be_repeated_waits_for_the_successor_of_a_silent_leader
     leader = cluster.coordinators[find_leading_coordinator(cluster)]
     follower = find_follower_address(cluster)
 
-    def run_missing_policy() -> str:
-        return GrpcurlCall(cluster, follower, token, "quiesce.v1.Policies/Run", {"name": "missing"}).finish().error
+    def delete_missing_policy() -> str:
+        return GrpcurlCall(cluster, follower, token, "quiesce.v1.Policies/Delete", {"name": "missing"}).finish().error
 
     # This opens the connection between the coordinators. As after a power cut, it stays open when the leader stops.
-    assert "UNKNOWN_POLICY" in run_missing_policy()
+    assert "UNKNOWN_POLICY" in delete_missing_policy()
     leader.pause()
     try:
-        assert "UNKNOWN_POLICY" in run_missing_policy()
+        assert "UNKNOWN_POLICY" in delete_missing_policy()
     finally:
         leader.kill()
         cluster.start()

@@ -72,13 +72,10 @@ def test_policy_lifecycle(cluster: Cluster) -> None:
     assert all(later["at_ms"] > earlier["at_ms"] for earlier, later in itertools.pairwise(runs))
     assert "30 2 29 2 *  Europe/Berlin" in policies(cluster, "list", "--output", "wide").output
 
-    assert policies(cluster, "run", "nightly").code == 0
-    until(lambda: not shown(cluster, "nightly")["running"], 60, "the run has ended")
-    found = shown(cluster, "nightly")
-    assert found["last_success_ms"], found
+    assert quiesce("backup", "--policy", "nightly", "--coordinator", cluster.coordinator_address).code == 0
+    until(lambda: shown(cluster, "nightly")["last_success_ms"], 60, "the policy has the snapshot")
     with cluster.backups() as backups:
         [job] = [job for job in to_protos(backups.list()) if job.policy == "nightly"]
-        assert job.id == found["job_id"]
         assert job.state == jobs_pb2.JOB_STATE_SUCCEEDED
     with cluster.snapshots() as snapshots:
         assert snapshots.get(job.snapshot_id).records >= PEOPLE
@@ -119,7 +116,7 @@ def test_killed_coordinator_resumes_policy_run_after_restart(cluster: Cluster) -
     slowly = ("--rate-limit", "30k", "--repository", "fresh", "--copy-to", "offsite")
     created = policies(cluster, "create", "daily", "--cron", "0 3 29 2 *", "--retry-pause", "1s", *slowly)
     assert created.code == 0, created.error
-    assert policies(cluster, "run", "daily").code == 0
+    assert quiesce("backup", "--policy", "daily", "--detach", "--coordinator", cluster.coordinator_address).code == 0
 
     def under_way() -> bool:
         with cluster.backups() as backups:

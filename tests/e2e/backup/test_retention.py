@@ -52,8 +52,8 @@ def snapshots(cluster: Cluster) -> list[str]:
 
 def run(cluster: Cluster, policy: str) -> None:
     with Coordinator(cluster.coordinator_address) as coordinator:
-        coordinator.backups.create(policy=policy)
-        until(lambda: not coordinator.policies.get(policy).running, 60, "the run has ended")
+        job = coordinator.backups.create(policy=policy).wait(60)
+        until(lambda: coordinator.policies.get(policy).last_success == job.ended, 60, "the policy has the snapshot")
 
 
 def write(cluster: Cluster, first: int, count: int) -> None:

@@ -668,14 +668,11 @@ def wait_behind_slow_backup(site: Production) -> Case:
 
 
 @provokes(ConditionKind.BACKUP_FAILED, _EXTRA_POLICY)
-def drop_database_of_policy(site: Production) -> Case:
-    site.run("databases", "create", "scratch")
-    create_extra_policy(site, "--database", "scratch")
-    site.run("databases", "drop", "scratch", "--yes")
-    assert site.try_run("backup", "--policy", _EXTRA_POLICY).code
+def request_backup_of_missing_node(site: Production) -> Case:
+    create_extra_policy(site)
+    assert site.try_run("backup", "--policy", _EXTRA_POLICY, "--node", "99").code
     condition = yield
-    assert "scratch" in condition.detail
-    site.run("databases", "create", "scratch")
+    assert "99" in condition.detail
     run_command(site, condition)
     yield
     delete_policy(site)

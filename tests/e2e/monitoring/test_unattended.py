@@ -49,11 +49,12 @@ def test_backups_continue_beside_a_hanging_repository(production: Production) ->
     production.offsite_s3.send_signal(signal.SIGSTOP)
     try:
         production.run("backup", "--policy", "distant", "--detach")
-        # This would fail with LeaseInUse if a job waited for the other repository.
+        # This would wait if a job held the turn while it waited for the other repository.
         production.run("backup")
         production.run("backup", "--policy", POLICY)
+        assert "is not available" not in production.run("jobs", "--output", "wide")
         # The run waits through the outage limit, and each attempt waits for the silence timeout.
-        until(lambda: "is not available" in production.run("policies", "show", "distant"), 150, "the backup fails")
+        until(lambda: "is not available" in production.run("jobs", "--output", "wide"), 150, "the backup fails")
         until(lambda: "Repository offsite is not responding" in production.try_run("status").output, 60, "a condition")
     finally:
         production.offsite_s3.send_signal(signal.SIGCONT)

@@ -130,13 +130,13 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
         run_policy("published")
         first = find_snapshot(repository, "latest")
 
-        # Installed again: the policy raises its alarm, and the snapshot stays.
+        # Installed again: the policy's backup fails, and the snapshot stays.
         wipe(cluster)
         cluster.start()
         restart_refusing_coordinator(cluster, 1)
         run(cluster, "policies", "create", "nightly", *DAILY, "--keep-last", "1", "--retries", "0")
-        run_policy("accept-loss")
-        assert "ALARM" in run(cluster, "policies")
+        refused = quiesce("backup", "--policy", "nightly", "--coordinator", cluster.coordinator_address)
+        assert "accept-loss" in refused.error
         assert repository.list_snapshot_ids() == {first.snapshot_id}
 
         # Restored: the nodes start a second time, and `latest` follows the history.

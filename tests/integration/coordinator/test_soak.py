@@ -135,7 +135,7 @@ async def simulate_week(
     works = [asyncio.create_task(leadership.run()), asyncio.create_task(jobs.run_as_leader())]
     await jobs.ready.wait()
     for spec in SPECS:
-        await policies.add_policy(BackupPolicy.from_spec(spec, unix_ms()))
+        await policies.put(None, BackupPolicy.from_spec(spec, unix_ms()))
     ended: Counter[str] = Counter()
     seen: set[str] = set()
 

@@ -66,7 +66,7 @@ class CopierFixture:
         if policy:
             spec = make_spec("nightly", every_ms=HOUR, copy_to=["offsite"])
             if not await self.policies.load_all():
-                await self.policies.add_policy(BackupPolicy.from_spec(spec, START))
+                await self.policies.put(None, BackupPolicy.from_spec(spec, START))
             await self.policies.update_policy("nightly", lambda now: replace(now, last_snapshot_id=snapshot_id))
         return snapshot_id
 

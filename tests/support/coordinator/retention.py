@@ -72,7 +72,7 @@ class Coordinator:
 
     async def add(self, name: str = "nightly", **rules: int) -> None:
         spec = make_spec(name, every_ms=HOUR, retention=rules)
-        await self.policies.add_policy(BackupPolicy.from_spec(spec, START))
+        await self.policies.put(None, BackupPolicy.from_spec(spec, START))
 
     async def events(self, name: str = "nightly") -> list[str]:
         return [event.text for event in (await self.policies.find_policy(name)).value.events]
@@ -83,7 +83,7 @@ async def add_second_site(coordinator: Coordinator, directory: Path) -> str:
     offsite = new_repository(directory / "offsite")
     spec = make_spec("nightly", every_ms=HOUR, retention={"keep_last": 1}, copy_to=[offsite])
     state = CopyState(offsite, "s0", START // 1_000)
-    await coordinator.policies.add_policy(replace(BackupPolicy.from_spec(spec, START), copies=(state,)))
+    await coordinator.policies.put(None, replace(BackupPolicy.from_spec(spec, START), copies=(state,)))
     for number in range(3):
         coordinator.snapshot(f"s{number}", START + number * HOUR)
     coordinator.snapshot("s0", START, repository=offsite)

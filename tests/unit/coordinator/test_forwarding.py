@@ -11,7 +11,7 @@ import pytest
 from quiesce.errors import OutcomeUnknown
 from quiesce.rpc.credentials import Credentials
 from quiesce.text import clock_ms
-from quiesce.v1.policies_pb2 import Policy, RunPolicyRequest
+from quiesce.v1.policies_pb2 import Policy, CreatePolicyRequest
 from quiesce_coordinator.api.forwarding import LeaderForwarder
 from quiesce_coordinator.cluster_state.leadership import LEASE_NAME, LeaderLease, Leadership
 
@@ -34,7 +34,7 @@ async def run_policy_during_takeover(successor_address: str, answer_s: float) ->
     forwarder = LeaderForwarder(leadership, mock.Mock(), Credentials(ca="", token="", insecure=True))
     forwarder.connections = mock.Mock(call=answer_late, call_unary=mock.AsyncMock())
     context = mock.Mock(invocation_metadata=tuple, time_remaining=lambda: None, peer=lambda: "ipv4:127.0.0.1:1")
-    return await forwarder.wrap_handler("/quiesce.v1.Policies/Run", refuse)(RunPolicyRequest(name="nightly"), context)
+    return await forwarder.wrap_handler("/quiesce.v1.Policies/Create", refuse)(CreatePolicyRequest(), context)
 
 
 async def test_forwarded_call_keeps_waiting_for_a_restarted_leader() -> None:

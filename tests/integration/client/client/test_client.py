@@ -613,9 +613,9 @@ class _Coordinator(jobs_pb2_grpc.JobsServicer, policies_pb2_grpc.PoliciesService
         await self._answer()
         return jobs_pb2.ListJobsResponse(jobs=[jobs_pb2.Job(id="job-1")])
 
-    async def Run(self, request: object, context: object) -> policies_pb2.Policy:  # noqa: N802
+    async def Delete(self, request: object, context: object) -> policies_pb2.DeletePolicyResponse:  # noqa: N802
         await self._answer()
-        return policies_pb2.Policy()
+        return policies_pb2.DeletePolicyResponse()
 
 
 @pytest.fixture
@@ -645,7 +645,7 @@ async def test_services_share_the_leader_after_concurrent_failures(
     addresses, (silent, other) = coordinators
     async with AsyncCoordinator(addresses, timeout=2) as client:
         await asyncio.gather(client.backups.list(), client.drills.list())
-        await client.policies.run("nightly")
+        await client.policies.delete("nightly")
     assert (silent.asked, other.asked) == (2, 3)
 
 
@@ -653,7 +653,7 @@ async def test_overloaded_coordinator_is_retried(coordinators: tuple[str, list[_
     addresses, (_, other) = coordinators
     other.refusals = 2
     async with AsyncCoordinator(addresses.split(",")[1]) as client:
-        await client.policies.run("nightly")
+        await client.policies.delete("nightly")
     assert (other.refusals, other.asked) == (0, 3)
 
 
@@ -664,7 +664,7 @@ async def test_client_returns_to_configured_coordinators_if_leader_is_gone(
     addresses, (_, other) = coordinators
     other.refusals, other.refusal = 2, CoordinatorNotLeader(address="n:1", leader_address="127.0.0.1:1")
     async with AsyncCoordinator(addresses.split(",")[1]) as client:
-        await client.policies.run("nightly")
+        await client.policies.delete("nightly")
     assert (other.refusals, other.asked) == (0, 3)
 
 
@@ -674,9 +674,9 @@ async def test_non_idempotent_call_does_not_fail_over(
     addresses, (silent, other) = coordinators
     async with AsyncCoordinator(addresses, timeout=2) as client:
         with pytest.raises(DeadlineExceeded):
-            await client.policies.run("nightly")
+            await client.policies.delete("nightly")
         assert (silent.asked, other.asked) == (1, 0)
-        await client.policies.run("nightly")
+        await client.policies.delete("nightly")
         assert (silent.asked, other.asked) == (1, 1)
 
 

@@ -155,20 +155,6 @@ async def test_requested_leader_transfers_leadership_first(
     assert cluster.leader() != 1
 
 
-async def test_a_second_backup_is_refused_at_once(
-    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
-) -> None:
-    _, client = running
-    cluster.worker_may_end.clear()
-    first = asyncio.create_task(back_up(client))
-    await async_until(lambda: "take_snapshot" in cluster.calls)
-    with pytest.raises(errors.LeaseInUse, match=(await client.list())[0].id):
-        await back_up(client)
-    cluster.worker_may_end.set()
-    assert (await first).state == jobs_pb2.JOB_STATE_SUCCEEDED
-    assert len(cluster.drained) == 1
-
-
 async def test_client_disconnect_does_not_end_job(
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:

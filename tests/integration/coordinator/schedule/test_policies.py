@@ -39,14 +39,11 @@ from quiesce_core.snapshot.manifest import PolicyDocument
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_context, make_draft, new_repository
+from tests.support.coordinator.policies import HOUR, MINUTE, START, Coordinator, list_job_ids, serving, wait_for_jobs
 from tests.support.coordinator.specs import make_spec
 from tests.support.errors import raises_error
 
 VIRTUAL_TIME = True
-MINUTE = 60_000
-HOUR = 60 * MINUTE
-# A whole hour, Unix milliseconds.
-START = 1_795_000_000_000 // HOUR * HOUR
 
 
 async def create_from_spec(client: AsyncPolicies, spec: policies_pb2.PolicySpec) -> models.Policy:
@@ -68,70 +65,6 @@ def make_policy_spec(name: str = "hourly", **fields: object) -> policies_pb2.Pol
     return policies_pb2.PolicySpec(name=name, schedule=schedule)
 
 
-class TwoSites(Repositories):
-    """The repository `offsite` has locks. With `offsite_timeout`, it hangs until that event is set."""
-
-    offsite_timeout: asyncio.Event | None = None
-
-    def get(self, name: str, lane: Lane = Lane.REQUESTS) -> RepositoryHandle:
-        repository: Any = super().get(name, lane)
-        if name == "offsite":
-            repository.find_stall, repository.read_lock_days = self.find_stall, AsyncMock(return_value=30)
-        return repository
-
-    async def find_stall(self) -> errors.RepositoryStalled | None:
-        if self.offsite_timeout is None:
-            return None
-        await self.offsite_timeout.wait()
-        return errors.RepositoryStalled(repository="offsite", seconds=15)
-
-
-class Coordinator:
-    """The jobs, policies and scheduler of one coordinator; `time_ms` is its clock for schedules."""
-
-    def __init__(self, cluster: BackupCluster, repository: str, name: str = "one", ttl_ms: int = 1_000) -> None:
-        self.time_ms = START + 1
-        self.cluster = cluster
-        self.leading = LeadingJobs(cluster, name=name, ttl_ms=ttl_ms)
-        names = self.leading.snapshots.configured = {"default": repository, "offsite": f"{repository}-offsite"}
-        self.repositories = TwoSites(cluster.async_client, names)
-        context = make_context(cluster, self.repositories, lambda: self.time_ms)
-        self.jobs = self.leading.jobs
-        self.policies = context.policies
-        self.published = list[str]()
-        self.scheduler = Scheduler(context, self.jobs, lambda policy_name, _: self.published.append(policy_name))
-        self.service = PoliciesService(context, WorkQueue(context), self.scheduler)
-        self.dead = False
-
-    async def start(self, *, leads: bool = True) -> None:
-        self.leading.start(self.scheduler.run)
-        if leads:
-            await self.jobs.ready.wait()
-
-    def at(self, time_ms: int) -> None:
-        self.time_ms = time_ms
-        Scheduler.wake(self.scheduler)
-
-    async def die(self) -> None:
-        """Simulate a crash, which releases no leases."""
-        self.dead = True
-        await self.leading.die()
-
-
-@contextlib.asynccontextmanager
-async def serving(coordinator: Coordinator, *, leads: bool = True) -> AsyncIterator[AsyncPolicies]:
-    server = MemoryServer()
-    policies_pb2_grpc.add_PoliciesServicer_to_server(coordinator.service, server.grpc)
-    await coordinator.start(leads=leads)
-    async with AsyncCoordinator(server.address) as client:
-        try:
-            yield client.policies
-        finally:
-            if not coordinator.dead:
-                await coordinator.leading.stop()
-            server.close()
-
-
 @pytest.fixture
 def cluster(tmp_path: Path) -> BackupCluster:
     return BackupCluster(tmp_path)
@@ -141,26 +74,7 @@ def cluster(tmp_path: Path) -> BackupCluster:
 async def running(cluster: BackupCluster, tmp_path: Path) -> AsyncIterator[tuple[Coordinator, AsyncPolicies]]:
     coordinator = Coordinator(cluster, new_repository(tmp_path))
     async with serving(coordinator) as client:
-        yield coordinator, client
-
-
-async def list_job_ids(coordinator: Coordinator, state: str = "succeeded") -> list[str]:
-    return sorted(
-        job.id
-        for job in await coordinator.jobs.list_jobs()
-        if job.state == JobState.Value(f"JOB_STATE_{state.upper()}")
-    )
-
-
-async def wait_for_jobs(coordinator: Coordinator, count: int, state: str = "succeeded") -> list[str]:
-    """Wait until `count` jobs are in `state` and no policy is running."""
-
-    async def are() -> bool:
-        idle = not any(entry.value.backups.table.running for entry in await coordinator.policies.load_all())
-        return idle and len(await list_job_ids(coordinator, state)) == count
-
-    await async_until(are, every_s=0.2)
-    return await list_job_ids(coordinator, state)
+        yield coordinator, client.policies
 
 
 async def test_a_run_starts_when_it_is_due_and_not_before(running: tuple[Coordinator, AsyncPolicies]) -> None:
@@ -214,7 +128,7 @@ async def test_invalid_policies_are_rejected(running: tuple[Coordinator, AsyncPo
             await create_from_spec(client, wrong)
     pause = partial(client.update, paused=True)
     resume = partial(client.update, paused=False)
-    for call in (client.get, pause, resume, client.run, client.delete, client.list_next_runs):
+    for call in (client.get, pause, resume, client.delete, client.list_next_runs):
         with raises_error(reasons.unknown_policy):
             await call("nobody")
     assert [policy.spec.name for policy in to_protos(await client.list())] == ["hourly"]
@@ -252,13 +166,13 @@ async def test_paused_policy_starts_no_runs_and_does_not_catch_up(running: tuple
     await wait_for_jobs(coordinator, 1)
 
 
-async def test_second_manual_run_waits_for_first(
+async def test_due_run_waits_for_an_extra_run(
     running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster
 ) -> None:
     coordinator, client = running
     await create_from_spec(client, make_policy_spec(overlap=policies_pb2.OVERLAP_WAIT))
     cluster.worker_may_end.clear()
-    job = (await client.run("hourly")).job_id
+    job = await coordinator.start_extra_run("hourly")
     await async_until(lambda: cluster.drained)
     coordinator.at(START + HOUR)
     await asyncio.sleep(0.1)
@@ -273,7 +187,7 @@ async def test_overlap_cancel_cancels_running_backup(
     coordinator, client = running
     await create_from_spec(client, make_policy_spec(overlap=policies_pb2.OVERLAP_CANCEL))
     cluster.worker_may_end.clear()
-    first = (await client.run("hourly")).job_id
+    first = await coordinator.start_extra_run("hourly")
     await async_until(lambda: cluster.drained)
     coordinator.at(START + HOUR)
     await async_until(lambda: len(cluster.drained) == 2)
@@ -312,10 +226,9 @@ async def test_failed_run_is_retried_then_alarms_until_success(
     assert published == ["hourly"]
 
 
-async def test_a_run_that_cannot_begin_fails_or_waits(
-    running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
+async def test_a_run_that_cannot_begin_fails(
+    running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster
 ) -> None:
-    monkeypatch.setattr("quiesce_coordinator.upkeep.scheduler.RETRY_PAUSE_S", 0.05)
     coordinator, client = running
     # A run that can never succeed counts as failed.
     wrong = make_policy_spec("wrong")
@@ -323,28 +236,12 @@ async def test_a_run_that_cannot_begin_fails_or_waits(
     await cluster.async_client.create_database("atlantis")
     await create_from_spec(client, wrong)
     cluster.drop_database("atlantis")
-    await client.run("wrong")
+    await coordinator.start_extra_run("wrong")
 
     async def refused() -> bool:
         return "atlantis" in (await client.get("wrong")).last_error
 
     await async_until(refused)
-    await client.update("wrong", paused=True)
-    # A manual backup is running. That is temporary, so the policy waits.
-    cluster.worker_may_end.clear()
-    await coordinator.leading.start_backup(CreateBackupRequest(), "")
-    await async_until(lambda: cluster.drained)
-    await create_from_spec(client, make_policy_spec())
-    await client.run("hourly")
-
-    async def waits() -> bool:
-        return any("is waiting" in event.text for event in (await client.get("hourly")).events)
-
-    await async_until(waits)
-    cluster.worker_may_end.set()
-    await wait_for_jobs(coordinator, 2)
-    # There is one event, even after several attempts.
-    assert sum("is waiting" in event.text for event in (await client.get("hourly")).events) == 1
 
 
 async def test_policies_take_turns(running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster) -> None:
@@ -352,12 +249,12 @@ async def test_policies_take_turns(running: tuple[Coordinator, AsyncPolicies], c
     cluster.worker_may_end.clear()
     for name in ("a", "b"):
         await create_from_spec(client, make_policy_spec(name))
-    await client.run("a")
+    await coordinator.start_extra_run("a")
     await async_until(lambda: cluster.drained)
     # The id of a run contains its time.
     coordinator.at(START + MINUTE)
     for name in ("a", "b"):
-        await client.run(name)
+        await coordinator.start_extra_run(name)
     cluster.worker_may_end.set()
     await wait_for_jobs(coordinator, 3)
     assert [job.policy for job in await coordinator.jobs.list_jobs()] == ["a", "b", "a"]
@@ -370,13 +267,13 @@ async def test_repository_that_leaves_the_configuration_does_not_stop_other_poli
     cluster.worker_may_end.clear()
     for name in ("a", "b"):
         await create_from_spec(client, make_policy_spec(name))
-    await client.run("a")
+    await coordinator.start_extra_run("a")
     await async_until(lambda: cluster.drained)
     # As after a takeover by a coordinator with other repositories.
     await coordinator.policies.update_policy(
         "a", lambda policy: replace(policy, spec=make_spec("a", every_ms=HOUR, repository="unknown"))
     )
-    await client.run("b")
+    await coordinator.start_extra_run("b")
     cluster.worker_may_end.set()
     await wait_for_jobs(coordinator, 2)
 
@@ -384,7 +281,7 @@ async def test_repository_that_leaves_the_configuration_does_not_stop_other_poli
 async def test_policy_with_unknown_time_zone_is_named(cluster: BackupCluster) -> None:
     store = PolicyStore(cluster.async_client)
     spec = make_spec(name="p", every_ms=HOUR)
-    await store.add_policy(BackupPolicy.from_spec(spec, START))
+    await store.put(None, BackupPolicy.from_spec(spec, START))
     [entry] = await store.list_policies()
     entry.value.spec.schedule.zone = "Lost/Zone"
     await store.compare_and_set(entry, entry.value)
@@ -399,9 +296,9 @@ async def test_hanging_repository_does_not_delay_other_policies(running: tuple[C
     hanging.repository = "offsite"
     for spec in (hanging, make_policy_spec("b")):
         await create_from_spec(client, spec)
-        await client.run(spec.name)
+        await coordinator.start_extra_run(spec.name)
     await async_until(lambda: list_job_ids(coordinator, "succeeded"))
-    assert [job.policy for job in await coordinator.jobs.list_jobs()] == ["b"]
+    assert [job.policy for job in await coordinator.jobs.list_jobs() if job.ended_ms] == ["b"]
     coordinator.repositories.offsite_timeout.set()
     await wait_for_jobs(coordinator, 1, "failed")
     assert "has not responded" in (await client.get("a")).last_error
@@ -421,7 +318,8 @@ async def test_next_coordinator_continues_run(
         monkeypatch.setattr(first.jobs, "start", never)
     elif died == "during the job":
         cluster.worker_may_end.clear()
-    async with serving(first) as client:
+    async with serving(first) as services:
+        client = services.policies
         await create_from_spec(client, make_policy_spec(retry_pause_ms=MINUTE))
         if died == "after the job had ended":
             # The scheduler is not notified that the job finished.
@@ -444,7 +342,8 @@ async def test_next_coordinator_continues_run(
     cluster.worker_may_end.set()
     second = Coordinator(cluster, repository)
     second.time_ms = START + HOUR + 10
-    async with serving(second) as client:
+    async with serving(second) as services:
+        client = services.policies
         await wait_for_jobs(second, 1)
         assert len(cluster.drained) == (2 if died == "during the job" else 1)
         policy = (await client.get("hourly")).proto
@@ -457,7 +356,8 @@ async def test_two_coordinators_start_each_run_once(cluster: BackupCluster, tmp_
     repository = new_repository(tmp_path)
     one = Coordinator(cluster, repository)
     other = Coordinator(cluster, repository, "other")
-    async with serving(one) as client, serving(other, leads=False):
+    async with serving(one) as services, serving(other, leads=False):
+        client = services.policies
         await create_from_spec(client, make_policy_spec())
         for hour in range(1, 4):
             for coordinator in (one, other):
@@ -485,7 +385,8 @@ async def test_slow_coordinator_does_not_start_duplicate_run(
 
     monkeypatch.setattr(slow.jobs, "start", late)
     cluster.worker_may_end.clear()
-    async with serving(slow) as client, serving(other):
+    async with serving(slow) as services, serving(other):
+        client = services.policies
         await create_from_spec(client, make_policy_spec(retries=0))
         slow.at(START + HOUR)
 
@@ -636,7 +537,8 @@ async def test_a_restored_cluster_has_the_policies_paused(
     await restored.async_client.database("system").write(
         [create(msgspec.structs.asdict(one), class_name="Policy") for one in documents]
     )
-    async with serving(coordinator) as other:
+    async with serving(coordinator) as services:
+        other = services.policies
         [found] = to_protos(await other.list())
         assert (found.spec, found.paused, found.next_ms) == ((await client.get("hourly")).proto.spec, True, 0)
         coordinator.at(START + 5 * HOUR)

@@ -416,7 +416,7 @@ async def test_tie_archives_nothing_until_the_third_node_returns(three_nodes: Lo
 async def test_replica_that_has_lost_the_policies_is_outvoted(three_nodes: LoggingCluster, node: int) -> None:
     """Without its policy, the coordinator would delete the change log."""
     policies = PolicyStore(three_nodes.async_client)
-    await policies.add_policy(BackupPolicy.from_spec(make_spec(name="p", every_ms=DAY_MS), 1))
+    await policies.put(None, BackupPolicy.from_spec(make_spec(name="p", every_ms=DAY_MS), 1))
     [stored] = await policies.load_all()
     three_nodes.log.append(entries.tick(0), diverged={node: [entries.write(delete(stored.rid), database="system")]})
     for _ in range(6):

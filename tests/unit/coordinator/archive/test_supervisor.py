@@ -65,7 +65,7 @@ async def test_archiver_follows_its_policy(tmp_path: Path, monkeypatch: pytest.M
         assert (await fetch_change_log(client)).enabled
     assert await observe() == (0, False, False), "the policy was not stored"
     async with archive.admit_policy(spec):
-        await policies.add_policy(BackupPolicy.from_spec(spec, clock_ms()))
+        await policies.put(None, BackupPolicy.from_spec(spec, clock_ms()))
     assert await observe() == (1, False, True)
 
     position = ChangePosition(cluster.replica.state.applied[0])

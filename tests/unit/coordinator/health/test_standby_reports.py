@@ -73,7 +73,7 @@ class WatchingPrimary:
 async def primary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> WatchingPrimary:
     monkeypatch.setattr(reporting, "fetch_change_log", AsyncMock(return_value=CHANGE_LOG))
     site = WatchingPrimary(tmp_path / "repository")
-    await site.context.policies.add_policy(POLICY)
+    await site.context.policies.put(None, POLICY)
     return site
 
 

@@ -110,7 +110,7 @@ async def test_divergence_that_only_a_backup_knows_is_shown_until_the_node_agree
     [member, *_] = (await cluster.async_client.admin.members()).proto.members
     context = make_context(cluster, AnyRepositories(), int)
     list_backups = AsyncMock(return_value=backups)
-    await context.policies.add_policy(PROVEN)
+    await context.policies.put(None, PROVEN)
     config = parse_coordinator_config({"cluster": member.address})
     checks = make_monitor(cluster, context.repositories, int)
     monitor = HealthMonitor(config, context, Mock(is_leader=True), WorkQueue(context), checks, list_backups)

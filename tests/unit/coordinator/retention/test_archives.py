@@ -38,7 +38,7 @@ def small_groups(monkeypatch: pytest.MonkeyPatch) -> None:
 async def start(tmp_path: Path, window_ms: int, snapshots: list[int], **rules: int) -> tuple[Coordinator, Archive]:
     coordinator = Coordinator(InProcessCluster(), new_repository(tmp_path))
     spec = make_spec("nightly", every_ms=HOUR, retention=rules, continuous_ms=window_ms)
-    await coordinator.policies.add_policy(BackupPolicy.from_spec(spec, START_MS))
+    await coordinator.policies.put(None, BackupPolicy.from_spec(spec, START_MS))
     repository = open_repository(coordinator.repository)
     for index in snapshots:
         publish_empty_snapshot(repository, "c1", index, policy="nightly")

@@ -102,7 +102,7 @@ async def test_failing_repository_does_not_block_retention_in_others(
     spec = make_spec("nightly", every_ms=HOUR, retention={"keep_last": 1}, copy_to=["/nowhere", second, "/new"])
     # Nothing was copied to the last one yet, so nothing is missing there.
     states = (CopyState("/nowhere", "far2", START), CopyState(second, "far2", START), CopyState("/new", "", START))
-    await coordinator.policies.add_policy(replace(BackupPolicy.from_spec(spec, START), copies=states))
+    await coordinator.policies.put(None, replace(BackupPolicy.from_spec(spec, START), copies=states))
     for number in range(3):
         coordinator.snapshot(f"near{number}", START + number * HOUR)
         coordinator.snapshot(f"far{number}", START + number * HOUR, repository=second)
@@ -346,7 +346,7 @@ async def test_a_paused_policy_removes_nothing(running: tuple[Coordinator, Async
     elsewhere = new_repository(tmp_path / "elsewhere")
     spec = make_spec("nightly", every_ms=HOUR, retention={"keep_last": 1}, repository=elsewhere)
     paused = Timetable(decided_ms=START, paused=True)
-    await coordinator.policies.add_policy(BackupPolicy(spec, PolicyRuns(paused)))
+    await coordinator.policies.put(None, BackupPolicy(spec, PolicyRuns(paused)))
     for number in range(3):
         coordinator.snapshot(f"s{number}", START + number, repository=elsewhere)
     before = list_files(elsewhere)

@@ -89,7 +89,7 @@ def test_a_user_is_limited_to_databases_and_never_reads_the_coordinators_state()
 @pytest.mark.parametrize(
     "method",
     [
-        *("Backups/Create", "Drills/Run", "Policies/Create", "Policies/Run", "Policies/Update"),
+        *("Backups/Create", "Drills/Run", "Policies/Apply", "Policies/Create", "Policies/Update"),
         *("Node/AcquireLease", "Snapshots/Unpin", "Snapshots/AcceptRepository", "Audit/List"),
     ],
 )

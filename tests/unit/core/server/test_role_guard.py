@@ -20,7 +20,6 @@ USERS = {f"Users/{name}" for name in ("Create", "Update", "SetPassword", "Delete
 POLICIES = {f"Policies/{name}" for name in ("Create", "Update", "Delete")}
 SNAPSHOTS = {f"Snapshots/{name}" for name in ("AcceptLoss", "HandOver", "Delete", "Pin", "Unpin")}
 BACKUPS = SNAPSHOTS | {
-    "Policies/Run",
     "Drills/Run",
     "Recoveries/Run",
     "Retention/Apply",
