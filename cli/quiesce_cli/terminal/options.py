@@ -1,19 +1,21 @@
 """Command-line options and parameter types shared by several commands.
 
-This module also decides which cluster a command connects to: see `resolve_addresses`. It is loaded on every start,
-even for `quiesce --help`, so slow imports are deferred to the functions that need them.
+This module also decides which cluster a command connects to, and which repository it uses: see `resolve_addresses`
+and `resolve_repository`. It is loaded on every start, even for `quiesce --help`, so slow imports are deferred to the
+functions that need them.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
-from click.core import ParameterSource
 from click.shell_completion import CompletionItem
 
 from quiesce.contexts import ClusterContext, find_context_by_address, read_contexts
@@ -23,6 +25,7 @@ from quiesce_core.base.advanced_option import HELP_ALL_KEY
 
 if TYPE_CHECKING:
     from quiesce.rpc.credentials import Credentials
+    from quiesce_cli.terminal.repository_lookup import NamedRepository
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 Value = TypeVar("Value")
@@ -107,29 +110,141 @@ def _parse_address(text: str) -> str:
     return str(parse_repository_address(text))
 
 
-def _parse_name_or_address(text: str) -> str:
+# Marks a word as a name in the coordinator's configuration, as `./` marks it as a directory.
+_NAME_PREFIX = "name:"
+
+
+class RepositoryAccess(Enum):
+    """Which process opens the repository for a command."""
+
+    COORDINATOR = auto()
+    # The command itself, with the user's own keys and credentials.
+    DIRECT = auto()
+    # The coordinator if the user specifies a name, and the command if the user specifies an address.
+    EITHER = auto()
+
+
+def resolve_repository(ctx: click.Context, text: str, access: RepositoryAccess) -> str:
+    """Return the name or the canonical address of the repository that a user means. All commands share this rule.
+
+    * A bucket URL, or a path with a slash, is an address.
+    * `name:WORD` is a name in the coordinator's configuration, and so is a single word that names no directory.
+    * A single word that names an existing directory is that directory, unless the coordinator has a repository with
+      this name. In that case, the two must be the same repository.
+
+    With `RepositoryAccess.DIRECT`, the result is always an address.
+
+    Raises:
+        AmbiguousRepository: the word names a directory, and also a different repository of the coordinator.
+        UnsupportedAddress: the text is neither a name nor a valid address.
+        click.UsageError: the command needs an address, and the coordinator did not provide the address for a name.
+    """
+    from quiesce import reasons
     from quiesce_core.base.paths import is_repository_name
 
-    return text if is_repository_name(text) else _parse_address(text)
+    name = text.removeprefix(_NAME_PREFIX)
+    if not is_repository_name(name):
+        return _parse_address(text)
+    if name != text or not os.path.isdir(name):  # noqa: PTH112 - Path.is_dir can raise PermissionError
+        return _fetch_repository_address(ctx, name) if access is RepositoryAccess.DIRECT else name
+
+    directory = _parse_address(name)
+    try:
+        configured = _look_up_repository(ctx, name, wait_for_failover=access is RepositoryAccess.COORDINATOR)
+    except _NoCoordinatorAnswered:
+        _print_note(ctx, f"Using the directory {directory}, without a coordinator.")
+        return directory
+    if configured is None:
+        return directory
+    if not _is_same_directory(directory, configured.address):
+        address = configured.address or "whose address could not be looked up"
+        raise reasons.ambiguous_repository(name=name, directory=directory, address=address)
+
+    # Both readings are the same repository. Prefer the coordinator, because the user then needs no key.
+    has_own_key = _HAS_KEY_FILE_KEY in ctx.meta and access is RepositoryAccess.EITHER
+    return directory if access is RepositoryAccess.DIRECT or has_own_key else name
 
 
-def require_repository_address(text: str) -> str:
-    """Parse the address of a repository that the command opens directly. Reject a coordinator's repository name."""
-    from quiesce_core.base.paths import is_repository_name
+class _NoCoordinatorAnswered(Exception):
+    """No coordinator could be asked about a repository name, and the command may work without one."""
 
-    if is_repository_name(text) and not Path(text).exists():
-        raise click.UsageError(
-            f"This command requires a repository address, not a name, because {KEYS_STAY_IN_COORDINATOR}. "
-            f"You can find the address in the coordinator's configuration. If you meant a directory, use ./{text}"
+
+def _look_up_repository(ctx: click.Context, name: str, *, wait_for_failover: bool = False) -> NamedRepository | None:
+    """Return the coordinator's repository with this name. A command without `--coordinator` knows no names.
+
+    Raises:
+        _NoCoordinatorAnswered: the lookup failed. With `wait_for_failover`, the QuiesceError is raised instead.
+    """
+    import asyncio
+
+    from quiesce.errors import QuiesceError
+    from quiesce_cli.terminal.repository_lookup import look_up_repository
+
+    has_coordinator = any(option.name == "coordinator" for option in _list_address_options(ctx))
+    if not has_coordinator or ctx.resilient_parsing:
+        return None
+    try:
+        addresses = resolve_addresses(ctx, "coordinator")
+        credentials = find_credentials(addresses, ctx)
+        return asyncio.run(look_up_repository(name, addresses, credentials, wait_for_failover=wait_for_failover))
+    except (QuiesceError, TimeoutError) as error:
+        if wait_for_failover:
+            raise
+        raise _NoCoordinatorAnswered from error
+
+
+def _fetch_repository_address(ctx: click.Context, name: str) -> str:
+    """Return the address of the coordinator's repository, for a command that opens the repository directly."""
+    with suppress(_NoCoordinatorAnswered):
+        configured = _look_up_repository(ctx, name)
+        if configured and configured.address:
+            _print_note(ctx, f"Repository `{name}` is {configured.address}. This command opens it directly.")
+            return configured.address
+    raise click.UsageError(
+        f"This command requires a repository address, because {KEYS_STAY_IN_COORDINATOR}, and no coordinator provided "
+        f"an address for the name `{name}`. You can find the address in the coordinator's configuration. If you meant "
+        f"a directory, use ./{name}"
+    )
+
+
+def _is_same_directory(directory: str, address: str) -> bool:
+    """Return whether an address leads to this directory, possibly through symbolic links."""
+    try:
+        return address.startswith("/") and Path(directory).samefile(address)
+    except OSError:
+        return False
+
+
+def _print_note(ctx: click.Context, text: str) -> None:
+    # JSON messages normally go to standard output, but the command may be exporting data there.
+    ctx.ensure_object(Output).redirect_to_stderr().print_message(text)
+
+
+class _Repository(_Location[str]):
+    """A repository name or address. With `access`, it is resolved. Otherwise the command calls `resolve_repository`."""
+
+    def __init__(self, access: RepositoryAccess | None) -> None:
+        super().__init__("repository", _parse_address)
+        self._access = access
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        """Return a name or a canonical address."""
+        from quiesce_core.base.paths import is_repository_name
+
+        if self._access is not None and ctx is not None:
+            return resolve_repository(ctx, value, self._access)
+        return (
+            str(value) if is_repository_name(value.removeprefix(_NAME_PREFIX)) else super().convert(value, param, ctx)
         )
-    return _parse_address(text)
 
 
-REPOSITORY = _Location("repository", require_repository_address)
-# For a repository that the command creates. A single word is treated as the name of a new directory.
+REPOSITORY = _Repository(RepositoryAccess.DIRECT)
+NAMED_REPOSITORY = _Repository(RepositoryAccess.COORDINATOR)
+ANY_REPOSITORY = _Repository(RepositoryAccess.EITHER)
+# For a command whose other options determine which process opens the repository.
+UNRESOLVED_REPOSITORY = _Repository(access=None)
+# For a repository that the command creates or configures. It has no name yet, so a single word is a directory.
 NEW_REPOSITORY = _Location("repository", _parse_address)
-# Also accepts the name of a repository configured on the coordinator, and returns it unchanged.
-NAMED_REPOSITORY = _Location("repository", _parse_name_or_address)
 # For operations that only the coordinator can perform. Passed as `repository: str`, empty for the default repository.
 coordinator_repository_option = click.option(
     "--repository",
@@ -160,6 +275,7 @@ key_file_option = partial(
     "repository_key_file",
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
     expose_value=False,
+    is_eager=True,
     callback=_use_key_file,
     help="Repository key file or recovery kit (default: QUIESCE_KEY_FILE).",
 )
@@ -317,8 +433,7 @@ class AddressOption(click.Option):
     ) -> tuple[Any, list[str]]:
         """Resolve the addresses and store them in `ctx.params`, unless this command does not need them."""
         value, args = super().handle_parse_result(ctx, opts, args)
-        if ctx.get_parameter_source(self.name) is ParameterSource.COMMANDLINE:
-            ctx.meta[_EXPLICIT_ADDRESS_KEY + self.name] = value
+        _record_explicit_addresses(ctx, opts)
         # If a group has arguments left, a subcommand follows. It has the same option, and resolves the addresses.
         has_subcommand = isinstance(ctx.command, click.Group) and bool(args)
         is_unused = ctx.resilient_parsing or _NO_ADDRESS_KEY in ctx.meta or has_subcommand
@@ -326,6 +441,17 @@ class AddressOption(click.Option):
             value = resolve_addresses(ctx, self.name)
             ctx.params[self.name] = value
         return value, args
+
+
+def _list_address_options(ctx: click.Context) -> list[AddressOption]:
+    return [parameter for parameter in ctx.command.params if isinstance(parameter, AddressOption)]
+
+
+def _record_explicit_addresses(ctx: click.Context, opts: Mapping[str, Any]) -> None:
+    """Store the addresses from the command line for `resolve_addresses`. `opts` holds the values as they were typed."""
+    for option in _list_address_options(ctx):
+        if isinstance(addresses := opts.get(option.name), str):
+            ctx.meta[_EXPLICIT_ADDRESS_KEY + option.name] = addresses
 
 
 def _build_address_option(name: str, help_text: str) -> Callable[[Decorated], Decorated]:
@@ -345,7 +471,7 @@ coordinator_option = _build_address_option("coordinator", "Coordinator addresses
 
 
 def skip_address_resolution(ctx: click.Context, _param: click.Parameter, value: Value) -> Value:
-    """Disable address resolution. Used as the callback of eager options that let a command run without a cluster."""
+    """Disable address resolution. Used as the callback of options that let a command run without a cluster."""
     if value is not None:
         ctx.meta[_NO_ADDRESS_KEY] = True
     return value
@@ -373,9 +499,20 @@ def _select_context(ctx: click.Context, _param: click.Parameter, value: str | No
             os.environ.pop(name, None)
 
 
+class _ContextOption(click.Option):
+    """The `--context` option. It is eager, so click processes it before the options that contact a coordinator."""
+
+    def handle_parse_result(
+        self, ctx: click.Context, opts: Mapping[str, Any], args: list[str]
+    ) -> tuple[Any, list[str]]:
+        """Also record the address options, because `--repository` needs `--coordinator` even if it comes first."""
+        _record_explicit_addresses(ctx, opts)
+        return super().handle_parse_result(ctx, opts, args)
+
+
 def build_context_option() -> click.Option:
     """Return the `--context` option, which is added to every command with an address option."""
-    return click.Option(
+    return _ContextOption(
         ["--context"],
         metavar="NAME",
         expose_value=False,

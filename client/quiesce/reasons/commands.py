@@ -27,6 +27,16 @@ def context_outdated(*, context: object, expected: object, actual: object, addre
 @define_error(
     NotApplied,
     Status.INVALID_ARGUMENT,
+    message="`{name}` is ambiguous: it can mean the directory {directory}, or the coordinator's repository with this "
+    "name, {address}.",
+    remedy="Write `./{name}` for the directory, or `name:{name}` for the coordinator's repository.",
+)
+def ambiguous_repository(*, name: object, directory: object, address: object) -> None: ...
+
+
+@define_error(
+    NotApplied,
+    Status.INVALID_ARGUMENT,
     message="{loss} Nothing was changed, because this command requires confirmation and is not running in a terminal.",
     remedy="To confirm, add `--yes`.",
 )

@@ -23,10 +23,10 @@ def snapshot_deleted(*, snapshot_id: object, repository: object) -> None: ...
 @define_error(
     QuiesceError,
     Status.NOT_FOUND,
-    message="The coordinator has no repository named `{repository}`. Configured repositories: {known}.",
-    remedy="Specify one of these names, or omit the repository to use the default. To add a repository, edit the "
-    "coordinator's `repositories` setting. If you meant a local directory, include a slash in the path, as in "
-    "`./backups`.",
+    message="The coordinator has no repository `{repository}`. Configured repositories: {known}.",
+    remedy="Specify one of these names, or omit the repository to use the default. The coordinator opens only the "
+    "repositories in its configuration. To use another directory or bucket, add it to the coordinator's "
+    "`repositories` setting, and restart the coordinator.",
 )
 def unknown_repository(*, repository: object, known: object) -> None: ...
 

@@ -35,10 +35,9 @@ _MAX_PERIODS = 7
 @click.option(
     "--repository",
     type=REPOSITORY,
-    is_eager=True,
     callback=skip_address_resolution,
-    metavar="ADDRESS",
-    help="Show the recovery window of this repository, without contacting a cluster.",
+    metavar="NAME|ADDRESS",
+    help="Show the recovery window of this repository. With an address, no cluster is needed.",
 )
 @key_file_option()
 @cluster_option

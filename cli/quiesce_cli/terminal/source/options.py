@@ -12,7 +12,7 @@ from quiesce.errors import InvalidRequest
 from quiesce.records.recovery_target import is_relative_time, parse_statement_target, parse_target
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.terminal.options import (
-    NAMED_REPOSITORY,
+    ANY_REPOSITORY,
     ParsedValue,
     add_source_cluster_option,
     coordinator_option,
@@ -50,8 +50,7 @@ def add_source_options(function: Command) -> Command:
     """
     repository_option = click.option(
         "--repository",
-        type=NAMED_REPOSITORY,
-        is_eager=True,
+        type=ANY_REPOSITORY,
         callback=skip_coordinator_for_address,
         metavar="NAME|ADDRESS",
         help="Repository to use: a name from the coordinator's configuration, a directory, or a bucket URL.",
@@ -72,8 +71,9 @@ def add_source_options(function: Command) -> Command:
 
 
 def skip_coordinator_for_address(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
-    """Skip the coordinator lookup if the repository is an address. Used as the callback of an eager parameter."""
-    return skip_address_resolution(ctx, param, value) if value and Source(value).is_direct else value
+    """Skip the coordinator lookup if the repository is an address. Used as the callback of a parameter."""
+    # A canonical address always contains a slash, and a name never does.
+    return skip_address_resolution(ctx, param, value) if value and "/" in value else value
 
 
 def _build_type(name: str, parse: Callable[[str], RecoveryTarget]) -> ParsedValue[RecoveryTarget]:

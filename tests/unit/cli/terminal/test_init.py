@@ -290,11 +290,6 @@ def test_new_node_does_not_start_without_its_encrypted_repository(monkeypatch: p
         asyncio.run(needs_restore(config, DataDirectory(config.data)))
 
 
-def test_name_of_a_repository_is_not_taken_for_a_directory(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["restore", "latest", "--data", "restored", "--repository", "default"]) == 2
-    assert "requires a repository address" in capsys.readouterr().err
-
-
 @pytest.mark.parametrize("words", [[], ["policies", "run"]])
 def test_help_is_a_command(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["help", *words]) == 0

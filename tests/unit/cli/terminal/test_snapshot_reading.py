@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
@@ -145,32 +144,3 @@ def test_diff_streams_json_and_its_exit_code_says_whether_anything_differs(
     ]
     code, lines = run_json(capsys, *arguments, "blog")
     assert (code, lines[-1]["equal"], lines[-1]["unchanged"], lines[-1]["after"]["snapshot"]) == (0, True, 1, "s2")
-
-
-def test_export_asks_coordinator_for_a_name_that_is_also_a_folder(
-    repository: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(Path(repository).parent)
-    monkeypatch.setattr(
-        "quiesce.client.blocking.coordinator.SnapshotRecords.open", Mock(side_effect=reasons.unknown_repository())
-    )
-    arguments = ["export", "shop", str(tmp_path / "shop.json.gz"), "--snapshot=s1", "--repository=repository"]
-    assert run(arguments) == reasons.unknown_repository.exit_code
-
-
-@pytest.mark.parametrize(
-    "command",
-    [
-        "repository check offsite",
-        "repository copy {} offsite",
-        "restore latest --data new --repository offsite",
-        "repository check offsite --snapshot latest --locks",
-    ],
-)
-def test_command_that_needs_keys_refuses_a_name(
-    command: str, repository: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    assert run(command.format(repository).split()) == 2
-    assert "never shares its repository keys" in capsys.readouterr().err
-    assert not (tmp_path / "offsite").exists()

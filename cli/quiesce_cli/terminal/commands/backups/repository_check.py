@@ -17,14 +17,15 @@ from quiesce_cli.terminal.completion import complete_snapshots
 from quiesce_cli.terminal.formatting import format_properties
 from quiesce_cli.terminal.options import (
     KEYS_STAY_IN_COORDINATOR,
-    NAMED_REPOSITORY,
     REPOSITORY,
+    UNRESOLVED_REPOSITORY,
     ParsedValue,
+    RepositoryAccess,
     add_source_cluster_option,
     coordinator_option,
     key_file_option,
     refuse_unused_key_file,
-    require_repository_address,
+    resolve_repository,
 )
 from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_cli.terminal.source.options import pass_source, skip_coordinator_for_address
@@ -68,9 +69,8 @@ _read_data_option = click.option(
 @click.command("check")
 @click.argument(
     "repository",
-    type=NAMED_REPOSITORY,
+    type=UNRESOLVED_REPOSITORY,
     required=False,
-    is_eager=True,
     callback=skip_coordinator_for_address,
     metavar="[ADDRESS]",
 )
@@ -111,9 +111,10 @@ def run_repository_check(
         raise click.UsageError("--locks and --source-cluster require --snapshot.")
     if snapshot_id is not None and read_fraction:
         raise click.UsageError("--read-data cannot be used with --snapshot, because it applies to a whole repository.")
-    if snapshot_id is None and source.repository:
-        # Only a snapshot check can go through the coordinator, so a bare word is a directory, not a repository name.
-        source = replace(source, repository=require_repository_address(source.repository))
+    if source.repository:
+        # The coordinator can only check the data of one snapshot.
+        access = RepositoryAccess.DIRECT if snapshot_id is None or locks_only else RepositoryAccess.EITHER
+        source = replace(source, repository=resolve_repository(click.get_current_context(), source.repository, access))
     uses_coordinator = not source.is_direct
     if uses_coordinator:
         refuse_unused_key_file()

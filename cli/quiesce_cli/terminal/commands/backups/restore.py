@@ -57,8 +57,9 @@ from quiesce_cli.terminal.options import (
     DURATION,
     FIRST_PORT,
     LONG_TIMEOUT_S,
-    NAMED_REPOSITORY,
     TIMEOUT_S,
+    UNRESOLVED_REPOSITORY,
+    RepositoryAccess,
     add_bucket_time_option,
     cluster_option,
     coordinator_option,
@@ -68,7 +69,7 @@ from quiesce_cli.terminal.options import (
     names_option,
     prefer_ca_key,
     refuse_unused_key_file,
-    require_repository_address,
+    resolve_repository,
     skip_address_resolution,
 )
 from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
@@ -118,9 +119,9 @@ class _LocalCluster:
 @add_point_options
 @click.option(
     "--repository",
-    type=NAMED_REPOSITORY,
+    type=UNRESOLVED_REPOSITORY,
     metavar="NAME|ADDRESS",
-    help="Name of the repository to restore from. With --data, specify its address instead.",
+    help="Repository to restore from. Without --data, it must be in the coordinator's configuration.",
 )
 @click.option(
     "--data",
@@ -280,7 +281,7 @@ def restore_snapshot(
     if file:
         _restore_from_file(output, file, source.passphrase_file, local, options)
     elif local:
-        address = require_repository_address(source.repository)
+        address = resolve_repository(click.get_current_context(), source.repository, RepositoryAccess.DIRECT)
         source = replace(source, repository=build_past_address(address, bucket_time) if bucket_time else address)
         _restore_from_address(output, source, local, options)
     else:
@@ -288,6 +289,10 @@ def restore_snapshot(
         prefer_ca_key()
         wait = DaemonStartWait(output, wait_ms)
         nodes = _parse_member_options(members) if members else _fetch_waiting_members(cluster, wait)
+        if source.repository:
+            ctx = click.get_current_context()
+            resolve = partial(resolve_repository, ctx, source.repository, RepositoryAccess.COORDINATOR)
+            source = replace(source, repository=wait.call(resolve))
         _restore_into_waiting_nodes(output, source, nodes, options, wait)
 
 
