@@ -2166,6 +2166,18 @@ class UndoSelection(Model[recovery_job_pb2.UndoSelection], message=recovery_job_
     resolved: ResolvedUndo | None
 
 
+class UnpinSnapshotResponse(Model[snapshots_pb2.UnpinSnapshotResponse], message=snapshots_pb2.UnpinSnapshotResponse):
+    """The model of the message UnpinSnapshotResponse.
+
+    Attributes:
+        pins: ``int``. The number of removed pins.
+        snapshot_id: ``str``. The full id, even if the request contained a short id.
+    """
+
+    pins: int
+    snapshot_id: str
+
+
 class UploadResponse(Model[recoveries_pb2.UploadResponse], message=recoveries_pb2.UploadResponse):
     """The model of the message UploadResponse.
 

@@ -18,6 +18,7 @@ RESULTS = (
     "PolicyChange",
     "PromoteResponse", "ReadableSnapshot", "ReleaseSpaceResponse", "RepositoryStatus", "RequestRate", "RestoreProgress",
     "SnapshotDetails", "SnapshotExplanation", "SnapshotSummary", "Token", "UploadResponse", "User", "VerifyProgress",
+    "UnpinSnapshotResponse",
 )  # fmt: skip
 HEADER = '''"""The results of `Coordinator`, `client.admin`, `client.users` and `client.audit`.
 

@@ -30,6 +30,7 @@ from quiesce_core.server.calls import Context
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.manifest import LATEST
+from quiesce_core.snapshot.short_ids import is_short_snapshot_id
 from quiesce_node.config import NodeConfig
 from quiesce_node.data_directory import DataDirectory, NodeIdentity, require_identity
 from quiesce_node.levels import LEVEL
@@ -356,9 +357,9 @@ def parse_restore_identity(node_id: int, request: node_pb2.RestoreNodeRequest) -
     if not request.repository or not request.snapshot_id or not request.cluster_id:
         raise InvalidRequest(detail="the repository, the snapshot id or the cluster id is missing")
     resolve_shared_repository(request.repository)
-    if request.snapshot_id == LATEST:
-        # Each node would resolve `latest` itself, and two nodes could find different snapshots.
-        raise InvalidRequest(detail="`latest` is not accepted here. Specify a snapshot id")
+    if request.snapshot_id == LATEST or is_short_snapshot_id(request.snapshot_id):
+        # Each node would resolve the id itself, and two nodes could find different snapshots.
+        raise InvalidRequest(detail=f"`{request.snapshot_id}` is not accepted here. Specify a full snapshot id")
 
     try:
         members = {member.node_id: parse_node_address("members", member.address) for member in request.members}

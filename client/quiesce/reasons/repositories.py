@@ -22,6 +22,15 @@ def snapshot_deleted(*, snapshot_id: object, repository: object) -> None: ...
 
 @define_error(
     QuiesceError,
+    Status.INVALID_ARGUMENT,
+    message="The short id `{short_id}` is ambiguous, because it matches {matches}.",
+    remedy="Specify more characters, or the full id.",
+)
+def ambiguous_id(*, short_id: object, matches: object) -> None: ...
+
+
+@define_error(
+    QuiesceError,
     Status.NOT_FOUND,
     message="The coordinator has no repository `{repository}`. Configured repositories: {known}.",
     remedy="Specify one of these names, or omit the repository to use the default. The coordinator opens only the "

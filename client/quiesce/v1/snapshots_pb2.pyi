@@ -424,7 +424,9 @@ class GetSnapshotRequest(_message.Message):
     WITH_WINDOW_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
-    """A snapshot id, or `latest` for the newest snapshot that contains all databases of a cluster."""
+    """A snapshot id, or `latest` for the newest snapshot that contains all databases of a cluster. This and all other
+    requests also accept a short id: at least four characters from the start of the id or of its random part.
+    """
     source_cluster: _builtins.str
     """The name, id or id prefix of the snapshot's cluster. Required with `latest` if the repository contains several
     lineages. In subsequent requests, use the snapshot id from the response.
@@ -726,6 +728,7 @@ class DeleteSnapshotResponse(_message.Message):
 
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     snapshot_id: _builtins.str
+    """The full id, even if the request contained a short id."""
     def __init__(
         self,
         *,
@@ -816,16 +819,20 @@ class UnpinSnapshotResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PINS_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     pins: _builtins.int
     """The number of removed pins."""
+    snapshot_id: _builtins.str
+    """The full id, even if the request contained a short id."""
     def __init__(
         self,
         *,
         pins: _builtins.int = ...,
+        snapshot_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["pins", b"pins"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pins", b"pins", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -50,6 +50,7 @@ from quiesce_core.server.access import CALLER, record_started_job, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.server.system_cache import share_validation
+from quiesce_core.snapshot.short_ids import expand_id
 
 JOBS_SERVICE = jobs_pb2.DESCRIPTOR.services_by_name["Jobs"].full_name
 BACKUPS_SERVICE = backups_pb2.DESCRIPTOR.services_by_name["Backups"].full_name
@@ -67,8 +68,8 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
 
     async def Watch(self, request: JobRequest, context: Context) -> AsyncIterator[JobProgress]:
         """Stream the progress of a job until it finishes."""
-        await self._find_visible(request)
-        async for progress in stream_job(self._jobs, request.job_id):
+        job = await self._find_visible(request)
+        async for progress in stream_job(self._jobs, job.id):
             yield progress
 
     async def Cancel(self, request: JobRequest, context: Context) -> Job:
@@ -98,10 +99,17 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
 
     async def _find_visible(self, request: JobRequest) -> Job:
         with share_validation():
-            job = await self._jobs.find_job(request.job_id, request.kind)
+            job = await self._find_job(request)
         if not _is_visible(job):
             raise reasons.unknown_job(job_id=job.id)
         return job
+
+    async def _find_job(self, request: JobRequest) -> Job:
+        with suppress_errors(reasons.unknown_job):
+            return await self._jobs.find_job(request.job_id, request.kind)
+        # Match jobs of all kinds, so that a short id means the same job whichever kind the caller asks for.
+        visible_ids = [job.id for job in await self._jobs.list_jobs() if _is_visible(job)]
+        return await self._jobs.find_job(expand_id(request.job_id, visible_ids), request.kind)
 
 
 class BackupsService(backups_pb2_grpc.BackupsServicer):

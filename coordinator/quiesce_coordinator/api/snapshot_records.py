@@ -61,6 +61,7 @@ from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Pri
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST, Manifest, encode_manifest, reduce_manifest
 from quiesce_core.snapshot.pages import PAGE_POSITIONS, SegmentRow
+from quiesce_core.snapshot.short_ids import is_short_snapshot_id
 
 SNAPSHOT_RECORDS_SERVICE = messages.DESCRIPTOR.services_by_name["SnapshotRecords"].full_name
 # A call is rejected after waiting this long for a read slot, and the client then retries it.
@@ -291,11 +292,15 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             return result
 
         async def open_and_read() -> Result:
-            key = _DatabaseKey(repository.location, snapshot_id, until, request.database)
+            full_id = snapshot_id
+            if is_short_snapshot_id(snapshot_id):
+                # The cache needs the full id, because a short id can become ambiguous.
+                full_id = (await repository.find_manifest(snapshot_id)).snapshot_id
+            key = _DatabaseKey(repository.location, full_id, until, request.database)
             try:
                 opened = await self._open_database(repository, key)
             except UnknownSnapshot:
-                raise reasons.snapshot_deleted(snapshot_id=snapshot_id, repository=repository.location) from None
+                raise reasons.snapshot_deleted(snapshot_id=full_id, repository=repository.location) from None
             return await repository.run_blocking(lambda: read_and_check(opened))
 
         # The key identifies a retry of this call, which can then pick up the result of a slow read.

@@ -47,7 +47,12 @@ from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.maintenance.summary import read_snapshot_details
 from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_for_operator, unpin_snapshot
 from quiesce_core.repository.snapshots.restore_check import check_restorable
-from quiesce_core.repository.snapshots.targets import check_no_later_changes, find_snapshot, resolve_target
+from quiesce_core.repository.snapshots.targets import (
+    check_no_later_changes,
+    expand_snapshot_id,
+    find_snapshot,
+    resolve_target,
+)
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.server.access import CALLER, require_right
@@ -55,6 +60,7 @@ from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
 from quiesce_core.snapshot.manifest import LATEST, Manifest, PolicyDocument, decode_manifest, encode_manifest
+from quiesce_core.snapshot.short_ids import is_short_snapshot_id
 
 SNAPSHOTS_SERVICE = snapshots_pb2.DESCRIPTOR.services_by_name["Snapshots"].full_name
 RETENTION_SERVICE = retention_pb2.DESCRIPTOR.services_by_name["Retention"].full_name
@@ -337,7 +343,8 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         """
         repository = self._repositories.get(request.repository)
         now_ms = self._clock()
-        remove = partial(remove_for_operator, snapshot_id=require_snapshot_id(request.snapshot_id), now_ms=now_ms)
+        snapshot_id = await self._expand_id(repository, request.snapshot_id)
+        remove = partial(remove_for_operator, snapshot_id=snapshot_id, now_ms=now_ms)
         try:
             existed = await repository.run(partial(remove, force=False))
         except QuiesceError as error:
@@ -353,12 +360,19 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         if not existed:
             # The snapshot either disappeared from the repository and is reported as missing, or its id is wrong.
             missing = self._monitor.list_missing(repository.location, ())
-            if not any(summary.id == request.snapshot_id for summary in missing):
-                raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=repository.location)
+            if not any(summary.id == snapshot_id for summary in missing):
+                raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
             # Stop reporting the snapshot as missing right away. If this check fails, the next one sees the deletion.
             with contextlib.suppress(QuiesceError, WorkPostponed):
                 await self._monitor.check_repository(repository.location)
-        return snapshots_pb2.DeleteSnapshotResponse(snapshot_id=request.snapshot_id)
+        return snapshots_pb2.DeleteSnapshotResponse(snapshot_id=snapshot_id)
+
+    async def _expand_id(self, repository: RepositoryHandle, snapshot_id: str) -> str:
+        """Expand a short id, which may also refer to a snapshot that is reported as missing."""
+        if not is_short_snapshot_id(require_snapshot_id(snapshot_id)):
+            return snapshot_id
+        missing_ids = {summary.id for summary in self._monitor.list_missing(repository.location, ())}
+        return await repository.run(lambda opened: expand_snapshot_id(opened, snapshot_id, missing_ids))
 
     async def Pin(
         self, request: snapshots_pb2.PinSnapshotRequest, context: Context
@@ -388,9 +402,10 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     ) -> snapshots_pb2.UnpinSnapshotResponse:
         """Unpin a snapshot, and return the number of pins that were removed."""
         repository = self._repositories.get(request.repository)
-        count = await repository.run(lambda opened: unpin_snapshot(opened, require_snapshot_id(request.snapshot_id)))
+        snapshot_id = await self._expand_id(repository, request.snapshot_id)
+        count = await repository.run(lambda opened: unpin_snapshot(opened, snapshot_id))
         await self._pruner.copy_pins(repository.location)
-        return snapshots_pb2.UnpinSnapshotResponse(pins=count)
+        return snapshots_pb2.UnpinSnapshotResponse(pins=count, snapshot_id=snapshot_id)
 
     async def ListRepositories(
         self, request: snapshots_pb2.ListRepositoriesRequest, context: Context

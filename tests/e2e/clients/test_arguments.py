@@ -1,20 +1,30 @@
-"""Each command that takes a repository interprets it in the same way.
+"""Each command or method that takes a repository or a snapshot id interprets it in the same way.
 
-The commands are discovered from the program, so a new one is covered without changing these tests.
+The commands and methods are discovered from the program, so a new one is covered without changing these tests.
 """
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import click
 import pytest
+from google.protobuf import descriptor_pool, message_factory
+from google.protobuf.descriptor import MethodDescriptor
 
 from dev.harness.cluster import Cluster, free_ports
+from quiesce import reasons
+from quiesce.client.connections import ConnectionPool
+from quiesce.rpc import methods_pb2
+from quiesce.rpc.method import RpcCall, RpcMethod
+from quiesce.v1.node_pb2 import Member
 from quiesce_cli.terminal.main import cli, run
 from tests.support.e2e.people import make_database
+from tests.support.errors import raises_error
 
 Capture = pytest.CaptureFixture[str]
 
@@ -64,6 +74,11 @@ class Site:
 
     cluster: Cluster
     snapshot_ids: tuple[str, str]
+
+    @property
+    def ambiguous_id(self) -> str:
+        """The year, with which both ids start."""
+        return self.snapshot_ids[0][:4]
 
 
 @pytest.fixture(scope="module")
@@ -168,3 +183,153 @@ def test_unknown_name_is_not_taken_for_a_new_directory(line: str, capsys: Captur
     assert code == 2
     assert "requires a repository address" in text
     assert not Path("unknown").exists()
+
+
+# --- short ids
+
+# How to call each command that takes a snapshot id. `{}` stands for the id.
+_SNAPSHOT_ARGUMENTS = {
+    "console": "--snapshot {} --database shop -c INFO",
+    "drill": "{}",
+    "export": "shop shop --format parquet --snapshot {} --overwrite",
+    "recover": "{} --database shop --as copy --dry-run",
+    "repository check": "--snapshot {}",
+    "repository copy": "./copy --snapshot {}",
+    "restore": "{} --data restored --dry-run",
+    "snapshots delete": "{}",
+    "snapshots diff": "{} --database shop",
+    "snapshots pin": "{} --reason test",
+    "snapshots save": "{} shop.snapshot --overwrite",
+    "snapshots show": "{}",
+    "snapshots unpin": "{}",
+}
+_DIRECT_COMMANDS = {"repository copy", "restore"}
+# The other fields that a request needs before the coordinator looks for its snapshot.
+_REQUEST_FIELDS = {"database": "shop", "reason": "test", "members": [Member(node_id=1, address="127.0.0.1:1")]}
+
+
+def list_snapshot_commands() -> list[tuple[str, str]]:
+    """Return each command that takes a snapshot id, with each route by which it can reach the repository."""
+    cases = []
+    for path, command in iter_commands():
+        if any("snapshot" in str(param.name) for param in command.params):
+            if path not in _COORDINATOR_COMMANDS:
+                cases.append((path, "directly"))
+            if path not in _DIRECT_COMMANDS:
+                cases.append((path, "through-coordinator"))
+    return cases
+
+
+def list_snapshot_methods() -> list[str]:
+    """Return the names, such as `Snapshots.Get`, of the coordinator's methods that take a snapshot id."""
+    names = [
+        f"{service_name}.{method_name}"
+        for service_name, service in vars(methods_pb2).items()
+        if isinstance(service, type)
+        for method_name, method in vars(service).items()
+        # Nodes insist on a full id, because all of them must restore the same snapshot.
+        if isinstance(method, RpcMethod) and service_name != "Node"
+    ]
+    return [name for name in names if "snapshot_id" in find_descriptor(name).input_type.fields_by_name]
+
+
+def find_descriptor(name: str) -> MethodDescriptor:
+    descriptor: MethodDescriptor = descriptor_pool.Default().FindMethodByName(f"quiesce.v1.{name}")
+    return descriptor
+
+
+def build_call(name: str, snapshot_id: str) -> RpcCall[Any]:
+    request_type = find_descriptor(name).input_type
+    fields = {field: value for field, value in _REQUEST_FIELDS.items() if field in request_type.fields_by_name}
+    request = message_factory.GetMessageClass(request_type)(snapshot_id=snapshot_id, **fields)
+    service_name, method_name = name.split(".")
+    method: RpcMethod[..., Any, Any] = getattr(getattr(methods_pb2, service_name), method_name)
+    return method.with_request(request)
+
+
+async def send_call(site: Site, address: str, call: RpcCall[Any]) -> None:
+    connections = ConnectionPool(site.cluster.credentials)
+    try:
+        if call.method.is_stream:
+            async for _ in connections.stream(address, call, 60):
+                pass
+        else:
+            await connections.call(address, call, 60)
+    finally:
+        await connections.close()
+
+
+def run_with_snapshot(capsys: Capture, site: Site, command: str, route: str, snapshot_id: str) -> tuple[int, str]:
+    option = "" if command.startswith("repository") else "--repository"
+    repository = f"{option} {site.cluster.repository}" if route == "directly" else ""
+    return run_line(capsys, f"{command} {repository} {_SNAPSHOT_ARGUMENTS[command].format(snapshot_id)}")
+
+
+@pytest.mark.parametrize(("command", "route"), list_snapshot_commands())
+def test_command_lists_the_matches_of_an_ambiguous_id(command: str, route: str, site: Site, capsys: Capture) -> None:
+    _, text = run_with_snapshot(capsys, site, command, route, site.ambiguous_id)
+
+    assert "AmbiguousId" in text
+    assert all(snapshot_id in text for snapshot_id in site.snapshot_ids)
+
+
+@pytest.mark.parametrize(("command", "route"), list_snapshot_commands())
+def test_command_accepts_a_short_id(command: str, route: str, site: Site, capsys: Capture) -> None:
+    full_id = site.snapshot_ids[0]
+
+    code, text = run_with_snapshot(capsys, site, command, route, f"{full_id[-6:]} --output json")
+
+    # Without --yes, the deletion only shows what it would delete.
+    assert code == 0 or "CONFIRMATION_REQUIRED" in text, text
+    assert full_id in text or command == "console"
+
+
+@pytest.mark.parametrize("name", list_snapshot_methods())
+async def test_method_lists_the_matches_of_an_ambiguous_id(name: str, site: Site) -> None:
+    with raises_error(reasons.ambiguous_id, match=site.snapshot_ids[0]):
+        await send_call(site, site.cluster.coordinator_address, build_call(name, site.ambiguous_id))
+
+
+def test_api_deletes_the_snapshot_of_a_short_id_and_returns_its_full_id(site: Site) -> None:
+    with site.cluster.backups() as backups, site.cluster.snapshots() as snapshots:
+        full_id = backups.create().wait().snapshot_id
+
+        assert snapshots.delete(full_id[:-1]) == full_id
+
+        assert [summary.id for summary in snapshots.list()] == sorted(site.snapshot_ids)
+
+
+def test_damaged_snapshot_can_be_deleted_by_its_short_id(site: Site, capsys: Capture) -> None:
+    full_id = site.snapshot_ids[0]
+    shutil.copytree(site.cluster.repository / "snapshots", "damaged/snapshots")
+    for file in filter(Path.is_file, site.cluster.repository.iterdir()):
+        shutil.copy(file, "damaged")
+    [manifest_file] = Path("damaged/snapshots").glob(f"{full_id}*")
+    manifest_file.unlink()
+    manifest_file.write_text("damaged")
+
+    code, text = run_line(capsys, f"snapshots delete {full_id[-6:]} --repository ./damaged --force --yes")
+
+    assert code == 0, text
+    assert f"Snapshot {full_id} deleted" in text
+    assert not manifest_file.exists()
+
+
+def test_short_id_that_is_also_a_file_is_refused(site: Site, capsys: Capture) -> None:
+    short_id = site.snapshot_ids[0][-6:]
+    Path(short_id).touch()
+
+    _, text = run_line(capsys, f"recover {short_id} --database shop --as copy")
+
+    assert f"Write ./{short_id} for the file" in text
+
+
+@pytest.mark.parametrize("command", ["jobs show", "jobs cancel"])
+def test_job_commands_accept_latest_and_a_short_id(command: str, site: Site, capsys: Capture) -> None:
+    with site.cluster.backups() as backups:
+        [job] = backups.list(limit=1)
+
+    for job_id in ("latest", job.id[-6:]):
+        code, text = run_line(capsys, f"{command} {job_id} --output json")
+        assert code == 0, text
+        assert job.id in text

@@ -32,11 +32,20 @@ def is_snapshot_file(argument: str) -> bool:
 
     `latest` and generated ids are never paths, so a local file cannot shadow a real snapshot. Any other argument is a
     path if the file exists, or if it is not a valid id (ids contain no dots or slashes).
+
+    Raises:
+        click.UsageError: the argument could be a short id, and is also the name of a file.
     """
     from quiesce_core.snapshot.manifest import LATEST, is_generated_snapshot_id, is_snapshot_id
+    from quiesce_core.snapshot.short_ids import is_short_snapshot_id
 
     if argument in ("", LATEST) or is_generated_snapshot_id(argument):
         return False
+    if is_short_snapshot_id(argument) and Path(argument).is_file():
+        raise click.UsageError(
+            f"`{argument}` is ambiguous: it can be a short snapshot id, or the file with this name. Write "
+            f"./{argument} for the file, or the full id for the snapshot."
+        )
     return not is_snapshot_id(argument) or Path(argument).is_file()
 
 

@@ -21,12 +21,13 @@ from quiesce.text import clock_ms
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce.v1.retention_pb2 import CollectGarbageResponse
-from quiesce.v1.snapshots_pb2 import SnapshotDetails, SnapshotSummary, VerifyProgress
+from quiesce.v1.snapshots_pb2 import SnapshotDetails, SnapshotSummary, UnpinSnapshotResponse, VerifyProgress
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.formatting import RepositoryWaitPrinter
 from quiesce_cli.terminal.output import pass_output
 from quiesce_cli.terminal.source.files import open_user_file
 from quiesce_cli.terminal.source.point import OpenedPoint, Source
+from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.recovery.history import open_only_chain, read_history
 from quiesce_core.repository import RecoveryPoint, open_repository, removal
 from quiesce_core.repository.maintenance.garbage import GRACE_MS, collect_garbage
@@ -37,8 +38,9 @@ from quiesce_core.repository.maintenance.summary import (
 )
 from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.snapshots.recovery_point import pin_base_snapshot
-from quiesce_core.repository.snapshots.targets import find_point, find_snapshot
+from quiesce_core.repository.snapshots.targets import expand_snapshot_id, find_point, find_snapshot
 from quiesce_core.snapshot.manifest import LATEST, Manifest
+from quiesce_core.snapshot.short_ids import expand_id, is_short_snapshot_id
 
 
 @contextmanager
@@ -105,8 +107,12 @@ class DirectRoute:
         )
 
     def resolve_id(self, snapshot_id: str) -> str:
-        """Resolve a snapshot id or `latest` to the actual id."""
+        """Resolve a snapshot id, a short id or `latest` to the actual id."""
         return find_snapshot(self.repository, snapshot_id, self._source.source_cluster).snapshot_id
+
+    def expand_id(self, snapshot_id: str) -> str:
+        """Return the full id for a short id. Unlike `resolve_id`, this also works for a damaged snapshot."""
+        return expand_snapshot_id(self.repository, snapshot_id)
 
     def list_snapshots(self, on_damaged_drill: Callable[[DamagedObject], None]) -> list[SnapshotSummary]:
         """Return all snapshots, oldest first."""
@@ -140,9 +146,10 @@ class DirectRoute:
         """Keep a snapshot until it is unpinned."""
         removal.pin_snapshot(self.repository, snapshot_id, reason, owner=owner, now_ms=clock_ms())
 
-    def unpin(self, snapshot_id: str) -> int:
-        """Remove all pins from a snapshot, and return how many there were."""
-        return removal.unpin_snapshot(self.repository, snapshot_id)
+    def unpin(self, snapshot_id: str) -> UnpinSnapshotResponse:
+        """Remove all pins from a snapshot, and return its full id and the number of pins."""
+        full_id = self.expand_id(snapshot_id)
+        return UnpinSnapshotResponse(snapshot_id=full_id, pins=removal.unpin_snapshot(self.repository, full_id))
 
     def collect_garbage(self, grace_ms: int | None, *, dry_run: bool) -> CollectGarbageResponse:
         """Delete objects that have been unused for the whole grace period."""
@@ -165,10 +172,20 @@ class CoordinatorRoute:
         self._client = connect_coordinator(source.coordinator)
 
     def resolve_id(self, snapshot_id: str) -> str:
-        """Resolve a snapshot id or `latest` to the actual id, for requests that cannot specify a source cluster."""
-        if snapshot_id == LATEST or self._source_cluster:
+        """Resolve a short id or `latest` to the actual id, for requests that cannot specify a source cluster."""
+        if snapshot_id == LATEST or is_short_snapshot_id(snapshot_id) or self._source_cluster:
             return self.get(snapshot_id).summary.id
         return snapshot_id
+
+    def expand_id(self, snapshot_id: str) -> str:
+        """Return the full id for a short id. Unlike `resolve_id`, this also works for a damaged or missing snapshot."""
+        if not is_short_snapshot_id(snapshot_id):
+            return snapshot_id
+        full_ids = [summary.id for summary in self._client.snapshots.list(self._name)]
+        full_id = expand_id(snapshot_id, full_ids)
+        if full_id not in full_ids:
+            raise UnknownSnapshot(snapshot_id=snapshot_id, repository=self._name or DEFAULT_REPOSITORY)
+        return full_id
 
     def list_snapshots(self, _on_damaged_drill: Callable[[DamagedObject], None]) -> list[SnapshotSummary]:
         """Return all snapshots, including missing ones. The coordinator logs damaged drill records itself."""
@@ -198,9 +215,9 @@ class CoordinatorRoute:
         """Keep a snapshot and its copies until it is unpinned."""
         self._client.snapshots.pin(snapshot_id, reason, by=owner, repository=self._name)
 
-    def unpin(self, snapshot_id: str) -> int:
-        """Remove all pins from a snapshot, and return how many there were."""
-        return self._client.snapshots.unpin(snapshot_id, repository=self._name)
+    def unpin(self, snapshot_id: str) -> UnpinSnapshotResponse:
+        """Remove all pins from a snapshot, and return its full id and the number of pins."""
+        return self._client.snapshots.unpin(snapshot_id, repository=self._name).proto
 
     def collect_garbage(self, grace_ms: int | None, *, dry_run: bool) -> CollectGarbageResponse:
         """Delete objects that have been unused for the whole grace period."""

@@ -384,7 +384,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """Read and check every object of a snapshot, and return the totals.
 
         Args:
-            snapshot_id: the snapshot id, or `latest`.
+            snapshot_id: the snapshot id, a short id, or `latest`.
             repository: the repository name (default: the main repository).
             on_progress: called with each progress update. It runs in the client's event loop, and must not block.
 
@@ -420,7 +420,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         downloaded, and nodes that did not finish join the cluster that the other nodes formed.
 
         Args:
-            snapshot_id: the snapshot id, or `latest`.
+            snapshot_id: the snapshot id, a short id, or `latest`.
             members: the addresses of the new nodes, by node id.
             repository: the repository name (default: the main repository).
             exclude_databases: the databases to leave out.
@@ -562,7 +562,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """Explain why retention keeps a snapshot, or will remove it.
 
         Args:
-            snapshot_id: the snapshot id, or `latest`.
+            snapshot_id: the snapshot id, a short id, or `latest`.
             repository: the repository name (default: the main repository).
 
         Returns:
@@ -577,13 +577,16 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """
         return self._thread.run(self._async_client.explain(snapshot_id, repository=repository))
 
-    def delete(self, snapshot_id: str, *, repository: str = "", force: bool = False) -> None:
+    def delete(self, snapshot_id: str, *, repository: str = "", force: bool = False) -> str:
         """Delete a snapshot.
 
         Args:
-            snapshot_id: the snapshot id, or `latest`.
+            snapshot_id: the snapshot id or a short id.
             repository: the repository name (default: the main repository).
             force: delete the snapshot even if it is the last one of its cluster or policy.
+
+        Returns:
+            The full id of the deleted snapshot.
 
         Raises:
             UnknownSnapshot: no snapshot has this id.
@@ -593,15 +596,16 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
 
         Example:
             >>> job = coordinator.backups.create(databases=["shop"]).wait()
-            >>> coordinator.snapshots.delete(job.snapshot_id)
+            >>> coordinator.snapshots.delete(job.snapshot_id) == job.snapshot_id
+            True
         """
-        self._thread.run(self._async_client.delete(snapshot_id, repository=repository, force=force))
+        return self._thread.run(self._async_client.delete(snapshot_id, repository=repository, force=force))
 
     def pin(self, snapshot_id: str, reason: str, *, by: str = "", repository: str = "") -> str:
         """Protect a snapshot from removal until it is unpinned, and return its id.
 
         Args:
-            snapshot_id: the snapshot id, or `latest`.
+            snapshot_id: the snapshot id, a short id, or `latest`.
             reason: why the snapshot must be kept. Snapshot lists show this in the `pinned` field.
             by: who is requesting the pin.
             repository: the repository name (default: the main repository).
@@ -619,22 +623,22 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """
         return self._thread.run(self._async_client.pin(snapshot_id, reason, by=by, repository=repository))
 
-    def unpin(self, snapshot_id: str, *, repository: str = "") -> int:
+    def unpin(self, snapshot_id: str, *, repository: str = "") -> models.UnpinSnapshotResponse:
         """Remove all pins that `pin` added to a snapshot. Requires the `purge` right.
 
         Args:
-            snapshot_id: the snapshot id, or `latest`.
+            snapshot_id: the snapshot id or a short id.
             repository: the repository name (default: the main repository).
 
         Returns:
-            The number of removed pins.
+            The number of removed `pins`, and the full `snapshot_id`.
 
         Raises:
             NotAllowed: the caller does not have the `purge` right.
 
         Example:
             >>> snapshot_id = coordinator.snapshots.pin("latest", "before the upgrade")
-            >>> coordinator.snapshots.unpin(snapshot_id) > 0
+            >>> coordinator.snapshots.unpin(snapshot_id).pins > 0
             True
         """
         return self._thread.run(self._async_client.unpin(snapshot_id, repository=repository))

@@ -98,7 +98,7 @@ class AsyncSnapshots(ServiceClient):
         """Read and check every object of a snapshot, and return the totals.
 
         Args:
-            snapshot_id: the snapshot id, or `latest`.
+            snapshot_id: the snapshot id, a short id, or `latest`.
             repository: the repository name (default: the main repository).
             on_progress: called with each progress update. It runs in the client's event loop, and must not block.
 
@@ -135,7 +135,7 @@ class AsyncSnapshots(ServiceClient):
         downloaded, and nodes that did not finish join the cluster that the other nodes formed.
 
         Args:
-            snapshot_id: the snapshot id, or `latest`.
+            snapshot_id: the snapshot id, a short id, or `latest`.
             members: the addresses of the new nodes, by node id.
             repository: the repository name (default: the main repository).
             exclude_databases: the databases to leave out.
@@ -272,7 +272,7 @@ class AsyncSnapshots(ServiceClient):
         """Explain why retention keeps a snapshot, or will remove it.
 
         Args:
-            snapshot_id: the snapshot id, or `latest`.
+            snapshot_id: the snapshot id, a short id, or `latest`.
             repository: the repository name (default: the main repository).
 
         Returns:
@@ -288,13 +288,16 @@ class AsyncSnapshots(ServiceClient):
         response = await self._call(rpc.Snapshots.Explain(repository=repository, snapshot_id=snapshot_id))
         return models.SnapshotExplanation.from_proto(response)
 
-    async def delete(self, snapshot_id: str, *, repository: str = "", force: bool = False) -> None:
+    async def delete(self, snapshot_id: str, *, repository: str = "", force: bool = False) -> str:
         """Delete a snapshot.
 
         Args:
-            snapshot_id: the snapshot id, or `latest`.
+            snapshot_id: the snapshot id or a short id.
             repository: the repository name (default: the main repository).
             force: delete the snapshot even if it is the last one of its cluster or policy.
+
+        Returns:
+            The full id of the deleted snapshot.
 
         Raises:
             UnknownSnapshot: no snapshot has this id.
@@ -304,15 +307,17 @@ class AsyncSnapshots(ServiceClient):
 
         Example:
             >>> job = coordinator.backups.create(databases=["shop"]).wait()
-            >>> coordinator.snapshots.delete(job.snapshot_id)
+            >>> coordinator.snapshots.delete(job.snapshot_id) == job.snapshot_id
+            True
         """
-        await self._call(rpc.Snapshots.Delete(repository=repository, snapshot_id=snapshot_id, force=force))
+        call = rpc.Snapshots.Delete(repository=repository, snapshot_id=snapshot_id, force=force)
+        return (await self._call(call)).snapshot_id
 
     async def pin(self, snapshot_id: str, reason: str, *, by: str = "", repository: str = "") -> str:
         """Protect a snapshot from removal until it is unpinned, and return its id.
 
         Args:
-            snapshot_id: the snapshot id, or `latest`.
+            snapshot_id: the snapshot id, a short id, or `latest`.
             reason: why the snapshot must be kept. Snapshot lists show this in the `pinned` field.
             by: who is requesting the pin.
             repository: the repository name (default: the main repository).
@@ -331,25 +336,26 @@ class AsyncSnapshots(ServiceClient):
         call = rpc.Snapshots.Pin(repository=repository, snapshot_id=snapshot_id, reason=reason, by=by)
         return (await self._call(call)).snapshot_id
 
-    async def unpin(self, snapshot_id: str, *, repository: str = "") -> int:
+    async def unpin(self, snapshot_id: str, *, repository: str = "") -> models.UnpinSnapshotResponse:
         """Remove all pins that `pin` added to a snapshot. Requires the `purge` right.
 
         Args:
-            snapshot_id: the snapshot id, or `latest`.
+            snapshot_id: the snapshot id or a short id.
             repository: the repository name (default: the main repository).
 
         Returns:
-            The number of removed pins.
+            The number of removed `pins`, and the full `snapshot_id`.
 
         Raises:
             NotAllowed: the caller does not have the `purge` right.
 
         Example:
             >>> snapshot_id = coordinator.snapshots.pin("latest", "before the upgrade")
-            >>> coordinator.snapshots.unpin(snapshot_id) > 0
+            >>> coordinator.snapshots.unpin(snapshot_id).pins > 0
             True
         """
-        return (await self._call(rpc.Snapshots.Unpin(repository=repository, snapshot_id=snapshot_id))).pins
+        response = await self._call(rpc.Snapshots.Unpin(repository=repository, snapshot_id=snapshot_id))
+        return models.UnpinSnapshotResponse.from_proto(response)
 
     async def list_repositories(
         self, repository: str = "", *, measure: bool = False

@@ -40,6 +40,7 @@ from quiesce_core.schema.bodies import validate_and_read_class
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.manifest import LATEST
+from quiesce_core.snapshot.short_ids import list_matching_ids
 
 _POLL_S = 0.05
 # Long enough that a leader election does not fail the attempt.
@@ -101,7 +102,8 @@ def _open_point(source: RecoverySource, request: RecoverRequest, attempt: Recove
     """Open the recovery point to read from, which is either in an uploaded snapshot file or in a repository."""
     if source.file:
         point = open_snapshot_file(Path(source.file), source.passphrase, name=source.file_name)
-        if request.snapshot_id not in ("", LATEST, point.manifest.snapshot_id):
+        is_requested = list_matching_ids(request.snapshot_id, [point.manifest.snapshot_id])
+        if request.snapshot_id not in ("", LATEST) and not is_requested:
             raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=source.file_name)
         _validate_documents(point, request.database, attempt)
     else:

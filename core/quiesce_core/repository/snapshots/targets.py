@@ -11,7 +11,7 @@ archive/lineage_rule.py decides which timelines are searched. An ambiguous targe
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import closing
 from typing import Any, NamedTuple
 
@@ -42,6 +42,7 @@ from quiesce_core.snapshot.lineage import (
     select_cluster_snapshots,
 )
 from quiesce_core.snapshot.manifest import LATEST, Manifest, Takeover, build_snapshot_id
+from quiesce_core.snapshot.short_ids import is_short_snapshot_id, list_matching_ids, select_only_match
 
 _MAX_NAMED_STATEMENTS = 5
 
@@ -82,26 +83,58 @@ def find_point(
 def find_snapshot(
     repository: Repository, snapshot_id: str, source_cluster: str = "", lineage: Lineage | None = None
 ) -> Manifest:
-    """Return the manifest of the snapshot that a user asked for, by id or as `latest`.
+    """Return the manifest of the snapshot that a user asked for, by id, by short id or as `latest`.
 
     Args:
         repository: the repository to search.
-        snapshot_id: an id, or `latest` for the newest snapshot that contains all databases of a cluster.
+        snapshot_id: an id, a short id, or `latest` for the newest snapshot that contains all databases of a cluster.
         source_cluster: restricts the search to a cluster, by name, id or id prefix.
         lineage: the calling cluster. Without `source_cluster`, `latest` refers to this cluster, or else to its
             nearest ancestor that has a snapshot.
 
     Raises:
         UnknownSnapshot: there is no such snapshot.
+        AmbiguousId: a short id matches several snapshots.
         SeveralClusters: `latest` is ambiguous, because there are several histories, or a successor has no snapshot.
         DamagedObject: the manifest is damaged or, for `latest`, a manifest that may be newer is damaged.
     """
     if snapshot_id == LATEST:
         return _find_latest(repository, source_cluster, lineage)
+    snapshot_id = expand_snapshot_id(repository, snapshot_id)
     manifest = repository.read_manifest(snapshot_id)
     if not select_cluster_snapshots([manifest], source_cluster):
         raise UnknownSnapshot(snapshot_id=f"{snapshot_id} of cluster {source_cluster}", repository=repository.location)
     return manifest
+
+
+def expand_snapshot_id(repository: Repository, snapshot_id: str, missing_ids: Collection[str] = ()) -> str:
+    """Return the full id for a short id, and any other text unchanged. This also works for damaged snapshots.
+
+    `missing_ids` are snapshots that have disappeared from the repository, but that the user may still mean.
+
+    Raises:
+        UnknownSnapshot, AmbiguousId: the short id matches no snapshot, or several.
+    """
+    if not is_short_snapshot_id(snapshot_id):
+        return snapshot_id
+    matches = list_matching_ids(snapshot_id, {*repository.list_snapshot_ids(), *missing_ids})
+    snapshot_ids = (match for match in matches if match in missing_ids or _is_published(repository, match))
+    full_id = select_only_match(snapshot_id, snapshot_ids)
+    if full_id is None:
+        raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
+    return full_id
+
+
+def _is_published(repository: Repository, snapshot_id: str) -> bool:
+    """Return whether a listed id is a snapshot, and not the withdrawal that a failed backup leaves under its id."""
+    try:
+        repository.read_manifest(snapshot_id)
+    except UnknownSnapshot:
+        return False
+    except DamagedObject:
+        # A damaged snapshot must still count, or its short id could silently select another snapshot.
+        pass
+    return True
 
 
 def _find_latest(repository: Repository, source_cluster: str, lineage: Lineage | None) -> Manifest:

@@ -89,7 +89,7 @@ async def test_retention_deletes_only_expired_snapshots_of_policy(running: tuple
         "snapshot s2 deleted: no rule keeps it",
     ]
     assert not (await client.apply("nightly")).removed
-    assert await coordinator.snapshots.unpin("s1") == 1
+    assert (await coordinator.snapshots.unpin("s1")).pins == 1
     assert list((await client.apply("nightly")).removed) == ["s1"]
 
 
@@ -179,7 +179,7 @@ async def test_a_copy_stays_pinned_after_the_first_repository_is_lost(
     assert open_repository(offsite).list_snapshot_ids() == {"s0", "s2"}
     with raises_error(reasons.snapshot_pinned, match="legal hold"):
         await coordinator.snapshots.delete("s0", repository=offsite)
-    assert await coordinator.snapshots.unpin("s0", repository=offsite) == 1
+    assert (await coordinator.snapshots.unpin("s0", repository=offsite)).pins == 1
     assert (await client.apply("nightly")).removed == ["s0"]
 
 
@@ -267,7 +267,7 @@ async def test_a_snapshot_that_is_being_read_stays(running: tuple[Coordinator, A
         with raises_error(reasons.snapshot_pinned, match="a restore"):
             await coordinator.snapshots.delete("s0", force=True)
         # Unpinning does not remove a reader's pin.
-        assert await coordinator.snapshots.unpin("s0") == 0
+        assert (await coordinator.snapshots.unpin("s0")).pins == 0
         with raises_error(reasons.snapshot_pinned):
             await coordinator.snapshots.delete("s0", force=True)
     await coordinator.snapshots.delete("s0", force=True)

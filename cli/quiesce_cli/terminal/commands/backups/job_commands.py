@@ -134,9 +134,13 @@ def cancel_job(output: Output, job_id: str, coordinator: str) -> None:
     """Cancel a backup or recovery. A replica that was drained for the backup returns to service.
 
     $ quiesce jobs cancel job-20261218T183000Z-3fa9c1
+
+    Use `latest` as JOB_ID to select the most recent backup.
     """
     client = connect_coordinator(coordinator)
-    kind = _find_job(client, job_id).kind
+    selected = _find_job(client, _resolve_job_id(client.backups, job_id))
+    job_id = selected.id
+    kind = selected.kind
     if kind == JOB_KIND_RECOVERY:
         recovery = client.recoveries.cancel(job_id).proto
         text = recovery.error.message or f"Recovery {recovery.id} has already succeeded."

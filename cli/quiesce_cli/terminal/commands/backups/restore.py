@@ -84,6 +84,7 @@ from quiesce_core.base.paths import DEFAULT_REPOSITORY, build_past_address
 from quiesce_core.repository import Repository
 from quiesce_core.repository.snapshots.targets import check_no_later_changes, resolve_target
 from quiesce_core.snapshot.manifest import LATEST, Manifest, decode_manifest
+from quiesce_core.snapshot.short_ids import list_matching_ids
 
 _STATUS_TIMEOUT_S = 2.0
 # Enough for three change files of the largest size, at 0.5 Mbit/s.
@@ -424,7 +425,7 @@ def _select_earlier_point(source: Source, earlier: RestoreNodeRequest) -> Source
 
     An explicit id or absolute time is kept. If it selects a different point, the coordinator rejects it.
     """
-    if source.snapshot not in (LATEST, earlier.snapshot_id):
+    if source.snapshot != LATEST and not list_matching_ids(source.snapshot, [earlier.snapshot_id]):
         return source
     target = source.target
     is_latest = target is None and source.snapshot == LATEST

@@ -23,6 +23,7 @@ from quiesce_cli.terminal.source.point import Source
 from quiesce_cli.terminal.source.routes import DirectRoute
 from quiesce_core.snapshot.manifest import LATEST, decode_manifest
 from quiesce_core.snapshot.pages import SegmentRow
+from quiesce_core.snapshot.short_ids import expand_id
 
 if TYPE_CHECKING:
     from quiesce.client.coordinator.snapshot_records import ServedDatabase
@@ -149,7 +150,9 @@ def _find_readable_database(source: Source) -> str:
     snapshot = source.snapshot
     records = connect_coordinator(source.coordinator).snapshot_records
     if not source.source_cluster:
-        for readable in to_protos(records.list(source.repository)):
+        readable_snapshots = to_protos(records.list(source.repository))
+        snapshot = expand_id(snapshot, (readable.id for readable in readable_snapshots))
+        for readable in readable_snapshots:
             if snapshot == readable.id or (snapshot == LATEST and readable.complete):
                 return readable.databases[0]
     raise InvalidRequest(

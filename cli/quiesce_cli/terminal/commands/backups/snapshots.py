@@ -189,7 +189,8 @@ def show_snapshot(output: Output, snapshot_id: str, source: Source) -> None:
 
     $ quiesce snapshots show latest
 
-    Use `latest` to select the newest snapshot that includes all databases.
+    Use `latest` to select the newest snapshot that includes all databases. In every command, you can abbreviate an id
+    to its random part, such as `3fa9c1` for `20261218T183000Z-3fa9c1`.
     """
     details = open_route(source).get(snapshot_id)
     summary = details.summary
@@ -246,6 +247,8 @@ def run_snapshot_deletion(output: Output, snapshot_id: str, force: bool, source:
     """
     _refuse_latest(snapshot_id)
     route = open_route(source)
+    # Expand a short id only once, so that the snapshot that the user confirms is the one that is deleted.
+    snapshot_id = route.expand_id(snapshot_id)
     window_loss = ""
     try:
         details = route.get(snapshot_id, with_window=True)
@@ -314,9 +317,9 @@ def unpin_snapshot_command(output: Output, snapshot_id: str, source: Source) -> 
     right, which only the `purger` role grants.
     """
     _refuse_latest(snapshot_id)
-    count = open_route(source).unpin(snapshot_id)
-    text = f"Snapshot {snapshot_id} is no longer pinned." if count else f"Snapshot {snapshot_id} was not pinned."
-    output.print_result({"id": snapshot_id, "pins": count}, text)
+    result = open_route(source).unpin(snapshot_id)
+    outcome = "is no longer pinned" if result.pins else "was not pinned"
+    output.print_result({"id": result.snapshot_id, "pins": result.pins}, f"Snapshot {result.snapshot_id} {outcome}.")
 
 
 @snapshots_group.command("forget", cls=MutatingCommand)
