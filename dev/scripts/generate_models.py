@@ -17,8 +17,8 @@ RESULTS = (
     "ImportResponse", "JobProgress", "MemberList", "NextRun", "NodeStatus", "OtherSnapshots", "Policy",
     "PolicyChange",
     "PromoteResponse", "ReadableSnapshot", "ReleaseSpaceResponse", "RepositoryStatus", "RequestRate", "RestoreProgress",
-    "SnapshotDetails", "SnapshotExplanation", "SnapshotSummary", "Token", "UploadResponse", "User", "VerifyProgress",
-    "UnpinSnapshotResponse",
+    "SnapshotDetails", "SnapshotExplanation", "SnapshotSummary", "Token", "UnpinSnapshotResponse", "UploadResponse",
+    "User", "VerifyProgress",
 )  # fmt: skip
 HEADER = '''"""The results of `Coordinator`, `client.admin`, `client.users` and `client.audit`.
 

@@ -47,10 +47,14 @@ def create_coordinator(addresses: str, timeout_s: float | None = None) -> Coordi
 
 
 class DaemonStartWait:
-    """Retries calls to daemons that are not listening yet. All calls share one deadline."""
+    """Retries calls to daemons that are not listening yet. All calls share one deadline.
 
-    def __init__(self, output: Output, wait_ms: int) -> None:
+    `hint` is printed once, when the first wait begins.
+    """
+
+    def __init__(self, output: Output, wait_ms: int, hint: str = "") -> None:
         self._output = output
+        self._hint = hint
         self._deadline_s = time.monotonic() + wait_ms / 1000
 
     def call(self, request: Callable[[], Result]) -> Result:
@@ -64,6 +68,9 @@ class DaemonStartWait:
                     raise
                 if not is_reported:
                     self._output.print_message(f"Waiting for {error.fields['addresses']}: {error.fields['detail']}.")
+                if self._hint:
+                    self._output.print_message(self._hint)
+                    self._hint = ""
                 is_reported = True
             time.sleep(_CONNECT_PAUSE_S)
 

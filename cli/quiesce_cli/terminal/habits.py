@@ -32,6 +32,7 @@ COMMAND_HABITS = {
     "nodes transfer-leader": ("move-leader",),
     "nodes undrain ID": ("uncordon",),
     "policies apply --file FILE": ("apply",),
+    "policies create NAME --cron EXPRESSION": ("schedule", "schedules", "cron"),
     "policies update NAME --pause": ("policies pause",),
     "repository check ADDRESS": ("check", "stats"),
     "repository check --snapshot latest": ("verify", "snapshots verify", "snapshots check"),
@@ -75,6 +76,7 @@ OPTION_HABITS = {
     **dict.fromkeys(("-p", "--password-file", "--key-file"), ("--key-file", "--password-file")),
     **dict.fromkeys(("--endpoints", "--server", "-s"), ("--cluster", "--coordinator")),
     **dict.fromkeys(("--limit-upload", "--limit-download"), ("--rate-limit",)),
+    **dict.fromkeys(("-d", "--db", "--dbname"), ("--database",)),
     "--cacert": ("--ca",),
     "--data-dir": ("--data",),
     "--follow": ("--watch",),
@@ -101,17 +103,31 @@ OPTION_ADVICE = {
     ),
     "--json": "Use --output json.",
 }
+_CRON_OPTIONS = ("--cron", "--drill-cron")
 
 
 def add_habit_hint(error: click.ClickException, arguments: Sequence[str]) -> click.ClickException:
-    """Add a hint to an unknown command or option error that matches a habit. `arguments` is the full command line."""
+    """Add a hint to a usage error that matches a habit, or lacks quotes. `arguments` is the full command line."""
     if isinstance(error, click.NoSuchCommand) and error.ctx:
         hint = _find_command_hint(error.ctx, error.command_name, arguments)
     elif isinstance(error, click.NoSuchOption) and error.ctx:
         hint = _find_phrase_hint(error.ctx, error.option_name) or _find_option_hint(error.ctx, error.option_name)
+    elif isinstance(error, click.UsageError):
+        hint = _find_quoting_hint(arguments)
+        return click.UsageError(f"{error.format_message().rstrip('.')}. {hint}", error.ctx) if hint else error
     else:
         return error
     return click.UsageError(f"{error.message} {hint}", error.ctx) if hint else error
+
+
+def _find_quoting_hint(arguments: Sequence[str]) -> str:
+    """Return a hint if the shell has split a cron expression or a relative time into several arguments."""
+    words = [word for argument in arguments for word in argument.split("=", 1)]
+    for option, value, next_word in zip(words, words[1:], words[2:], strict=False):
+        is_single_field = " " not in value and not value.startswith("@")
+        if option in _CRON_OPTIONS and is_single_field and not next_word.startswith("-"):
+            return f'Put the cron expression in quotes, as in {option} "30 2 * * *".'
+    return 'Put the time in quotes, as in "10 minutes ago".' if "ago" in arguments else ""
 
 
 def _suggest(*words: str) -> str:

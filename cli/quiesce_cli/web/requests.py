@@ -280,6 +280,7 @@ class _ErrorMapping(NamedTuple):
 _CORE = "com.orientechnologies.orient.core"
 _INVALID_EXPORT_ERRORS = (
     reasons.malformed_export,
+    reasons.not_an_export,
     reasons.orient_db_backup_file,
     reasons.truncated_export,
     FileUnusable,

@@ -396,13 +396,16 @@ def _describe_connect_failure(detail: str, credentials: Credentials) -> str:
             return f"the server's certificate has expired, or was issued by the old authority in {credentials['ca']}"
         return f"the certificate authority in {credentials['ca']} has expired. Replace it with `quiesce certs rotate`"
     if "CERTIFICATE_VERIFY_FAILED" in detail:
-        return "the server's certificate was not issued by the trusted authority"
+        return (
+            "the server's certificate was not issued by the trusted authority. If another cluster now uses this "
+            "address, select its context with --context (see `quiesce context list`), or specify its CA certificate"
+        )
     if "WRONG_VERSION_NUMBER" in detail:
         return "the server does not use TLS"
     if detail.endswith("Socket closed") and not credentials["ca"]:
         return (
-            "Socket closed. If the cluster uses TLS, set QUIESCE_CA, pass `ca=` to the Python client, or set "
-            "`certificates` in the daemon's configuration"
+            "Socket closed. If the cluster uses TLS, select its context with --context, set QUIESCE_CA, pass `ca=` to "
+            "the Python client, or set `certificates` in the daemon's configuration"
         )
     return detail.rpartition(": ")[2]
 

@@ -1,6 +1,15 @@
 """Errors about overloaded nodes and client sessions."""
 
-from quiesce.errors import EarlierWriteOpen, ExitCode, NotApplied, QuiesceError, Scope, ServerOverloaded, Status
+from quiesce.errors import (
+    EarlierWriteOpen,
+    ExitCode,
+    InvalidRequest,
+    NotApplied,
+    QuiesceError,
+    Scope,
+    ServerOverloaded,
+    Status,
+)
 from quiesce.reasons.declaration import define_error
 
 
@@ -70,3 +79,13 @@ def outcome_forgotten(*, sequence: object, session_id: object) -> None: ...
     remedy="Run `quiesce status` for details.",
 )
 def not_serving(*, service: object, address: object, detail: object) -> None: ...
+
+
+@define_error(
+    InvalidRequest,
+    Status.UNIMPLEMENTED,
+    message="This port does not offer the service {service}.",
+    remedy="Check that node and coordinator addresses are not swapped. Coordinators (port 7100 by default) serve "
+    "backups, snapshots, policies and jobs. Nodes (port 7101 by default) serve databases and records.",
+)
+def service_not_offered(*, service: object) -> None: ...

@@ -16,6 +16,16 @@ def malformed_export(*, file: object, detail: object, byte: object, section: obj
 @define_error(
     QuiesceError,
     Status.INVALID_ARGUMENT,
+    message="{file} is not an OrientDB export, because it starts with {start} instead of an opening brace.",
+    remedy="Only the JSON files that EXPORT DATABASE writes can be imported. To load CSV or other data, write a "
+    "program with the Python client. To load a snapshot file, see `quiesce recover --help`.",
+)
+def not_an_export(*, file: object, start: object) -> None: ...
+
+
+@define_error(
+    QuiesceError,
+    Status.INVALID_ARGUMENT,
     message="{file} is truncated: unexpected end of file at byte {byte} in section {section}{record}.",
     remedy="Copy the file again from its source.",
 )

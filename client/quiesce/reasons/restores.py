@@ -19,9 +19,11 @@ from quiesce.reasons.declaration import define_error
     QuiesceError,
     Status.FAILED_PRECONDITION,
     message="Cannot restore into node {node_id} at {address}, because it already contains data.",
-    remedy="Start new nodes with empty data directories. If the data comes from an earlier restore, do not delete it: "
-    "it may include writes that are not backed up. Run `quiesce status` to check whether that cluster is already in "
-    "service.",
+    remedy="A restore creates a new cluster. To bring a database or records back into this running cluster, see "
+    "`quiesce recover --help`. To create the new cluster on this machine, add `--data DIRECTORY` and `--repository "
+    "ADDRESS`. To restore on other hosts, start new nodes with empty data directories. If the data comes from an "
+    "earlier restore, do not delete it: it may include writes that are not backed up. Run `quiesce status` to check "
+    "whether that cluster is already in service.",
 )
 def not_awaiting_restore(*, node_id: object, address: object) -> None: ...
 

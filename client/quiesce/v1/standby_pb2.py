@@ -26,7 +26,7 @@ from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 from quiesce.v1 import changes_pb2 as quiesce_dot_v1_dot_changes__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quiesce/v1/standby.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/changes.proto\"&\n\x15\x45xpectStandbysRequest\x12\r\n\x05\x63ount\x18\x01 \x01(\r\"\x18\n\x16\x45xpectStandbysResponse\"/\n\rDemoteRequest\x12\r\n\x05\x66orce\x18\x01 \x01(\x08\x12\x0f\n\x07wait_ms\x18\x02 \x01(\r\"I\n\x0e\x44\x65moteResponse\x12%\n\x05token\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12\x10\n\x08warnings\x18\x02 \x03(\t\"&\n\x15\x43\x61ncelDemotionRequest\x12\r\n\x05\x66orce\x18\x01 \x01(\x08\"\xa6\x01\n\x0ePromoteRequest\x12\'\n\x05\x61\x66ter\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.WatchTokenH\x00\x12\x0f\n\x05\x66orce\x18\x02 \x01(\x08H\x00\x12\x18\n\x10without_catch_up\x18\x03 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\x12\x0f\n\x07wait_ms\x18\x05 \x01(\r\x12\x16\n\x0e\x61llow_obsolete\x18\x06 \x01(\x08\x42\x06\n\x04kind\"j\n\x0fPromoteResponse\x12,\n\x0breplication\x18\x01 \x01(\x0b\x32\x17.quiesce.v1.Replication\x12\x10\n\x08warnings\x18\x02 \x03(\t\x12\x17\n\x0fpaused_policies\x18\x03 \x03(\t2\xd5\x02\n\x07Standby\x12\\\n\x06\x45xpect\x12!.quiesce.v1.ExpectStandbysRequest\x1a\".quiesce.v1.ExpectStandbysResponse\"\x0b\x90\x02\x02\xc8\xa5\x19\x0b\xe0\xa5\x19\x02\x12H\n\x06\x44\x65mote\x12\x19.quiesce.v1.DemoteRequest\x1a\x1a.quiesce.v1.DemoteResponse\"\x07\x90\x02\x02\xc8\xa5\x19\x0b\x12U\n\x0e\x43\x61ncelDemotion\x12!.quiesce.v1.CancelDemotionRequest\x1a\x17.quiesce.v1.Replication\"\x07\x90\x02\x02\xc8\xa5\x19\x0b\x12K\n\x07Promote\x12\x1a.quiesce.v1.PromoteRequest\x1a\x1b.quiesce.v1.PromoteResponse\"\x07\x90\x02\x02\xc8\xa5\x19\x0b\x42>\n\nquiesce.v1B\x0cStandbyProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quiesce/v1/standby.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/changes.proto\"&\n\x15\x45xpectStandbysRequest\x12\r\n\x05\x63ount\x18\x01 \x01(\r\"\x18\n\x16\x45xpectStandbysResponse\"I\n\rDemoteRequest\x12\r\n\x05\x66orce\x18\x01 \x01(\x08\x12\x0f\n\x07wait_ms\x18\x02 \x01(\r\x12\x18\n\x10\x61llow_undeclared\x18\x03 \x01(\x08\"I\n\x0e\x44\x65moteResponse\x12%\n\x05token\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12\x10\n\x08warnings\x18\x02 \x03(\t\"&\n\x15\x43\x61ncelDemotionRequest\x12\r\n\x05\x66orce\x18\x01 \x01(\x08\"\xa6\x01\n\x0ePromoteRequest\x12\'\n\x05\x61\x66ter\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.WatchTokenH\x00\x12\x0f\n\x05\x66orce\x18\x02 \x01(\x08H\x00\x12\x18\n\x10without_catch_up\x18\x03 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\x12\x0f\n\x07wait_ms\x18\x05 \x01(\r\x12\x16\n\x0e\x61llow_obsolete\x18\x06 \x01(\x08\x42\x06\n\x04kind\"j\n\x0fPromoteResponse\x12,\n\x0breplication\x18\x01 \x01(\x0b\x32\x17.quiesce.v1.Replication\x12\x10\n\x08warnings\x18\x02 \x03(\t\x12\x17\n\x0fpaused_policies\x18\x03 \x03(\t2\xd5\x02\n\x07Standby\x12\\\n\x06\x45xpect\x12!.quiesce.v1.ExpectStandbysRequest\x1a\".quiesce.v1.ExpectStandbysResponse\"\x0b\x90\x02\x02\xc8\xa5\x19\x0b\xe0\xa5\x19\x02\x12H\n\x06\x44\x65mote\x12\x19.quiesce.v1.DemoteRequest\x1a\x1a.quiesce.v1.DemoteResponse\"\x07\x90\x02\x02\xc8\xa5\x19\x0b\x12U\n\x0e\x43\x61ncelDemotion\x12!.quiesce.v1.CancelDemotionRequest\x1a\x17.quiesce.v1.Replication\"\x07\x90\x02\x02\xc8\xa5\x19\x0b\x12K\n\x07Promote\x12\x1a.quiesce.v1.PromoteRequest\x1a\x1b.quiesce.v1.PromoteResponse\"\x07\x90\x02\x02\xc8\xa5\x19\x0b\x42>\n\nquiesce.v1B\x0cStandbyProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -47,15 +47,15 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EXPECTSTANDBYSRESPONSE']._serialized_start=131
   _globals['_EXPECTSTANDBYSRESPONSE']._serialized_end=155
   _globals['_DEMOTEREQUEST']._serialized_start=157
-  _globals['_DEMOTEREQUEST']._serialized_end=204
-  _globals['_DEMOTERESPONSE']._serialized_start=206
-  _globals['_DEMOTERESPONSE']._serialized_end=279
-  _globals['_CANCELDEMOTIONREQUEST']._serialized_start=281
-  _globals['_CANCELDEMOTIONREQUEST']._serialized_end=319
-  _globals['_PROMOTEREQUEST']._serialized_start=322
-  _globals['_PROMOTEREQUEST']._serialized_end=488
-  _globals['_PROMOTERESPONSE']._serialized_start=490
-  _globals['_PROMOTERESPONSE']._serialized_end=596
-  _globals['_STANDBY']._serialized_start=599
-  _globals['_STANDBY']._serialized_end=940
+  _globals['_DEMOTEREQUEST']._serialized_end=230
+  _globals['_DEMOTERESPONSE']._serialized_start=232
+  _globals['_DEMOTERESPONSE']._serialized_end=305
+  _globals['_CANCELDEMOTIONREQUEST']._serialized_start=307
+  _globals['_CANCELDEMOTIONREQUEST']._serialized_end=345
+  _globals['_PROMOTEREQUEST']._serialized_start=348
+  _globals['_PROMOTEREQUEST']._serialized_end=514
+  _globals['_PROMOTERESPONSE']._serialized_start=516
+  _globals['_PROMOTERESPONSE']._serialized_end=622
+  _globals['_STANDBY']._serialized_start=625
+  _globals['_STANDBY']._serialized_end=966
 # @@protoc_insertion_point(module_scope)

@@ -60,19 +60,25 @@ class DemoteRequest(_message.Message):
 
     FORCE_FIELD_NUMBER: _builtins.int
     WAIT_MS_FIELD_NUMBER: _builtins.int
+    ALLOW_UNDECLARED_FIELD_NUMBER: _builtins.int
     force: _builtins.bool
     """Stop accepting writes without checking the standbys or the repositories."""
     wait_ms: _builtins.int
     """The timeout for the readiness check, during which writes continue. Defaults to one minute."""
+    allow_undeclared: _builtins.bool
+    """Proceed even though no standby was declared with Expect, for example because the standby cannot write reports.
+    Only the repositories are then checked. Without this field or `force`, such a cluster refuses the demotion.
+    """
     def __init__(
         self,
         *,
         force: _builtins.bool = ...,
         wait_ms: _builtins.int = ...,
+        allow_undeclared: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_undeclared", b"allow_undeclared", "force", b"force", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

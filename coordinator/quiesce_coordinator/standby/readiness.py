@@ -39,10 +39,21 @@ class SwitchoverCheck:
         self._rosters = StandbyRosterStore(context.client)
         self._began_ms = context.clock()
 
-    async def wait_until_ready(self, wait_s: float) -> list[str]:
-        """Wait until a switchover can begin, and return warnings. Raises SwitchoverNotReady after `wait_s`."""
+    async def wait_until_ready(self, wait_s: float, *, allow_undeclared: bool) -> list[str]:
+        """Wait until a switchover can begin, and return warnings.
+
+        Raises:
+            RoleChangeRefused: no standby is declared, and `allow_undeclared` is not set.
+            SwitchoverNotReady: no standby or repository caught up within `wait_s`.
+        """
         if (await self._rosters.load_roster()).expected:
             return await self._wait_for_standbys(wait_s)
+        if not allow_undeclared:
+            detail = (
+                "no standby is declared, so there may be no cluster that can take over the writes. Declare the "
+                "standby with `quiesce standby expect`. If it cannot write reports, use `--allow-undeclared`"
+            )
+            raise reasons.role_change_refused(detail=detail)
         # An undeclared standby may follow any of the repositories.
         waits = (self._wait_for_repository(name, wait_s) for name in self._policy.repositories)
         if obstacles := list(filter(None, await asyncio.gather(*waits))):

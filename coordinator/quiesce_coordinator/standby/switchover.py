@@ -141,7 +141,8 @@ class StandbyService(StandbyServicer):
         position = ChangePosition.from_message((await fetch_change_log(self._client)).last)
         self._copier.expedite(position)
         check = SwitchoverCheck(self._context, self._queue, policy, position)
-        return await check.wait_until_ready((request.wait_ms or _DEMOTION_WAIT_MS) / 1000)
+        wait_s = (request.wait_ms or _DEMOTION_WAIT_MS) / 1000
+        return await check.wait_until_ready(wait_s, allow_undeclared=request.allow_undeclared)
 
     async def CancelDemotion(self, request: CancelDemotionRequest, context: Context) -> Replication:
         """Invalidate the demotion token in every repository that a standby may follow, then accept writes again.

@@ -92,7 +92,11 @@ def parse_values(keys: Sequence[ConfigKey], values: Mapping[str, object]) -> dic
         value = values.get(key.name)
         if value is None:
             if key.default is None:
-                raise InvalidConfiguration(detail=f"{key.name}: this setting is required")
+                raise InvalidConfiguration(
+                    detail=f"{key.name}: this setting is required. Specify --{key.name.replace('_', '-')}, or a "
+                    "configuration file with --config. To generate such files, see `quiesce init --help`. To try a "
+                    "whole cluster on this machine, run `quiesce up`"
+                )
             value = key.default
         parsed[key.name] = key.parse(key.name, value)
     return parsed

@@ -139,6 +139,7 @@ _make_record = functools.partial(tuple.__new__, ExportedRecord)
 # The size limit for one JSON value. It is enough for the largest record with every character escaped.
 MAX_VALUE_BYTES = 64 << 20
 
+_ZIP_MAGIC = b"PK\x03\x04"
 _SPACE = re.compile(r"[ \t\r\n]*")
 _SPACE_OR_COMMAS = re.compile(r"[ \t\r\n,]*")
 # A syntax error this close to the end of the buffer may only mean that the buffer ends inside a token. The longest such
@@ -271,6 +272,12 @@ class ExportScanner:
                 return self._text[self._cursor]
             if not self._refill_buffer():
                 return ""
+
+    def starts_with(self, prefix: bytes) -> bool:
+        """Return whether `prefix` follows the cursor, without consuming it."""
+        while len(self._data) - self._cursor < len(prefix) and self._refill_buffer():
+            pass
+        return self._data.startswith(prefix, self._cursor)
 
     def expect_character(self, expected: str, description: str) -> None:
         """Consume one character. Raises MalformedExport if it is not the expected one, TruncatedExport at the end."""
@@ -422,7 +429,7 @@ class ExportReader:
     The file may be gzip or plain text, with any whitespace and any order of sections and keys. Memory use is bounded
     by the largest record or section.
 
-    Raises MalformedExport, TruncatedExport and FileUnusable, possibly after it has yielded part of the file.
+    Raises NotAnExport, MalformedExport, TruncatedExport and FileUnusable, possibly after yielding part of the file.
     """
 
     def __init__(
@@ -494,11 +501,11 @@ class ExportReader:
     def _check_file_start(self) -> None:
         scanner = self._scanner
         start = scanner.peek()
-        # OrientDB's BACKUP DATABASE writes a ZIP file, which starts with "PK".
-        if start == "P":
+        # OrientDB's BACKUP DATABASE writes a ZIP file.
+        if scanner.starts_with(_ZIP_MAGIC):
             raise reasons.orient_db_backup_file(file=self._source.path)
         if start and start != "{":
-            scanner.raise_malformed(f"expected an opening brace but found {start!r}")
+            raise reasons.not_an_export(file=self._source.path, start=repr(start))
 
     def _read_section_name(self) -> str:
         scanner = self._scanner

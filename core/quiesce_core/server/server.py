@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import resource
 import socket
 from collections.abc import Callable, Iterable
@@ -17,11 +18,15 @@ from grpc_reflection.v1alpha._async import ReflectionServicer
 from quiesce import reasons
 from quiesce.addresses import split_address
 from quiesce.limits import CONNECTIONS, OPEN_CALLS, RESERVED_FILES, SERVER_OPTIONS
+from quiesce.rpc.error_status import abort_call, to_grpc_status
 from quiesce_core.server import tls
 from quiesce_core.server.access import Authorizer
 from quiesce_core.server.admission import ErrorTranslator, Intake, ServerPools
+from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import RequestCounts
 from quiesce_core.server.shares import AdmissionController, Pool
+
+_PUBLIC_METHOD = re.compile(r"/(?P<service>quiesce\.v1\.[A-Za-z]{1,40})/\w+")
 
 
 def open_listening_socket(address: str) -> socket.socket:
@@ -51,6 +56,29 @@ def check_address_free(address: str) -> None:
         AddressInUse: the address is in use, or does not belong to this machine.
     """
     open_listening_socket(address).close()
+
+
+class _OtherDaemonHandler(grpc.GenericRpcHandler):
+    """Explains calls that were sent to the wrong kind of daemon, for which gRPC would only say "Method not found!".
+
+    It needs no admission control, because it rejects each call at once, as gRPC would, without reading the request.
+    """
+
+    def __init__(self, own_services: Iterable[str]) -> None:
+        self._own_services = frozenset(own_services)
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
+        """Return a rejecting handler for a public service that this server lacks, and otherwise None."""
+        match = _PUBLIC_METHOD.fullmatch(handler_call_details.method)
+        if match is None or match["service"] in self._own_services:
+            return None
+        status = to_grpc_status(reasons.service_not_offered(service=match["service"]))
+
+        async def reject_call(_messages: Any, context: Context) -> None:
+            await abort_call(context, status)
+
+        # In gRPC's wire format a single message is a stream of one, so this handler fits every method.
+        return grpc.stream_stream_rpc_method_handler(reject_call)
 
 
 class RpcServer:
@@ -137,6 +165,7 @@ class RpcServer:
         # Register these last, because gRPC searches the services in registration order on every call.
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self.grpc)
         reflection_pb2_grpc.add_ServerReflectionServicer_to_server(ReflectionServicer(names), self.grpc)
+        self._server.add_generic_rpc_handlers((_OtherDaemonHandler(names),))
         port = self.listen()
         await self._server.start()
         if self.authorizer is not None:

@@ -333,3 +333,20 @@ def test_job_commands_accept_latest_and_a_short_id(command: str, site: Site, cap
         code, text = run_line(capsys, f"{command} {job_id} --output json")
         assert code == 0, text
         assert job.id in text
+
+
+# --- commands and calls that reach the wrong daemon
+
+
+async def test_call_at_the_port_of_the_other_daemon_names_the_right_one(site: Site) -> None:
+    with raises_error(reasons.service_not_offered, match=r"quiesce\.v1\.Backups.*Coordinators"):
+        await send_call(site, site.cluster.addresses, methods_pb2.Backups.Create())
+    with raises_error(reasons.service_not_offered, match=r"quiesce\.v1\.Databases"):
+        await send_call(site, site.cluster.coordinator_address, methods_pb2.Databases.List())
+
+
+def test_restore_into_a_running_cluster_names_the_alternatives(capsys: Capture) -> None:
+    _, text = run_line(capsys, "restore latest")
+
+    assert "`quiesce recover --help`" in text
+    assert "--data DIRECTORY" in text

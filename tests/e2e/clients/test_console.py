@@ -149,7 +149,7 @@ def test_export_and_import_round_trip(cluster: Cluster, tmp_path: Path) -> None:
     # An import that fails leaves the database as it was.
     target.write_text("nothing")
     answer = console(cluster, "-c", f"CREATE DATABASE again; CREATE CLASS Mine; IMPORT DATABASE {target}")
-    assert answer.failure is reasons.malformed_export
+    assert answer.failure is reasons.not_an_export
     run(cluster, "-c", "USE again; INFO CLASS Mine; DROP DATABASE; DROP DATABASE copy")
 
 

@@ -988,7 +988,7 @@ def expect_missing_standby(site: Production) -> Case:
 @provokes(ConditionKind.CLUSTER_DEMOTED, runs_last=True)
 def demote_primary(site: Production) -> Case:
     create_continuous_policy(site, "--repository", LOCAL)
-    site.run("standby", "demote", "--yes")
+    site.run("standby", "demote", "--allow-undeclared", "--yes")
     run_command(site, (yield))
     yield
     delete_policy(site)

@@ -67,7 +67,7 @@ def keep_writing(client: Client) -> Iterator[list[int]]:
 
 
 def switch_over(old: Cluster, new: Cluster, acknowledged: list[int]) -> None:
-    token = json.loads(Shop(old).run("standby", "demote", "--yes", "--output", "json"))["token"]
+    token = json.loads(Shop(old).run("standby", "demote", "--allow-undeclared", "--yes", "--output", "json"))["token"]
     Shop(new).run("standby", "promote", "--after", token)
     goal = len(acknowledged) + 20
     until(lambda: len(acknowledged) >= goal, 30, "the application writes again")
@@ -147,7 +147,7 @@ def test_clients_leave_a_hanging_primary_which_then_refuses_reads(primary: Clust
 def test_timeout_during_a_demotion_does_not_block_the_client(primary: Cluster) -> None:
     with primary.client() as client:
         write_number(client, 1)
-        Shop(primary).run("standby", "demote", "--yes")
+        Shop(primary).run("standby", "demote", "--allow-undeclared", "--yes")
         with suspend_node(primary), pytest.raises(OutcomeUnknown):
             write_number(client, 2, timeout_s=1)
         with raises_error(reasons.read_only_cluster):

@@ -90,7 +90,7 @@ def test_history_and_undo_continue_across_two_promotions(primary: Cluster, stand
     wait_until_restorable(standby)
 
     with open_standby(tmp_path / "back", str(primary.repository), size=1) as back:
-        token = run_json(standby, "standby", "demote", "--yes")["token"]
+        token = run_json(standby, "standby", "demote", "--allow-undeclared", "--yes")["token"]
         Shop(back).run("standby", "promote", "--after", token)
         Shop(back).run("policies", "update", CONTINUOUS_POLICY, "--resume")
         assert undo(back, wrong_city) is None

@@ -52,7 +52,7 @@ def test_time_after_a_switchover_never_means_the_old_primary(tmp_path: Path) -> 
         new = Shop(cluster)
         old_id = read_id(old)
         before = old.insert("a", wait=False)
-        token = json.loads(old.run("standby", "demote", "--yes", "--output", "json"))["token"]
+        token = json.loads(old.run("standby", "demote", "--allow-undeclared", "--yes", "--output", "json"))["token"]
         # A coordinator that starts in a demoted cluster must keep the recovery window up to date, too.
         old.cluster.coordinator.stop()
         old.cluster.coordinator.start()

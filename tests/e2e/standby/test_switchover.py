@@ -47,7 +47,9 @@ def accepts_writes(cluster: Cluster) -> bool:
 
 
 def demote(cluster: Cluster) -> str:
-    return str(json.loads(Shop(cluster).run("standby", "demote", "--yes", "--output", "json"))["token"])
+    return str(
+        json.loads(Shop(cluster).run("standby", "demote", "--allow-undeclared", "--yes", "--output", "json"))["token"]
+    )
 
 
 def read_refusal(cluster: Cluster, *words: str) -> str:
@@ -121,7 +123,7 @@ def test_two_switchovers_under_load_lose_nothing(primary: Cluster, standby: Clus
 def test_switchover_can_be_retried_after_a_crash_at_each_step(primary: Cluster, standby: Cluster) -> None:
     """cloudnative-pg/cloudnative-pg#11074."""
     for failpoint in _FAILPOINTS:
-        kill_during(primary, failpoint, "demote", "--yes")
+        kill_during(primary, failpoint, "demote", "--allow-undeclared", "--yes")
     token = demote(primary)
     assert demote(primary) == token
     kill_during(primary, _FAILPOINTS[0], "demote", "--cancel")

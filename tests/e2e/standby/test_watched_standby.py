@@ -76,7 +76,7 @@ def second_site(tmp_path: Path, first_site: Shop, receiver: HttpReceiver) -> Ite
 
 
 def check_demotion_is_refused(shop: Shop, cause: str) -> None:
-    answer = shop.try_run("standby", "demote", "--yes", "--wait", "5s")
+    answer = shop.try_run("standby", "demote", "--allow-undeclared", "--yes", "--wait", "5s")
     assert answer.code, answer
     assert cause in " ".join(answer.error.split())
     shop.insert(uuid.uuid4().hex, wait=False)
@@ -126,7 +126,9 @@ def test_dead_standby_is_an_alarm_and_switchover_waits_for_the_copy(
 
 
 def test_old_primary_never_says_to_stop_its_successor(primary: Cluster, standby: Cluster) -> None:
-    assert "Warning: No standby is declared" in Shop(primary).run("standby", "demote", "--yes")
+    assert "no standby is declared" in Shop(primary).try_run("standby", "demote", "--yes").error
+    Shop(primary).run("databases", "create", "writable")
+    assert "Warning: No standby is declared" in Shop(primary).run("standby", "demote", "--allow-undeclared", "--yes")
     Shop(primary).run("standby", "demote", "--cancel")
     primary.coordinator.stop()
     Shop(standby).run("standby", "promote", "--force", "--yes")

@@ -1039,12 +1039,18 @@ class Standby(base.Blocking[AsyncStandby]):
         self._thread.run(self._async_client.expect(count))
 
     def demote(
-        self, *, force: bool = False, wait: Duration = 60.0, on_warning: Callable[[str], object] = _log.warning
+        self,
+        *,
+        force: bool = False,
+        allow_undeclared: bool = False,
+        wait: Duration = 60.0,
+        on_warning: Callable[[str], object] = _log.warning,
     ) -> str:
         """Start a switchover: wait for a standby to catch up, then make the primary read-only.
 
         Args:
             force: stop accepting writes without waiting for a standby.
+            allow_undeclared: proceed even though `expect` has declared no standby. Only the repositories are checked.
             wait: how long to wait for a standby to catch up. The primary keeps accepting writes in the meantime.
             on_warning: called with a message for each standby that is not ready, or if no standby could be checked.
 
@@ -1053,7 +1059,7 @@ class Standby(base.Blocking[AsyncStandby]):
 
         Raises:
             SwitchoverNotReady: no standby caught up in time or, if none is expected, a repository is missing changes.
-            RoleChangeRefused: the cluster is a standby, or continuous backup is not enabled.
+            RoleChangeRefused: the cluster is a standby, continuous backup is not enabled, or no standby is declared.
 
         Example:
             This cluster has no standby, so the example cancels the switchover:
@@ -1062,7 +1068,9 @@ class Standby(base.Blocking[AsyncStandby]):
             >>> coordinator.standby.cancel_demotion().role
             'primary'
         """
-        return self._thread.run(self._async_client.demote(force=force, wait=wait, on_warning=on_warning))
+        return self._thread.run(
+            self._async_client.demote(force=force, allow_undeclared=allow_undeclared, wait=wait, on_warning=on_warning)
+        )
 
     def cancel_demotion(self, *, force: bool = False) -> models.Replication:
         """Make a demoted cluster accept writes again.

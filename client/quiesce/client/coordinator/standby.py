@@ -36,12 +36,18 @@ class AsyncStandby(ServiceClient):
         await self._call(rpc.Standby.Expect(count=count))
 
     async def demote(
-        self, *, force: bool = False, wait: Duration = 60.0, on_warning: Callable[[str], object] = _log.warning
+        self,
+        *,
+        force: bool = False,
+        allow_undeclared: bool = False,
+        wait: Duration = 60.0,
+        on_warning: Callable[[str], object] = _log.warning,
     ) -> str:
         """Start a switchover: wait for a standby to catch up, then make the primary read-only.
 
         Args:
             force: stop accepting writes without waiting for a standby.
+            allow_undeclared: proceed even though `expect` has declared no standby. Only the repositories are checked.
             wait: how long to wait for a standby to catch up. The primary keeps accepting writes in the meantime.
             on_warning: called with a message for each standby that is not ready, or if no standby could be checked.
 
@@ -50,7 +56,7 @@ class AsyncStandby(ServiceClient):
 
         Raises:
             SwitchoverNotReady: no standby caught up in time or, if none is expected, a repository is missing changes.
-            RoleChangeRefused: the cluster is a standby, or continuous backup is not enabled.
+            RoleChangeRefused: the cluster is a standby, continuous backup is not enabled, or no standby is declared.
 
         Example:
             This cluster has no standby, so the example cancels the switchover:
@@ -60,7 +66,8 @@ class AsyncStandby(ServiceClient):
             'primary'
         """
         wait_ms = to_duration_ms("wait", wait)
-        response = await self._call(rpc.Standby.Demote(force=force, wait_ms=wait_ms), extra_s=wait_ms / 1000)
+        call = rpc.Standby.Demote(force=force, allow_undeclared=allow_undeclared, wait_ms=wait_ms)
+        response = await self._call(call, extra_s=wait_ms / 1000)
         for warning in response.warnings:
             on_warning(warning)
         return str(WatchToken.from_message(response.token))

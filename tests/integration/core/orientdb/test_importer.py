@@ -89,7 +89,7 @@ async def test_truncated_file_leaves_no_database(cluster: InProcessCluster, tmp_
     path = tmp_path / "cut"
     for end in sample(range(len(data)), 7):
         path.write_bytes(data[:end])
-        with raises_error(reasons.truncated_export, reasons.malformed_export):
+        with raises_error(reasons.truncated_export, reasons.malformed_export, reasons.not_an_export):
             await import_database(cluster.async_client, path, "x")
     assert not cluster.calls["create_database"]
     path.write_bytes(data)
@@ -458,7 +458,7 @@ async def test_a_failed_import_leaves_the_empty_database(cluster: InProcessClust
         cluster.fail["write"] = [NoLeader()]
     else:
         cluster.fail["publish_database"] = [NoLeader()]
-    with raises_error(NoLeader, reasons.malformed_export):
+    with raises_error(NoLeader, reasons.not_an_export):
         await import_database(cluster.async_client, path, "x", REPLACE)
     assert list(cluster.databases) == ["x"]
     assert cluster.databases["x"].definition == before

@@ -45,6 +45,12 @@ def iter_commands(command: click.Command = cli, path: str = "") -> Iterator[tupl
         ("member list", "`quiesce nodes list`"),
         ("databases rm shop", "`quiesce databases drop`"),
         ("get key", "`quiesce console`"),
+        ("schedule", "`quiesce policies create NAME --cron EXPRESSION`"),
+        ("console -d world", "Use --database."),
+        ("policies create nightly --cron 30 2 LICENSE Makefile", 'in quotes, as in --cron "30 2 * * *"'),
+        ("policies update nightly --drill-cron=0 4 * * 0", 'in quotes, as in --drill-cron "30 2 * * *"'),
+        ("restore --at 10 minutes ago", "Put the time in quotes"),
+        ("node", "Specify --node-id, or a configuration file with --config"),
     ],
 )
 def test_hint_fits_the_command(line: str, hint: str, read_error: ReadError) -> None:

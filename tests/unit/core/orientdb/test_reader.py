@@ -234,7 +234,6 @@ def test_concatenated_and_padded_gzip_is_read(small: tuple[Path, bytes]) -> None
          "record #9:2: @fieldTypes must be a string"),
         ('{"records":[7]}', "records", 12, "expected a record"),
         ('{"records":{}}', "records", 11, "list of records"),
-        ("[]", "(start)", 0, "brace"),
     ],
 )  # fmt: skip
 def test_syntax_error_names_cause_and_offset(tmp_path: Path, text: str, section: str, byte: int, says: str) -> None:
@@ -250,6 +249,14 @@ def test_backup_of_orientdb_gets_the_steps_to_convert_it(tmp_path: Path) -> None
     path = tmp_path / "backup.zip"
     path.write_bytes(b"PK\x03\x04\xff")
     with raises_error(reasons.orient_db_backup_file, match=f"RESTORE DATABASE {path}"):
+        read_sections_and_records(path)
+
+
+@pytest.mark.parametrize("text", ["name,born\nAda,1815\n", "PK,Price\n1,2\n", "[]"])
+def test_other_file_format_is_not_called_a_damaged_export(tmp_path: Path, text: str) -> None:
+    path = tmp_path / "people.csv"
+    path.write_text(text)
+    with raises_error(reasons.not_an_export, match="To load CSV"):
         read_sections_and_records(path)
 
 
@@ -287,7 +294,7 @@ def test_any_depth_is_read_or_refused(tmp_path: Path, depth: int, brackets: str)
     try:
         [record] = read_sections_and_records(path)[1]
     except QuiesceError as error:
-        if not is_error(error, reasons.malformed_export, reasons.orient_db_backup_file):
+        if not is_error(error, reasons.malformed_export, reasons.not_an_export, reasons.orient_db_backup_file):
             raise
         refused = True
     else:
@@ -345,7 +352,13 @@ def get_read_error(path: Path, chunk_bytes: int) -> QuiesceError | None:
     try:
         read_sections_and_records(path, chunk_bytes)
     except QuiesceError as error:
-        if not is_error(error, reasons.malformed_export, reasons.orient_db_backup_file, reasons.truncated_export):
+        if not is_error(
+            error,
+            reasons.malformed_export,
+            reasons.not_an_export,
+            reasons.orient_db_backup_file,
+            reasons.truncated_export,
+        ):
             raise
         return error
     return None
@@ -362,7 +375,7 @@ def test_corrupt_file_raises_typed_error_or_parses_correctly(tmp_path: Path) -> 
         chunk_bytes = dice.choice([1, 16, 1 << 20])
         refused = get_read_error(path, chunk_bytes)
         if refused is not None:
-            assert int(refused.fields["byte"]) <= len(data), seed
+            assert is_error(refused, reasons.not_an_export) or int(refused.fields["byte"]) <= len(data), seed
             continue
         read += 1
         try:

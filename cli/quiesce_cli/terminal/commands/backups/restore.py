@@ -98,6 +98,7 @@ _ERRORS_WITH_STATE = (
     reasons.not_awaiting_restore,
     reasons.node_not_prepared,
 )
+_LOCAL_RESTORE_HINT = "To restore on this machine without running daemons, add --data DIRECTORY."
 _LOGIN_CHECK_HINT = (
     "Nothing was restored. With TLS, the coordinator cannot verify user tokens while its cluster is down. Run this "
     "command on a node or coordinator host, with QUIESCE_CERTIFICATES set to that daemon's certificate directory."
@@ -288,7 +289,7 @@ def restore_snapshot(
     else:
         # Waiting nodes have no users, so they cannot check the token in the context.
         prefer_ca_key()
-        wait = DaemonStartWait(output, wait_ms)
+        wait = DaemonStartWait(output, wait_ms, _LOCAL_RESTORE_HINT)
         nodes = _parse_member_options(members) if members else _fetch_waiting_members(cluster, wait)
         if source.repository:
             ctx = click.get_current_context()

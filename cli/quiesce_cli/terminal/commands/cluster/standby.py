@@ -65,6 +65,11 @@ def expect_standbys(output: Output, count: int, coordinator: str) -> None:
     "promoted.",
 )
 @click.option(
+    "--allow-undeclared",
+    is_flag=True,
+    help="Proceed even though `quiesce standby expect` has declared no standby. Only the repositories are checked.",
+)
+@click.option(
     "--wait",
     "wait_ms",
     type=DURATION,
@@ -75,7 +80,9 @@ def expect_standbys(output: Output, count: int, coordinator: str) -> None:
 @add_yes_option
 @coordinator_option
 @pass_output
-def demote_primary(output: Output, cancel: bool, force: bool, wait_ms: int, coordinator: str) -> None:
+def demote_primary(
+    output: Output, cancel: bool, force: bool, allow_undeclared: bool, wait_ms: int, coordinator: str
+) -> None:
     """Stop writes on the primary for a planned switchover.
 
     $ quiesce standby demote
@@ -90,9 +97,14 @@ def demote_primary(output: Output, cancel: bool, force: bool, wait_ms: int, coor
         output.print_result(standby.cancel_demotion(force=force).proto, "The cluster now accepts writes.")
         return
 
-    output.confirm_change(lambda: "All writes will be rejected until you promote a standby or cancel the switchover.")
+    effect = "All writes will be rejected until you promote a standby or cancel the switchover."
+    if force or allow_undeclared:
+        effect += " This happens even if no standby is running."
+    output.confirm_change(lambda: effect)
     warnings: list[str] = []
-    token = standby.demote(force=force, wait=wait_ms / 1000, on_warning=warnings.append)
+    token = standby.demote(
+        force=force, allow_undeclared=allow_undeclared, wait=wait_ms / 1000, on_warning=warnings.append
+    )
     lines = [
         *(f"Warning: {warning}" for warning in warnings),
         "The cluster is now read-only. Keep it running until the following command succeeds on the standby:",

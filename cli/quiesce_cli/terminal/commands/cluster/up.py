@@ -15,6 +15,7 @@ import contextlib
 import os
 import secrets
 import signal
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import click
@@ -130,12 +131,14 @@ def start_local_cluster(
     if repositories is not None:
         layout = msgspec.structs.replace(layout, repositories=parse_named_repositories("--repositories", repositories))
 
-    if not data.exists():
-        # Locking creates the directory, so check the ports first to leave nothing behind on failure. For an existing
-        # directory, lock first, so that a running cluster is reported as such and not as a port conflict.
-        check_addresses_free(layout, metrics_port)
-    with lock_cluster_directory(data):
-        check_addresses_free(layout, metrics_port)
+    with contextlib.ExitStack() as stack:
+        with _explain_running_cluster(output):
+            if not data.exists():
+                # Locking creates the directory, so check the ports first to leave nothing behind on failure. For an
+                # existing directory, lock first, so that a running cluster is not reported as a port conflict.
+                check_addresses_free(layout, metrics_port)
+            stack.enter_context(lock_cluster_directory(data))
+            check_addresses_free(layout, metrics_port)
         if layout != existing_layout:
             write_layout(data, layout)
         (data / "logs").mkdir(exist_ok=True)
@@ -144,6 +147,20 @@ def start_local_cluster(
         certificates = None if insecure else _issue_certificates(data / _CERTIFICATES_DIRECTORY, layout)
         children = build_daemon_commands(data, layout, metrics_port, certificates)
         asyncio.run(_run_cluster(output, data, layout, children, certificates, is_new=existing_layout is None))
+
+
+@contextlib.contextmanager
+def _explain_running_cluster(output: Output) -> Iterator[None]:
+    """If the directory or a port is in use, point out the usual cause, which is an earlier `quiesce up`."""
+    try:
+        yield
+    except QuiesceError as error:
+        if is_error(error, reasons.directory_in_use, reasons.address_in_use):
+            output.print_message(
+                "A cluster may already be running on this machine: check with `quiesce status`. To start a second "
+                "cluster, specify a new --data directory and a different --first-port, such as 7200."
+            )
+        raise
 
 
 def _issue_certificates(directory: Path, layout: ClusterLayout) -> Path:
