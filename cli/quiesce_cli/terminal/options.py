@@ -114,17 +114,17 @@ def _parse_address(text: str) -> str:
 _NAME_PREFIX = "name:"
 
 
-class RepositoryAccess(Enum):
+class RepositoryOpener(Enum):
     """Which process opens the repository for a command."""
 
     COORDINATOR = auto()
     # The command itself, with the user's own keys and credentials.
-    DIRECT = auto()
+    COMMAND = auto()
     # The coordinator if the user specifies a name, and the command if the user specifies an address.
     EITHER = auto()
 
 
-def resolve_repository(ctx: click.Context, text: str, access: RepositoryAccess) -> str:
+def resolve_repository(ctx: click.Context, text: str, opener: RepositoryOpener) -> str:
     """Return the name or the canonical address of the repository that a user means. All commands share this rule.
 
     * A bucket URL, or a path with a slash, is an address.
@@ -132,7 +132,7 @@ def resolve_repository(ctx: click.Context, text: str, access: RepositoryAccess) 
     * A single word that names an existing directory is that directory, unless the coordinator has a repository with
       this name. In that case, the two must be the same repository.
 
-    With `RepositoryAccess.DIRECT`, the result is always an address.
+    With `RepositoryOpener.COMMAND`, the result is always an address.
 
     Raises:
         AmbiguousRepository: the word names a directory, and also a different repository of the coordinator.
@@ -146,11 +146,11 @@ def resolve_repository(ctx: click.Context, text: str, access: RepositoryAccess) 
     if not is_repository_name(name):
         return _parse_address(text)
     if name != text or not os.path.isdir(name):  # noqa: PTH112 - Path.is_dir can raise PermissionError
-        return _fetch_repository_address(ctx, name) if access is RepositoryAccess.DIRECT else name
+        return _fetch_repository_address(ctx, name) if opener is RepositoryOpener.COMMAND else name
 
     directory = _parse_address(name)
     try:
-        configured = _look_up_repository(ctx, name, wait_for_failover=access is RepositoryAccess.COORDINATOR)
+        configured = _look_up_repository(ctx, name, wait_for_failover=opener is RepositoryOpener.COORDINATOR)
     except _NoCoordinatorAnswered:
         _print_note(ctx, f"Using the directory {directory}, without a coordinator.")
         return directory
@@ -161,8 +161,8 @@ def resolve_repository(ctx: click.Context, text: str, access: RepositoryAccess) 
         raise reasons.ambiguous_repository(name=name, directory=directory, address=address)
 
     # Both readings are the same repository. Prefer the coordinator, because the user then needs no key.
-    has_own_key = _HAS_KEY_FILE_KEY in ctx.meta and access is RepositoryAccess.EITHER
-    return directory if access is RepositoryAccess.DIRECT or has_own_key else name
+    has_own_key = _HAS_KEY_FILE_KEY in ctx.meta and opener is RepositoryOpener.EITHER
+    return directory if opener is RepositoryOpener.COMMAND or has_own_key else name
 
 
 class _NoCoordinatorAnswered(Exception):
@@ -221,28 +221,28 @@ def _print_note(ctx: click.Context, text: str) -> None:
 
 
 class _Repository(_Location[str]):
-    """A repository name or address. With `access`, it is resolved. Otherwise the command calls `resolve_repository`."""
+    """A repository name or address. With `opener`, it is resolved. Otherwise the command calls `resolve_repository`."""
 
-    def __init__(self, access: RepositoryAccess | None) -> None:
+    def __init__(self, opener: RepositoryOpener | None) -> None:
         super().__init__("repository", _parse_address)
-        self._access = access
+        self._opener = opener
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         """Return a name or a canonical address."""
         from quiesce_core.base.paths import is_repository_name
 
-        if self._access is not None and ctx is not None:
-            return resolve_repository(ctx, value, self._access)
+        if self._opener is not None and ctx is not None:
+            return resolve_repository(ctx, value, self._opener)
         return (
             str(value) if is_repository_name(value.removeprefix(_NAME_PREFIX)) else super().convert(value, param, ctx)
         )
 
 
-REPOSITORY = _Repository(RepositoryAccess.DIRECT)
-NAMED_REPOSITORY = _Repository(RepositoryAccess.COORDINATOR)
-ANY_REPOSITORY = _Repository(RepositoryAccess.EITHER)
+REPOSITORY = _Repository(RepositoryOpener.COMMAND)
+NAMED_REPOSITORY = _Repository(RepositoryOpener.COORDINATOR)
+ANY_REPOSITORY = _Repository(RepositoryOpener.EITHER)
 # For a command whose other options determine which process opens the repository.
-UNRESOLVED_REPOSITORY = _Repository(access=None)
+UNRESOLVED_REPOSITORY = _Repository(opener=None)
 # For a repository that the command creates or configures. It has no name yet, so a single word is a directory.
 NEW_REPOSITORY = _Location("repository", _parse_address)
 # For operations that only the coordinator can perform. Passed as `repository: str`, empty for the default repository.

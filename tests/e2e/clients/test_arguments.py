@@ -60,7 +60,9 @@ def iter_commands(command: click.Command = cli, path: str = "") -> Iterator[tupl
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in command.list_commands(context):
-            yield from iter_commands(command.get_command(context, name), f"{path} {name}".strip())
+            subcommand = command.get_command(context, name)
+            assert subcommand is not None
+            yield from iter_commands(subcommand, f"{path} {name}".strip())
 
 
 def list_commands_with_repository() -> list[str]:
@@ -241,7 +243,8 @@ def find_descriptor(name: str) -> MethodDescriptor:
 def build_call(name: str, snapshot_id: str) -> RpcCall[Any]:
     request_type = find_descriptor(name).input_type
     fields = {field: value for field, value in _REQUEST_FIELDS.items() if field in request_type.fields_by_name}
-    request = message_factory.GetMessageClass(request_type)(snapshot_id=snapshot_id, **fields)
+    request_class: Any = message_factory.GetMessageClass(request_type)
+    request = request_class(snapshot_id=snapshot_id, **fields)
     service_name, method_name = name.split(".")
     method: RpcMethod[..., Any, Any] = getattr(getattr(methods_pb2, service_name), method_name)
     return method.with_request(request)

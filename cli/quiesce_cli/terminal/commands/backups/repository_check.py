@@ -20,7 +20,7 @@ from quiesce_cli.terminal.options import (
     REPOSITORY,
     UNRESOLVED_REPOSITORY,
     ParsedValue,
-    RepositoryAccess,
+    RepositoryOpener,
     add_source_cluster_option,
     coordinator_option,
     key_file_option,
@@ -113,8 +113,8 @@ def run_repository_check(
         raise click.UsageError("--read-data cannot be used with --snapshot, because it applies to a whole repository.")
     if source.repository:
         # The coordinator can only check the data of one snapshot.
-        access = RepositoryAccess.DIRECT if snapshot_id is None or locks_only else RepositoryAccess.EITHER
-        source = replace(source, repository=resolve_repository(click.get_current_context(), source.repository, access))
+        opener = RepositoryOpener.COMMAND if snapshot_id is None or locks_only else RepositoryOpener.EITHER
+        source = replace(source, repository=resolve_repository(click.get_current_context(), source.repository, opener))
     uses_coordinator = not source.is_direct
     if uses_coordinator:
         refuse_unused_key_file()

@@ -59,7 +59,7 @@ from quiesce_cli.terminal.options import (
     LONG_TIMEOUT_S,
     TIMEOUT_S,
     UNRESOLVED_REPOSITORY,
-    RepositoryAccess,
+    RepositoryOpener,
     add_bucket_time_option,
     cluster_option,
     coordinator_option,
@@ -283,7 +283,7 @@ def restore_snapshot(
     if file:
         _restore_from_file(output, file, source.passphrase_file, local, options)
     elif local:
-        address = resolve_repository(click.get_current_context(), source.repository, RepositoryAccess.DIRECT)
+        address = resolve_repository(click.get_current_context(), source.repository, RepositoryOpener.COMMAND)
         source = replace(source, repository=build_past_address(address, bucket_time) if bucket_time else address)
         _restore_from_address(output, source, local, options)
     else:
@@ -293,7 +293,7 @@ def restore_snapshot(
         nodes = _parse_member_options(members) if members else _fetch_waiting_members(cluster, wait)
         if source.repository:
             ctx = click.get_current_context()
-            resolve = partial(resolve_repository, ctx, source.repository, RepositoryAccess.COORDINATOR)
+            resolve = partial(resolve_repository, ctx, source.repository, RepositoryOpener.COORDINATOR)
             source = replace(source, repository=wait.call(resolve))
         _restore_into_waiting_nodes(output, source, nodes, options, wait)
 
