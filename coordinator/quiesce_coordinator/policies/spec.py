@@ -83,7 +83,13 @@ def check_new_spec(spec: PolicySpec) -> None:
             detail=f"keeping at least {spec.retention.minimum} snapshots has no effect without another retention rule, "
             "because all snapshots are kept. Add a rule such as --keep-last 7"
         )
-    for name, period_ms in (("within", spec.retention.within_ms), ("continuous", spec.continuous_ms)):
+    periods_ms = {
+        "schedule.every": spec.schedule.every_ms,
+        "drill.schedule.every": spec.drill.schedule.every_ms,
+        "retention.within": spec.retention.within_ms,
+        "continuous": spec.continuous_ms,
+    }
+    for name, period_ms in periods_ms.items():
         if period_ms > MAX_DURATION_MS:
             raise InvalidRequest(detail=f"`{name}` must be at most {format_exact_duration(MAX_DURATION_MS)}")
 

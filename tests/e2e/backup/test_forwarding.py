@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import json
-import subprocess
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from dev.harness.cli import quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
-from dev.harness.paths import program
 from dev.harness.waiting import until
 from quiesce import Coordinator
 from quiesce.rpc.conversion import to_protos

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import os
 import random
 from collections.abc import Callable, Iterator
 from functools import reduce
@@ -24,7 +25,7 @@ from quiesce.v1.policies_pb2_grpc import PoliciesStub
 from quiesce_cli.terminal.main import run
 from tests.support.e2e.grpcurl import create_token
 
-POLICY_COUNT = 120
+POLICY_COUNT = 400 if os.environ.get("EXHAUSTIVE") else 50
 _NAME = "generated"
 
 

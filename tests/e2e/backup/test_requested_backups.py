@@ -10,11 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+import yaml
 
 from dev.harness.cli import Answer, quiesce, user_environment
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
-from quiesce import Coordinator, reasons
+from quiesce import Coordinator, create, reasons
 from quiesce.errors import CoordinatorNotLeader, Unavailable
 from quiesce.text import clock_ms
 from quiesce_core.repository import open_repository
@@ -62,7 +63,7 @@ class Caller:
     def run(self, request_snapshot: Callable[[Caller, str], str]) -> None:
         with self.cluster.client() as client:
             for label, number in self.last_writes.items():
-                client.database(DATABASE).create("Person", person(number))
+                client.database(DATABASE).write([create(person(number), class_name="Person")])
                 self.snapshot_ids[label] = until(lambda: request_snapshot(self, label), 120, label)  # noqa: B023
 
     def request_with_grpcurl(self, label: str) -> str:
@@ -84,7 +85,10 @@ class Caller:
                 return ""
 
     def request_with_command(self, label: str) -> str:
-        environment = user_environment() | {"QUIESCE_TOKEN": self.token}
+        environment = user_environment() | {
+            "QUIESCE_TOKEN": self.token,
+            "QUIESCE_CA": str(self.cluster.credentials["ca"]),
+        }
         del environment["QUIESCE_CERTIFICATES"]
         options = ("--label", label, "--request-id", label, "--coordinator", self.cluster.coordinator_address)
         answer = quiesce("backup", *options, "--output", "json", environment=environment, timeout_s=120)
@@ -94,7 +98,7 @@ class Caller:
         return str(json.loads(answer.output.splitlines()[-1])["snapshot_id"])
 
 
-@pytest.mark.promise("P26")
+@pytest.mark.promise("P26", fault="the leading coordinator is killed, and an operator drains a node")
 @pytest.mark.timeout(400)
 def test_each_request_gets_one_snapshot_beside_a_schedule_a_takeover_and_maintenance(cluster: Cluster) -> None:
     ways = (
@@ -149,15 +153,14 @@ def test_each_request_gets_one_snapshot_beside_a_schedule_a_takeover_and_mainten
                 [snapshot] = [snapshot for snapshot in snapshots if snapshot.label == label]
                 assert (snapshot.id, snapshot.requested_by) == (caller.snapshot_ids[label], caller.name)
                 restored = coordinator.snapshot_records.open(snapshot.id, DATABASE)
-                assert list(restored.query(f"SELECT name FROM Person WHERE number = {number}")), label  # noqa: S608
+                assert list(restored.query(f"SELECT name FROM Person WHERE number = {number}")), label
     cluster.start()
 
 
 def test_requested_snapshot_is_labelled_saved_copied_and_later_expires(cluster: Cluster, tmp_path: Path) -> None:
     policy_file = tmp_path / "policies.yaml"
-    policy_file.write_text(
-        f"policies:\n- name: rare\n  schedule: {{cron: '{LEAP_DAY}'}}\n  copy_to: [offsite]\n  retention: {{keep_last: 1}}\n"
-    )
+    policy = {"name": "rare", "schedule": {"cron": LEAP_DAY}, "copy_to": ["offsite"], "retention": {"keep_last": 1}}
+    policy_file.write_text(yaml.safe_dump({"policies": [policy]}))
     assert run(cluster, "policies", "apply", "-f", str(policy_file)).code == 0
     file = tmp_path / "before.snapshot"
     request = ("backup", "--policy", "rare", "--label", "before-migration", "--request-id", "migration-7")

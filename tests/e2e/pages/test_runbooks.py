@@ -265,6 +265,11 @@ def test_production_guide_then_runbook_keeps_writes_users_and_alarms(tmp_path: P
         until(lambda: receiver.heartbeats, 60, "the new cluster sends a heartbeat")
 
         # A failed backup is reported at once. Most other failures must last for 30 s.
-        site.run("policies", "create", "failing", *DAILY, )
+        site.run(
+            "policies",
+            "create",
+            "failing",
+            *DAILY,
+        )
         site.run("backup", "--policy", "failing", "--node", "99", "--detach")
         until(lambda: "backup-failed" in str(receiver.reports), 60, "the webhook gets the next failure")

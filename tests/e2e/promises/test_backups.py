@@ -130,3 +130,23 @@ def test_next_snapshot_uploads_the_change_and_a_drill_proves_it(
     site.run("drill", second.id, "--assert", f"{database}:SELECT count(*) = 1 FROM Person WHERE name = 'changed'")
     with site.snapshots() as snapshots:
         assert snapshots.get(second.id).proto.summary.verified_ms
+
+
+@pytest.mark.promise("P26")
+def test_requested_snapshot_waits_for_another_backup_and_runs_beside_maintenance(
+    site: Production, application: Client, database: str
+) -> None:
+    add_people(application, database, range(20, 3_000))
+    with site.client() as operator, site.backups() as backups:
+        slow = backups.create(full=True, rate_limit=1_000)
+        until(lambda: backups.get(slow.id).step == "snapshot", 60, "the first backup is uploading")
+        lease = operator.admin.acquire_lease(1, "a test", "maintenance", 600)
+        add_people(application, database, range(3_000, 3_001))
+        requested = backups.create(databases=[database])
+        assert backups.get(requested.id).state == "queued"
+        slow.cancel()
+        job = requested.wait(120)
+        assert operator.admin.status(1).maintenance_lease == lease
+        operator.admin.release_lease(lease.epoch)
+    with site.snapshots() as snapshots:
+        assert snapshots.get(job.snapshot_id).records == 3_001

@@ -263,7 +263,10 @@ class Coordinator:
     async def load(self, *_: object, **__: object) -> None:
         """Succeed at once."""
 
-    ensure_class = find_stall = prune = check_lineage_conflicts = build_manifest_fields = check_repository = load
+    ensure_class = find_stall = prune = check_lineage_conflicts = check_repository = load
+
+    async def build_manifest_fields(self) -> dict[str, object]:
+        return {}
 
     async def read_state(self) -> SystemState:
         return SystemState(role=CLUSTER_ROLE_PRIMARY)

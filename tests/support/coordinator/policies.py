@@ -5,43 +5,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
-from dataclasses import replace
-from datetime import timedelta
-from functools import partial
-from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 
-import msgspec
-import pytest
-
 from dev.harness.waiting import async_until
-from quiesce import errors, models, reasons
+from quiesce import errors
 from quiesce.client import AsyncCoordinator
-from quiesce.client.coordinator.policies import AsyncPolicies
-from quiesce.errors import InvalidRequest
-from quiesce.records import create, decode_document, encode_document
-from quiesce.rpc import methods_pb2 as rpc
-from quiesce.rpc.conversion import to_datetime, to_protos
-from quiesce.v1 import backups_pb2_grpc, jobs_pb2_grpc, jobs_pb2, policies_pb2, policies_pb2_grpc
-from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.v1 import backups_pb2_grpc, jobs_pb2_grpc, policies_pb2_grpc
 from quiesce.v1.jobs_pb2 import JobState
 from quiesce_coordinator.api.jobs import BackupsService, JobsService
 from quiesce_coordinator.api.policies import PoliciesService
-from quiesce_coordinator.policies.policies import BackupPolicy, PolicyRuns
-from quiesce_coordinator.policies.spec import normalize_spec
-from quiesce_coordinator.policies.store import POLICIES, PolicyStore
-from quiesce_coordinator.policies.timetable import Timetable
-from quiesce_coordinator.policies.timing import Cron
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from quiesce_coordinator.upkeep.queue import WorkQueue
 from quiesce_coordinator.upkeep.scheduler import Scheduler
-from quiesce_core.snapshot.manifest import PolicyDocument
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
-from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_context, make_draft, new_repository
-from tests.support.coordinator.specs import make_spec
-from tests.support.errors import raises_error
+from tests.support.coordinator.parts import LeadingJobs, make_context
 
 MINUTE = 60_000
 HOUR = 60 * MINUTE
@@ -56,7 +35,7 @@ class TwoSites(Repositories):
 
     def get(self, name: str, lane: Lane = Lane.REQUESTS) -> RepositoryHandle:
         repository: Any = super().get(name, lane)
-        if name == "offsite":
+        if repository.name == "offsite":
             repository.find_stall, repository.read_lock_days = self.find_stall, AsyncMock(return_value=30)
         return repository
 
@@ -139,5 +118,3 @@ async def wait_for_jobs(coordinator: Coordinator, count: int, state: str = "succ
 
     await async_until(are, every_s=0.2)
     return await list_job_ids(coordinator, state)
-
-

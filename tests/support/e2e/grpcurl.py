@@ -47,5 +47,3 @@ def create_token(cluster: Cluster, name: str, role: str) -> str:
     with cluster.client() as client:
         client.users.create(name, roles=[role])
         return client.users.create_token(name).token
-
-

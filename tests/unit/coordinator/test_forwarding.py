@@ -11,7 +11,7 @@ import pytest
 from quiesce.errors import OutcomeUnknown
 from quiesce.rpc.credentials import Credentials
 from quiesce.text import clock_ms
-from quiesce.v1.policies_pb2 import Policy, CreatePolicyRequest
+from quiesce.v1.policies_pb2 import CreatePolicyRequest, Policy
 from quiesce_coordinator.api.forwarding import LeaderForwarder
 from quiesce_coordinator.cluster_state.leadership import LEASE_NAME, LeaderLease, Leadership
 

@@ -94,7 +94,7 @@ def describe_retention(request: CreateBackupRequest, policy: BackupPolicy | None
     if policy.paused:
         text += ". The policy is paused, so nothing happens to the snapshot until it is resumed"
     if request.label:
-        text += ". The label does not protect it: to keep it, use `quiesce snapshots pin`"
+        text += ". The label does not protect it: to keep it, see `quiesce snapshots pin --help`"
     return text
 
 

@@ -3,42 +3,32 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 
 from dev.harness.waiting import async_until
 from quiesce import errors, models, reasons
-from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.policies import AsyncPolicies
 from quiesce.errors import InvalidRequest
 from quiesce.records import create, decode_document, encode_document
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_datetime, to_protos
-from quiesce.v1 import jobs_pb2, policies_pb2, policies_pb2_grpc
-from quiesce.v1.backup_job_pb2 import CreateBackupRequest
-from quiesce.v1.jobs_pb2 import JobState
-from quiesce_coordinator.api.policies import PoliciesService
+from quiesce.v1 import jobs_pb2, policies_pb2
 from quiesce_coordinator.policies.policies import BackupPolicy, PolicyRuns
 from quiesce_coordinator.policies.spec import normalize_spec
 from quiesce_coordinator.policies.store import POLICIES, PolicyStore
 from quiesce_coordinator.policies.timetable import Timetable
 from quiesce_coordinator.policies.timing import Cron
-from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle
-from quiesce_coordinator.upkeep.queue import WorkQueue
-from quiesce_coordinator.upkeep.scheduler import Scheduler
 from quiesce_core.snapshot.manifest import PolicyDocument
 from tests.support.cluster.backups import BackupCluster
-from tests.support.cluster.network import MemoryServer
-from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_context, make_draft, new_repository
+from tests.support.coordinator.parts import AnyRepositories, make_draft, new_repository
 from tests.support.coordinator.policies import HOUR, MINUTE, START, Coordinator, list_job_ids, serving, wait_for_jobs
 from tests.support.coordinator.specs import make_spec
 from tests.support.errors import raises_error
@@ -55,7 +45,7 @@ async def update_from_spec(
     client: AsyncPolicies, name: str, spec: policies_pb2.PolicySpec, paths: list[str]
 ) -> models.Policy:
     return models.Policy.from_proto(
-        await client._call(rpc.Policies.Update(name=name, spec=spec, fields={"paths": paths}))  # noqa: SLF001
+        await client._call(rpc.Policies.Update(name=name, spec=spec, fields={"paths": paths}, confirm=True))  # noqa: SLF001
     )
 
 
@@ -147,7 +137,7 @@ async def test_update_changes_and_resumes_together_or_not_at_all(running: tuple[
     await client.update("hourly", paused=True)
     with raises_error(reasons.unknown_repository):
         await client.update("hourly", paused=False, copy_to=["nowhere"])
-    assert (await client.update("hourly", keep_last=2)).paused
+    assert (await client.update("hourly", keep_last=2, confirm=True)).paused
     policy = await client.update("hourly", paused=False, keep_last=3)
     assert (policy.paused, policy.retention.keep_last) == (False, 3)
 
@@ -614,6 +604,8 @@ def test_policy_history_is_bounded_and_deduplicated() -> None:
 async def test_keywords_change_and_reset_only_their_settings(running: tuple[Coordinator, AsyncPolicies]) -> None:
     _, client = running
     await client.create("p", cron="@daily", keep_daily=7, keep_last=3, drill_cron="@weekly", retries=0)
-    policy = await client.update("p", every=timedelta(hours=2), cron=None, keep_last=None, drill_cron=None)
+    policy = await client.update(
+        "p", every=timedelta(hours=2), cron=None, keep_last=None, drill_cron=None, confirm=True
+    )
     assert (policy["schedule"].every, policy["schedule"].retries, policy.drill) == (timedelta(hours=2), 0, None)
     assert (policy["retention"].daily, policy["retention"].keep_last) == (7, 0)

@@ -177,7 +177,7 @@ async def test_confirmation_is_needed_although_the_repository_is_unreachable(run
     await client.policies.create("p", every=3_600, keep_last=10)
     await take_scheduled_snapshots(coordinator, 1)
     repository = Path(coordinator.repositories.get("").location)
-    repository.rename(repository.with_name("unmounted"))
+    repository.rename(repository.with_name("unmounted"))  # noqa: ASYNC240 - no other task is waiting
 
     with pytest.raises(errors.RetentionNotConfirmed, match="from 10 to 2"):
         await client.policies.update("p", keep_last=2)

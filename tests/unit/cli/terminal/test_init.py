@@ -290,7 +290,7 @@ def test_new_node_does_not_start_without_its_encrypted_repository(monkeypatch: p
         asyncio.run(needs_restore(config, DataDirectory(config.data)))
 
 
-@pytest.mark.parametrize("words", [[], ["policies", "run"]])
+@pytest.mark.parametrize("words", [[], ["policies", "apply"]])
 def test_help_is_a_command(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["help", *words]) == 0
     assert capsys.readouterr().out.startswith(" ".join(["Usage: quiesce", *words]))

@@ -21,7 +21,7 @@ SNAPSHOT = {
     "id", "content_id", "cluster_id", "cluster_name", "node_id", "started_ms", "started", "ended_ms", "ended", "pages",
     "bytes_downloaded", "delta_pages",
     "pages_uploaded", "records", "bytes_raw", "bytes_uploaded", "databases", "complete", "verified_ms", "verified",
-    "policy", "pinned", "damage", "log_position", "protection",
+    "policy", "requested_by", "label", "pinned", "damage", "log_position", "protection",
 }  # fmt: skip
 BACKUP = {
     "id", "state", "step", "kind", "backup", "snapshot_id", "repository", "policy", "started_ms", "started",
@@ -58,8 +58,8 @@ def test_single_object_has_top_level_fields(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_a_change_names_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blocking, "Policies", StubClient(update=POLICY))
-    found = yaml.safe_load(
-        capture_output(["policies", "update", "nightly", "--pause", "--coordinator=localhost:1", "-o", "yaml"])
+    found = json.loads(
+        capture_output(["policies", "update", "nightly", "--pause", "--coordinator=localhost:1", "-o", "json"])
     )
     assert found.keys() >= {"type", "target", *PLAN}
     assert found["target"] == {"context": None, "addresses": "localhost:1"}

@@ -25,14 +25,14 @@ def policies(monkeypatch: pytest.MonkeyPatch) -> Mock:
 
 def test_each_option_names_a_field() -> None:
     names = {str(option.name) for option in create_policy.params if option.expose_value} - {"coordinator", "wait"}
-    assert names - {"name", "database"} == PolicySettings.__optional_keys__ - {"databases"}
+    assert names - {"name"} == PolicySettings.__optional_keys__
 
 
 def test_update_sends_only_the_given_fields(policies: Mock) -> None:
     options = ["--keep-daily=0", "--missed=run-once", "--copy-to=offsite", "--drill-every=1h", "--no-assertions"]
     assert run(["policies", "update", "nightly", *options]) == 0
     expected = {"keep_daily": 0, "missed": "run-once", "copy_to": ("offsite",), "drill_every": 3600, "assertions": None}
-    assert policies.update.call_args.kwargs == {"paused": None, **expected}
+    assert policies.update.call_args.kwargs == {"paused": None, "confirm": False, **expected}
 
 
 @pytest.mark.parametrize("options", ["", "--drill-cron=@daily --drill-every=1d", "--no-drill --drill-every=1d"])

@@ -98,8 +98,8 @@ async def test_last_snapshot_of_a_policy_is_lost_also_after_a_deletion(place: st
     cluster = InProcessCluster()
     for snapshot_id, repository in (("s4", ""), ("elsewhere", "offsite"), ("", "")):
         spec = make_spec(name=f"p{snapshot_id}", every_ms=60_000, repository=repository)
-        await PolicyStore(cluster.async_client).put(None,
-            replace(BackupPolicy.from_spec(spec, 1), last_snapshot_id=snapshot_id)
+        await PolicyStore(cluster.async_client).put(
+            None, replace(BackupPolicy.from_spec(spec, 1), last_snapshot_id=snapshot_id)
         )
     watch = make_monitor(cluster, Repositories(cluster.async_client, {"default": place}), lambda: START)
     for deleted_id, lost_ids in (("s3", set()), ("s4", {"s4"})):

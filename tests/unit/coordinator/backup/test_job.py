@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from quiesce import reasons
-from quiesce.errors import ClusterDegraded, ErrorKind, LeaseInUse
+from quiesce.errors import ClusterDegraded, ErrorKind
 from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, DRAIN_NEVER
 from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce_coordinator.jobs.backup.replicas import (
@@ -134,9 +134,6 @@ def test_choice_fails_without_eligible_replica(
 ) -> None:
     with raises_error(error, match=said):
         choose_replica(survey, ReplicaCriteria(drain=DRAIN_ALWAYS, **arguments))  # type: ignore[arg-type]
-
-
-def test_refusal_of_a_second_backup_names_the_job_and_no_node() -> None:
 
 
 def test_choice_explains_reason() -> None:

@@ -58,7 +58,7 @@ def test_scrub_is_overdue_by_the_clock_of_its_node() -> None:
 def test_pausing_or_rescheduling_does_not_clear_snapshot_too_old() -> None:
     old = make_policy(NOW_MS - 3 * DAY_MS)
     paused = old.with_runs(RunKind.BACKUP, table=old.backups.table.pause())
-    rescheduled = old.with_spec(make_spec("p", every_ms=HOUR_MS), NOW_MS, "schedule")
+    rescheduled = old.with_spec(make_spec("p", every_ms=HOUR_MS), NOW_MS)
     for policy in (paused, paused.resume(NOW_MS), rescheduled):
         assert find_problems(policies=[policy])[ConditionKind.SNAPSHOT_TOO_OLD].severity is Severity.ERROR
     assert find_problems(policies=[paused])[ConditionKind.SNAPSHOT_TOO_OLD].command.startswith(

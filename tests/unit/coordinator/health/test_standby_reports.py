@@ -131,13 +131,13 @@ async def test_demotion_needs_a_new_report_from_one_standby_that_has_caught_up(p
     check = SwitchoverCheck(primary.context, primary.queue, POLICY, LAST_CHANGE)
     await primary.advance()
     with raises_error(reasons.switchover_not_ready, match="a has not sent a new report"):
-        await check.wait_until_ready(0)
+        await check.wait_until_ready(0, allow_undeclared=False)
     primary.report("a", position=ChangePosition(49))
     await primary.advance()
     with raises_error(reasons.switchover_not_ready, match="position 49 of 50"):
-        await check.wait_until_ready(0)
+        await check.wait_until_ready(0, allow_undeclared=False)
     primary.report("a")
-    assert await check.wait_until_ready(60) == ["Standby b has stopped: A gap."]
+    assert await check.wait_until_ready(60, allow_undeclared=False) == ["Standby b has stopped: A gap."]
 
 
 @pytest.mark.parametrize(

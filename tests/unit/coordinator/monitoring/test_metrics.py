@@ -96,7 +96,7 @@ def test_a_backup_is_overdue_from_the_moment_when_its_next_run_was_due() -> None
     assert overdue(succeeded, 38) == (0, 0)
     assert overdue(succeeded, 39) == (1, 0)
     # A new schedule, or a pause that has ended, does not make runs of the past overdue.
-    hourly = succeeded.with_spec(make_spec(every_ms=HOUR, drill={"cron": "0 4 * * 0"}), created + 38 * HOUR, "schedule")
+    hourly = succeeded.with_spec(make_spec(every_ms=HOUR, drill={"cron": "0 4 * * 0"}), created + 38 * HOUR)
     assert overdue(hourly, 38) == (0, 0)
     assert overdue(hourly, 41)[0] >= 2
     assert overdue(hourly.with_runs(RunKind.BACKUP, table=hourly.backups.table.pause()), 100) == (0, 0)

@@ -62,6 +62,13 @@ async def test_retention_keeps_the_whole_window_restorable(tmp_path: Path) -> No
     assert list(other.read_changes(ChangePosition(0))) == CHANGES
 
 
+async def test_requested_snapshot_does_not_displace_the_scheduled_start_of_the_window(tmp_path: Path) -> None:
+    coordinator, archive = await start(tmp_path, 10_000, [2, 9, 22, 28], keep_last=1)
+    publish_empty_snapshot(archive.repository, "c1", 13, policy="nightly", manual_run=True)
+    for expected in (["c1-2"], []):
+        assert (await coordinator.keeper.apply_retention("nightly")).removed == expected
+
+
 async def test_changes_expire_also_if_all_snapshots_stay(tmp_path: Path) -> None:
     coordinator, archive = await start(tmp_path, 10_000, [2, 13])
     await coordinator.run_due_retention()

@@ -17,7 +17,7 @@ from quiesce.v1.users_pb2 import RevokeTokensRequest
 from quiesce_core.server.role_guard import build_role_check
 
 USERS = {f"Users/{name}" for name in ("Create", "Update", "SetPassword", "Delete", "CreateToken", "RevokeTokens")}
-POLICIES = {f"Policies/{name}" for name in ("Create", "Update", "Delete")}
+POLICIES = {f"Policies/{name}" for name in ("Create", "Update", "Apply", "Delete")}
 SNAPSHOTS = {f"Snapshots/{name}" for name in ("AcceptLoss", "HandOver", "Delete", "Pin", "Unpin")}
 BACKUPS = SNAPSHOTS | {
     "Drills/Run",

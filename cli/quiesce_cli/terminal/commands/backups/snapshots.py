@@ -76,7 +76,7 @@ def snapshots_group(ctx: click.Context, label: str | None, source: Source) -> No
     elif source.repository:
         raise click.UsageError(f"--repository must follow the subcommand: snapshots {ctx.invoked_subcommand} …")
     elif label is not None:
-        raise click.UsageError("--label selects snapshots in a list: quiesce snapshots list --label LABEL")
+        raise click.UsageError("--label filters the list of snapshots, so it must follow `snapshots list`.")
 
 
 snapshots_group.add_command(save_snapshot_command)
@@ -100,7 +100,8 @@ def list_snapshots(output: Output, label: str | None, readable: bool, bucket_tim
     $ quiesce snapshots list --repository /backups
 
     A snapshot contains exactly the writes made up to the time in the TAKEN column. VERIFIED shows when the snapshot
-    passed its last restore drill. To run a drill, use `quiesce drill`. BY shows who requested the snapshot.
+    passed its last restore drill. To run a drill, use `quiesce drill`. DESCRIPTION shows the label,
+    who requested the snapshot, and its databases unless it contains all of them.
     """
     damages: list[DamagedObject] = []
     if bucket_time is not None:
@@ -150,11 +151,17 @@ def _build_snapshot_columns(output: Output, summaries: list[SnapshotSummary]) ->
         Column("uploaded", "bytes_uploaded", format_size, right=True, wide=True),
         Column("policy", wide=True),
         Column("pinned", wide=True),
-        # The default table shows the databases only if there is a snapshot that lacks some.
-        Column("databases", _format_snapshot_databases, wide=all(summary.complete for summary in summaries)),
-        Column("by", "requested_by"),
-        Column("label"),
+        Column("databases", _format_snapshot_databases, wide=True),
+        Column("description", _describe_snapshot),
     ]
+
+
+def _describe_snapshot(summary: SnapshotSummary) -> str:
+    """Return what tells a snapshot apart from others. It is one column, so that the table fits into a terminal."""
+    parts = [summary.label, f"by {summary.requested_by}" if summary.requested_by else ""]
+    if not summary.complete and not summary.damage:
+        parts.append(f"only {_format_snapshot_databases(summary)}")
+    return ", ".join(filter(None, parts))
 
 
 def _list_readable_snapshots(output: Output, source: Source, label: str | None) -> None:
