@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import io
-import os
 import random
 from collections.abc import Callable, Iterator
 from functools import reduce
@@ -24,8 +23,9 @@ from quiesce.v1.policies_pb2 import CreatePolicyRequest, PolicySpec
 from quiesce.v1.policies_pb2_grpc import PoliciesStub
 from quiesce_cli.terminal.main import run
 from tests.support.e2e.grpcurl import create_token
+from tests.support.sampling import EXHAUSTIVE
 
-POLICY_COUNT = 400 if os.environ.get("EXHAUSTIVE") else 50
+POLICY_COUNT = 400 if EXHAUSTIVE else 50
 _NAME = "generated"
 
 

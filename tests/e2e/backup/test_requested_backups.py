@@ -74,7 +74,7 @@ class Caller:
         if "Failed to dial" in reply.error or ("Code: Unavailable" in reply.error and "ErrorInfo" not in reply.error):
             return ""
         assert reply.exit_code == 0, reply.error
-        return str(reply.messages[-1]["job"]["snapshotId"])
+        return str(reply.messages[-1]["job"]["snapshot_id"])
 
     def request_with_python(self, label: str) -> str:
         credentials = self.cluster.credentials | {"token": self.token}

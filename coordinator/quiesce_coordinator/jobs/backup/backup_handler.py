@@ -17,7 +17,7 @@ from quiesce_coordinator.jobs.backup.attempt import BackupContext, run_backup
 from quiesce_coordinator.jobs.backup.cluster import survey_cluster
 from quiesce_coordinator.jobs.backup.history import build_criteria
 from quiesce_coordinator.jobs.backup.lease import release_own_lease
-from quiesce_coordinator.jobs.backup.queue import BackupQueue, check_may_wait
+from quiesce_coordinator.jobs.backup.queue import BackupQueue, check_may_wait, has_begun
 from quiesce_coordinator.jobs.backup.replicas import ReplicaCandidate, rank_candidates
 from quiesce_coordinator.jobs.backup.request import apply_policy, describe_retention, get_requester, validate_request
 from quiesce_coordinator.jobs.backup.steps import BackupStep, JobTimeouts
@@ -114,8 +114,7 @@ class BackupHandler(JobHandler):
         """Wait for the job's turn, run the backup, and return its result."""
         job = runner.job
         try:
-            # A job that was interrupted keeps its place, because it must clean up after its last attempt.
-            if job.attempts == 1:
+            if not has_begun(job):
                 await self._wait_for_repository(runner)
             async with self._queue.take_turn(runner) as was_queued:
                 if was_queued:

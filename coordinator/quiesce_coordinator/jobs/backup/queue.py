@@ -33,6 +33,11 @@ def is_requested(job: Job) -> bool:
     return job.backup.trigger == TRIGGER_REQUEST
 
 
+def has_begun(job: Job) -> bool:
+    """Return whether a job has chosen a replica. If it is taken over, it must then clean up before others run."""
+    return bool(job.backup.node_id)
+
+
 def check_may_wait(job: Job, jobs: Sequence[Job]) -> None:
     """Check that a new job may wait for the unfinished ones among `jobs`, which are sorted newest first.
 
@@ -79,7 +84,7 @@ class BackupQueue:
         turn = self._waiting[runner] = asyncio.get_running_loop().create_future()
         try:
             job = runner.job
-            if self._current is not None and job.attempts == 1:
+            if self._current is not None and not has_begun(job):
                 # A later job may have overtaken this one, which was waiting for its repository.
                 job.state = JOB_STATE_QUEUED
             self._advance()
