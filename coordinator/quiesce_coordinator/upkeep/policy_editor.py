@@ -61,13 +61,16 @@ class PolicyEdit:
 
 @contextlib.contextmanager
 def name_policy_in_errors(name: str) -> Iterator[None]:
-    """Raise InvalidPolicy for a mistake in a policy's settings, so that the caller can find it among several."""
+    """Raise InvalidPolicy for a mistake in a policy's settings, so that the caller can find it among several.
+
+    The field `cause` is the reason of the original error, such as UNKNOWN_DATABASE.
+    """
     try:
         yield
     except QuiesceError as error:
         if error.status not in (Status.INVALID_ARGUMENT, Status.NOT_FOUND):
             raise
-        raise reasons.invalid_policy(policy=name, detail=error.message()) from error
+        raise reasons.invalid_policy(policy=name, detail=error.message(), cause=error.reason) from error
 
 
 class PolicyEditor:

@@ -344,7 +344,8 @@ def apply_policies(output: Output, path: Path, dry_run: bool, wait: bool, coordi
         name = error.fields["policy"]
         line = max((entry.line for entry in entries if entry.spec.name == name), default=1)
         detail = f"policy `{name}` at line {line}: {error.fields['detail']} No policy was changed"
-        raise FileUnusable(file=describe_file(path), detail=detail) from error
+        # `cause` lets a script tell a mistake from a database or repository that does not exist yet.
+        raise FileUnusable(file=describe_file(path), detail=detail, cause=error.fields.get("cause")) from error
 
     for change in changes:
         for warning in change.policy.warnings:
