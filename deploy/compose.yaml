@@ -126,23 +126,19 @@ services:
     environment: {<<: *coordinator-environment, QUIESCE_COORDINATOR_ADVERTISE: "coordinator-2:7100"}
     volumes: ["coordinator-2:/var/lib/quiesce", "repository:/var/lib/quiesce-repository", "certificates:/var/lib/quiesce-certs:ro"]
 
-  # Creates the backup policy unless it already exists, and exits.
-  nightly-policy:
+  # Runs `quiesce policies apply` with config/policies.yaml, and exits. If the cluster awaits a restore, it waits too.
+  policies:
     <<: *quiesce
     build: *build
-    restart: on-failure
-    entrypoint:
-      - /bin/sh
-      - -c
-      - 'quiesce policies create nightly "$$@" || quiesce policies show nightly'
-      - nightly-policy
-    command: [--cron, "30 2 * * *", --zone, Europe/Berlin, --jitter, 10m]
+    # The script retries by itself, and fails only if the cluster refuses the file.
+    restart: "no"
+    entrypoint: [python3, /etc/quiesce/apply_policies.py, /etc/quiesce-config/policies.yaml]
     environment:
       QUIESCE_COORDINATOR: *coordinator-addresses
       QUIESCE_CERTIFICATES: *certificates
-    volumes: ["certificates:/var/lib/quiesce-certs:ro"]
-    depends_on:
-      coordinator-1: {condition: service_healthy}
+    # Mount the directory, because a mounted file would keep its old content when an editor replaces it.
+    volumes: ["./config:/etc/quiesce-config:ro", "certificates:/var/lib/quiesce-certs:ro"]
+    depends_on: *certified
 
 volumes:
   certificates:

@@ -12,6 +12,7 @@ import yaml
 from quiesce.errors import FileUnusable, InvalidRequest
 from quiesce.records.recovery_target import END
 from quiesce_cli.host_directories import CERTIFICATE_DAYS, CERTIFICATES_DIRECTORY, KEY_FILE, ClusterPlan
+from quiesce_coordinator.policies.policies import SUGGESTED_NAME
 from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, Bucket, parse_repository_address
 from quiesce_core.server.certificates import issue_certificate
@@ -74,6 +75,7 @@ def write_release_files(directory: Path, plan: ClusterPlan, source_repository: s
 
     The Secrets hold the certificate, which all daemons share, and any repository keys and alarm URLs. The values are
     the operator's own, overlaid with the plan. With `plan.await_restore`, they also select a backup to restore.
+    Otherwise they contain the recommended policy, unless the operator has specified `policies`.
 
     Args:
         directory: the output directory, which must already contain the certificate authority.
@@ -109,11 +111,26 @@ def write_release_files(directory: Path, plan: ClusterPlan, source_repository: s
         if plan.standby:
             recovery["standby"] = True
         values["bootstrap"] = {"recovery": recovery}
+    else:
+        # A restored cluster gets no default, which would overwrite the policy that it has from its backup.
+        values.setdefault("policies", [_build_suggested_policy(list(other_repositories))])
 
     secrets_text = yaml.safe_dump_all(secrets, sort_keys=False)
     write_user_file(directory / SECRETS_FILE, secrets_text.encode(), secret=True, replace=True)
     heading = f"# Cluster {plan.name}, from `quiesce init`. All values: deploy/helm/quiesce/values.yaml\n"
     write_user_file(directory / VALUES_FILE, (heading + _format_values(values)).encode(), replace=True)
+
+
+def _build_suggested_policy(copy_to: list[str]) -> dict[str, object]:
+    """Return the policy of `format_suggested_policy` as a policy file contains it."""
+    return {
+        "name": SUGGESTED_NAME,
+        "schedule": {"cron": "30 2 * * *"},
+        "continuous": "7d",
+        "retention": {"daily": 14, "monthly": 12},
+        "drill": {"schedule": {"cron": "0 5 * * 0"}},
+        "copy_to": copy_to,
+    }
 
 
 def _build_alarm_variables(plan: ClusterPlan) -> dict[str, str]:

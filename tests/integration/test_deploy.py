@@ -6,7 +6,6 @@ import json
 import os
 import re
 import runpy
-import shlex
 import subprocess
 import sys
 import tomllib
@@ -27,8 +26,10 @@ from quiesce_cli.terminal.commands.cluster.coordinator import start_coordinator
 from quiesce_cli.terminal.commands.cluster.node import start_node
 from quiesce_cli.terminal.main import cli
 from quiesce_cli.terminal.options import TIMEOUT_S
+from quiesce_cli.terminal.policy_file import read_policy_file
 from quiesce_coordinator.config import KEYS as COORDINATOR_KEYS
 from quiesce_coordinator.config import CoordinatorConfig, parse_coordinator_config
+from quiesce_coordinator.policies.spec import normalize_spec
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_node.config import KEYS as NODE_KEYS
 from quiesce_node.config import NodeConfig, parse_node_config
@@ -183,7 +184,7 @@ def test_compose_has_three_nodes_and_two_coordinators(compose: dict[str, Any]) -
     assert {config.repository for config in configs} == {REPOSITORY}
     # /tmp is too small for a drill.
     assert both[0].spool_directory.parent == Path("/var/lib/quiesce")
-    assert set(compose["services"]) == {*NODES, *COORDINATORS, "nightly-policy", "certificates"}
+    assert set(compose["services"]) == {*NODES, *COORDINATORS, "policies", "certificates"}
 
 
 def test_every_compose_variable_is_used(compose: dict[str, Any]) -> None:
@@ -229,34 +230,14 @@ def test_health_check_uses_listen_address(compose: dict[str, Any]) -> None:
         assert values["timeout_ms"] < TIMEOUT_S * 1000
 
 
-def test_policy_creation_is_idempotent(compose: dict[str, Any], tmp_path: Path, project_root: Path) -> None:
-    service = compose["services"]["nightly-policy"]
-    group = cli.get_command(click.Context(cli), "policies")
-    assert isinstance(group, click.Group)
-    # `$$` is how Compose writes `$`.
-    script = service["entrypoint"][2].replace("$$", "$")
-    create, _, otherwise = script.partition(" || ")
-    words = shlex.split(create)
-    assert words[:3] == ["quiesce", "policies", "create"]
-    values = parse_arguments(group.commands["create"], [words[3], *service["command"]], environment(service))
-    assert {"nightly", "30 2 * * *", "Europe/Berlin"} <= set(values.values())
-    assert service["restart"] == "on-failure"
-    assert (
-        parse_arguments(group.commands["show"], shlex.split(otherwise)[3:], environment(service))["name"] == "nightly"
-    )
-    # Run the script with a fake `quiesce` that returns the real exit codes.
-    quiesce = tmp_path / "quiesce"
-    for created, shown, wanted in ((0, 3, 0), (4, 0, 0), (5, 5, 5)):
-        quiesce.write_text(
-            f'#!/bin/sh\n[ "$2" = show ] && exit {shown}\necho "$@" > {tmp_path}/arguments\nexit {created}\n'
-        )
-        quiesce.chmod(0o755)
-        command = [*service["entrypoint"][:2], script, *service["entrypoint"][3:], *service["command"]]
-        done = subprocess.run(command, env={"PATH": f"{tmp_path}:/usr/bin:/bin"}, check=False, timeout=20)
-        assert done.returncode == wanted
-        assert (tmp_path / "arguments").read_text() == (
-            "policies create nightly --cron 30 2 * * * --zone Europe/Berlin --jitter 10m\n"
-        )
+def test_compose_applies_the_example_policies(compose: dict[str, Any], project_root: Path) -> None:
+    # tests/e2e/deployment/test_helm_policies.py runs this script against a cluster.
+    service = compose["services"]["policies"]
+    _, script, file = map(Path, service["entrypoint"])
+    copy_line = f"COPY {(MANIFESTS / script.name).relative_to(project_root)} {script.parent}/"
+    assert copy_line in (project_root / "deploy" / "Containerfile").read_text()
+    [policy] = read_policy_file(project_root / "deploy" / volumes(service)[str(file.parent)] / file.name)
+    assert normalize_spec(policy.spec).name == "nightly"
 
 
 def test_compose_publishes_no_ports_and_uses_least_privilege(compose: dict[str, Any], project_root: Path) -> None:

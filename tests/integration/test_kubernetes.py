@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import os
@@ -21,7 +22,7 @@ import pytest
 import yaml
 
 import quiesce
-from quiesce.errors import NoAnswer
+from quiesce.errors import FileUnusable, NoAnswer, QuiesceError
 from quiesce.rpc.conversion import to_model
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, Member, MemberList, NodeStatus
 from quiesce_cli.terminal.commands.backups.restore import restore_snapshot
@@ -40,6 +41,8 @@ from tests.support.kubernetes import (
     MEMBER_CHECK,
     NODE_SET,
     NODES,
+    POLICY_CHECK,
+    POLICY_JOB,
     RESTORE_JOB,
     WEB_SERVER,
     get_container,
@@ -65,9 +68,10 @@ OTHER_VALUES = {
     "bootstrap.recovery.snapshot": "bank-snapshot", "bootstrap.recovery.repository": "offsite",
     "bootstrap.recovery.sourceCluster": "old-bank", "web.enabled": "true", "web.tlsSecret": "bank-https",
     "web.names[0]": "bank.example", "bootstrap.recovery.at": "12345678901",
+    "policies[0].name": "bank-policy", "policies[0].schedule.every": "77h", "policies[0].copy_to[0]": "offsite",
 }  # fmt: skip
 OTHER_OPTIONS = ("--set", ",".join(f"{name}={value}" for name, value in OTHER_VALUES.items()))
-POD_OWNERS = (NODE_SET, COORDINATORS, RESTORE_JOB, MEMBER_CHECK, WEB_SERVER)
+POD_OWNERS = (NODE_SET, COORDINATORS, RESTORE_JOB, MEMBER_CHECK, POLICY_JOB, POLICY_CHECK, WEB_SERVER)
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 ZONE_RULE = {"topologyKey": "zone"}
 # These have the same names in a pod.
@@ -112,6 +116,7 @@ def test_objects_follow_the_schemas_of_kubernetes() -> None:
 def test_copy_of_the_chart_makes_the_same_objects_as_kustomize(tmp_path: Path) -> None:
     objects = render_chart("--no-hooks", chart=shutil.copytree(CHART, tmp_path / "chart", symlinks=True))
     # Only Helm needs these, for upgrades.
+    del objects["ConfigMap", "quiesce-policies"]
     del objects[NODE_SET]["metadata"]["annotations"]
     for owner in (NODE_SET, COORDINATORS):
         del objects[owner]["spec"]["template"]["metadata"]["annotations"]["checksum/settings"]
@@ -119,7 +124,7 @@ def test_copy_of_the_chart_makes_the_same_objects_as_kustomize(tmp_path: Path) -
 
 
 def test_each_value_of_the_chart_has_an_effect() -> None:
-    assert {name.partition(".")[0] for name in OTHER_VALUES | POD_VALUES} == yaml.safe_load(
+    assert {re.split(r"\W", name)[0] for name in OTHER_VALUES | POD_VALUES} == yaml.safe_load(
         (CHART / "values.yaml").read_text()
     ).keys()
     text = str(render_chart(*OTHER_OPTIONS, namespace="else"))
@@ -142,6 +147,7 @@ def test_each_value_of_the_chart_has_an_effect() -> None:
         "jobs.tolerations=x",
         "bootstrap.recovery.snapshots=x",
         "bootstrap.recovery.repository=x",
+        "policies=x",
     ],
 )
 def test_chart_refuses_invalid_value(value: str) -> None:
@@ -153,7 +159,26 @@ def test_only_an_installation_with_recovery_has_the_job() -> None:
     assert RESTORE_JOB in render_cached_chart(*OTHER_OPTIONS)
     assert RESTORE_JOB not in render_cached_chart()
     upgraded = render_chart(*OTHER_OPTIONS, "--is-upgrade", "--no-hooks", "--set", "serviceAccount.create=false")
-    assert not {"Job", "ServiceAccount"} & {kind for kind, _ in upgraded}
+    assert [key for key in upgraded if key[0] in ("Job", "ServiceAccount")] == [POLICY_JOB]
+
+
+def test_chart_refuses_policy_with_unknown_repository() -> None:
+    with pytest.raises(ValueError, match="policy `bank-policy` uses the repository `ofsite`"):
+        render_chart(*OTHER_OPTIONS, "--set", "policies[0].copy_to[0]=ofsite")
+
+
+def test_changed_policy_gets_a_new_job_and_restarts_no_daemon() -> None:
+    old = render_cached_chart(*OTHER_OPTIONS)
+    new = render_chart(*OTHER_OPTIONS, "--set", "policies[0].schedule.every=1h")
+    assert {key for key in old if old[key] != new[key]} == {POLICY_JOB, ("ConfigMap", "quiesce-policies")}
+    assert old[POLICY_JOB]["metadata"]["name"] != new[POLICY_JOB]["metadata"]["name"]
+
+
+def test_helm_waits_for_the_policies_only_after_an_upgrade_or_rollback() -> None:
+    objects = render_cached_chart(*OTHER_OPTIONS)
+    assert objects[POLICY_CHECK]["metadata"]["annotations"]["helm.sh/hook"] == "post-upgrade,post-rollback"
+    assert "annotations" not in objects[POLICY_JOB]["metadata"]
+    assert not {POLICY_JOB, POLICY_CHECK} & render_cached_chart().keys()
 
 
 def test_target_alone_starts_a_restore() -> None:
@@ -346,6 +371,29 @@ def test_job_succeeds_without_restore_only_in_a_restored_cluster(admin: mock.Moc
     assert run_script(*job)[:2] == ["quiesce", "restore"]
 
 
+@pytest.mark.parametrize(
+    ("error", "expectation"),
+    [
+        # The upgrade may be the remedy for the outage.
+        (NO_ANSWER, contextlib.nullcontext()),
+        (FileUnusable(file="policies.yaml", cause="UNKNOWN_DATABASE"), pytest.raises(SystemExit, match="2")),
+    ],
+)
+@pytest.mark.usefixtures("admin")
+def test_hook_fails_at_its_deadline_only_if_the_cluster_answers(
+    error: QuiesceError, expectation: contextlib.AbstractContextManager[object]
+) -> None:
+    command, variables = process(POLICY_CHECK, *OTHER_OPTIONS)
+    line = {"reason": error.reason, "exit_code": error.exit_code, "message": str(error), "fields": error.fields}
+    with (
+        mock.patch("subprocess.run", return_value=mock.Mock(returncode=1, stderr=json.dumps(line))) as run,
+        mock.patch("time.monotonic", side_effect=[0, 60, 200]),
+        expectation,
+    ):
+        run_script([*command[:2], os.devnull, *command[3:]], variables)
+    assert run.call_count == 2
+
+
 def test_new_coordinator_waits_only_for_older_nodes(admin: mock.Mock) -> None:
     old, current, newer = (NodeStatus(version=version) for version in ("0.2.0", quiesce.__version__, "0.100.0"))
     admin.status.side_effect = [old, current, current, NO_ANSWER, current, newer]
@@ -387,7 +435,7 @@ def test_ports_and_probes_lead_to_the_daemon(owner: tuple[str, str], command: cl
 
 def test_the_commands_of_the_guide_are_valid(project_root: Path) -> None:
     guide = (project_root / "docs" / "guide" / "kubernetes.md").read_text()
-    commands = re.findall(r"^(?:kubectl exec (?:-it )?\S+ -- )?quiesce (.*)$", guide, re.MULTILINE)
+    commands = re.findall(r"^(?:kubectl exec (?:-it? )?\S+ -- )?quiesce (.*?)(?: < \S+)?$", guide, re.MULTILINE)
     assert len(commands) > 4
     for text in commands:
         words = shlex.split(text.replace("ID_OF_POD_", ""))

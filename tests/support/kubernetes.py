@@ -22,6 +22,9 @@ COORDINATORS = ("Deployment", "quiesce-coordinator")
 RESTORE_JOB = ("Job", "quiesce-restore")
 WEB_SERVER = ("Deployment", "quiesce-web")
 MEMBER_CHECK = ("Job", "quiesce-check-members")
+POLICY_CHECK = ("Job", "quiesce-check-policies")
+# The real name ends with a digest, which `parse_objects` leaves out of the key.
+POLICY_JOB = ("Job", "quiesce-policies")
 
 # By kind and name.
 Objects = dict[tuple[str, str], Any]
@@ -29,7 +32,11 @@ Objects = dict[tuple[str, str], Any]
 
 def parse_objects(text: str) -> Objects:
     documents = yaml.load_all(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
-    return {(document["kind"], document["metadata"]["name"]): document for document in documents if document}
+    return {
+        (document["kind"], re.sub(r"(?<=^quiesce-policies)-\w+", "", document["metadata"]["name"])): document
+        for document in documents
+        if document
+    }
 
 
 def run_tool(*command: str | Path) -> str:

@@ -35,11 +35,8 @@ def test_links_resolve(page: Path) -> None:
     assert wrong == []
 
 
-@pytest.mark.parametrize(
-    "page", ["docs/guide/production.md", "docs/guide/kubernetes.md", "deploy/helm/quiesce/templates/NOTES.txt"]
-)
-def test_page_suggests_the_policy_of_init_and_status(page: str) -> None:
-    [command] = re.findall(r"quiesce policies create .*", (ROOT / page).read_text())
+def test_page_suggests_the_policy_of_init_and_status() -> None:
+    [command] = re.findall(r"quiesce policies create .*", (ROOT / "docs/guide/production.md").read_text())
     assert command.removesuffix(" --copy-to offsite") == format_suggested_policy()
 
 

@@ -17,6 +17,17 @@ repository: s3://backups/shop
 # Buckets for copies, by name. For example, offsite: s3://offsite/shop?profile=offsite
 repositories: {}
 
+# Backup policies, in the format of `quiesce policies apply`: see docs/guide/backups.md. Without a policy, no backups
+# are scheduled. Every installation, upgrade and rollback applies this list. Removing a policy from the list does not
+# delete it, and a change that shortens retention is refused until you confirm it: see docs/guide/kubernetes.md.
+policies: []
+# - name: nightly
+#   schedule: {cron: "30 2 * * *"}
+#   continuous: 7d
+#   retention: {daily: 14, monthly: 12}
+#   drill: {schedule: {cron: "0 5 * * 0"}}
+#   copy_to: [offsite]
+
 # The Secret that contains the file `repository.key`. Leave it empty if the repositories are not encrypted.
 keySecret: quiesce-key
 # Bucket credentials come from one of the next two Secrets, or from the service account.
@@ -91,7 +102,7 @@ coordinators:
   # The size of /tmp, into which a restore drill restores a whole snapshot.
   temporaryStorage: 50Gi
 
-# The Jobs that restore a backup, and that check the cluster members before an upgrade or rollback.
+# The Jobs that restore a backup, apply the policies, and check the cluster members before an upgrade or rollback.
 jobs:
   resources:
     requests: {cpu: 100m, memory: 128Mi}

@@ -8,10 +8,12 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import shlex
 import time
 from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise
+from typing import Any
 
 import pytest
 
@@ -89,6 +91,7 @@ def box(cluster_box: Box) -> Iterator[Box]:
         box.run("mkdir safe; mv shop/recovery-kit.toml safe/")
         prepare_namespace(box)
         follow_guide(box, INSTALLATION, 2)
+        box.wait_for(f"{QUIESCE} policies show nightly")
         start_application(box)
     wait_until_healthy(box)
     yield box
@@ -176,10 +179,34 @@ def wait_for_archived_writes(box: Box) -> None:
 def test_installation_backs_up_and_needs_the_registry_password(box: Box) -> None:
     assert box.run(f"curl --silent --output /dev/null --write-out '%{{http_code}}' {REGISTRY}/v2/") == "401"
     assert len(set(list_machines(box, "quiesce-node").values())) == 3
+    # The values alone lead to a snapshot and to its copy.
+    box.wait_for(f"{QUIESCE} snapshots --repository offsite | grep nightly")
     with check_writes(box):
         back_up(box)
         box.run(f"{QUIESCE} drill")
     box.run("kubectl rollout status deployment quiesce-web")
+
+
+def test_upgrade_and_rollback_apply_the_policies(box: Box) -> None:
+    revision = json.loads(box.run("helm status quiesce --output json"))["version"]
+    [nightly] = json.loads(box.run("helm get values quiesce --output json"))["policies"]
+
+    def upgrade(**settings: object) -> None:
+        box.run(f"{UPGRADE} --set-json {shlex.quote(f'policies={json.dumps([nightly | settings])}')}")
+
+    def read_spec() -> Any:
+        return json.loads(box.run(f"{QUIESCE} policies show nightly --output json"))["spec"]
+
+    upgrade(schedule={"cron": "45 3 * * *"})
+    assert read_spec()["schedule"]["cron"] == "45 3 * * *"
+    with pytest.raises(CommandFailed, match="requires confirmation"):
+        upgrade(retention={"daily": 7})
+    assert read_spec()["retention"]["daily"] == 14
+    follow_guide(box, "If the policies are refused")
+    upgrade(retention={"daily": 7})
+    assert read_spec()["retention"]["daily"] == 7
+    box.run(f"helm rollback quiesce {revision}")
+    assert (read_spec()["schedule"]["cron"], read_spec()["retention"]["daily"]) == ("30 2 * * *", 14)
 
 
 def test_rolling_restart_fails_no_write(box: Box) -> None:
@@ -306,7 +333,7 @@ def test_single_machine_is_enough_for_a_trial(box: Box) -> None:
             kubectl -n trial create secret generic quiesce-profiles --from-file credentials
             kubectl -n trial apply --server-side -f shop/secrets.yaml
             helm -n trial install quiesce deploy/helm/quiesce -f shop/values.yaml --set image={REGISTRY}/quiesce:lab \\
-                --set clusterName=trial,bootstrap.recovery.at=,singleMachine=true \\
+                --set clusterName=trial,bootstrap.recovery.at=,singleMachine=true --set-json 'policies=[]' \\
                 --set-json 'nodeSelector={{"kubernetes.io/hostname": "machine-5"}}' --wait --timeout 10m
         """)
     finally:

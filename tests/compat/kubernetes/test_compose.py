@@ -48,6 +48,7 @@ def test_compose_survives_lost_volumes(cluster_box: Box) -> None:
         box.run(f"{COMPOSE} up --detach --no-build")
         box.run(f"{COMPOSE} up --no-build --no-deps --wait node-{{1,2,3}}")
         box.run(f"{QUIESCE} restore --at end")
+        box.wait_for(f"{COMPOSE} logs policies | grep 'It is paused'")
         assert "4711" in box.run(f"{QUIESCE} console --database shop -c 'SELECT n FROM Item'")
     finally:
         box.run(f"{COMPOSE} logs --tail 5; {COMPOSE} down --volumes")

@@ -10,4 +10,4 @@ configMapGenerator:
 - name: quiesce-settings
   envs: [settings.env]
 - name: quiesce-start
-  files: [start_node.py, request_salvage.py, wait_for_upgrade.py, restore.py]
+  files: [start_node.py, request_salvage.py, wait_for_upgrade.py, restore.py, apply_policies.py]

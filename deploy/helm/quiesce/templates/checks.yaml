@@ -10,6 +10,15 @@ Checks that the values schema cannot express. They run before any object is chan
 {{- end }}
 {{- end }}
 
+{{- /* The Jobs wait for an unknown repository, because they cannot tell a typo from coordinators that are restarting. */}}
+{{- range $policy := .Values.policies }}
+{{- range append ($policy.copy_to | default list) ($policy.repository | default "default") }}
+{{- if not (or (eq . "default") (hasKey $.Values.repositories .)) }}
+{{- fail (printf "policies: policy `%s` uses the repository `%s`, which is neither `default` nor a name in `repositories`." $policy.name .) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- if .Release.IsUpgrade }}
 {{- with (lookup "v1" "ConfigMap" .Release.Namespace "quiesce-settings").data }}
 {{- if ne .QUIESCE_NODE_CLUSTER_NAME (include "quiesce.text" $.Values.clusterName) }}

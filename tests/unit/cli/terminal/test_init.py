@@ -18,8 +18,10 @@ from quiesce.contexts import read_contexts
 from quiesce.errors import FileUnusable, InvalidConfiguration, RepositoryMissing
 from quiesce_cli.host_directories import parse_hosts
 from quiesce_cli.terminal.main import run
+from quiesce_cli.terminal.policy_file import read_policy_file
 from quiesce_coordinator.config import KEYS as COORDINATOR_KEYS
 from quiesce_coordinator.config import parse_coordinator_config
+from quiesce_coordinator.policies.policies import format_suggested_policy
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_key_file, read_kit
@@ -168,16 +170,32 @@ def test_kubernetes_gets_secrets_without_the_recovery_key(monkeypatch: pytest.Mo
     certificate_files, key_files = (secret["stringData"] for secret in yaml.safe_load_all(secrets.read_text()))
     assert certificate_files.keys() == {"ca.crt", "tls.crt", "tls.key"}
     assert key_files == {"repository.key": f"{kit.repositories[0].cluster_key}\n"}
-    assert yaml.safe_load(Path("shop/values.yaml").read_text()).keys() == {"clusterName", "repository", "repositories"}
+    values = yaml.safe_load(Path("shop/values.yaml").read_text())
+    assert values.keys() == {"clusterName", "repository", "repositories", "policies"}
+
+
+def test_helm_values_contain_the_suggested_policy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quiesce_cli.terminal.commands.cluster.init.check_buckets", lambda _: None)
+    assert run(["init", "shop", "--kubernetes", *INIT[4:]]) == 0
+    policies = yaml.safe_load(Path("shop/values.yaml").read_text())["policies"]
+    Path("policies.yaml").write_text(yaml.safe_dump({"policies": policies}))
+    [policy] = read_policy_file(Path("policies.yaml"))
+    spec = policy.spec
+    assert spec.copy_to == ["offsite"]
+    assert format_suggested_policy() == (
+        f'quiesce policies create {spec.name} --cron "{spec.schedule.cron}" --continuous {policies[0]["continuous"]} '
+        f"--keep-daily {spec.retention.daily} --keep-monthly {spec.retention.monthly} "
+        f'--drill-cron "{spec.drill.schedule.cron}"'
+    )
 
 
 def test_kit_brings_helm_values_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quiesce_cli.terminal.commands.cluster.init.check_buckets", lambda _: None)
     own_values = Path("own.yaml")
     written_values = Path("shop/values.yaml")
-    own_values.write_text("storage: 1Ti")
+    own_values.write_text("{storage: 1Ti, policies: []}")
     assert run(["init", "shop", "--kubernetes", "--helm-values", "own.yaml", *INIT[4:]]) == 0
-    assert "storage" in written_values.read_text()
+    assert "storage: '1Ti'\npolicies: []\n" in written_values.read_text()
     update_kit = ["repository", "kit", "write", "shop/recovery-kit.toml", "--helm-values", "own.yaml"]
     own_values.write_text("{storage: 2Ti, podLabels: {a: '1e3'}, keySecret: '', bootstrap: {recovery: {before: old}}}")
     assert run(update_kit) == 0
@@ -189,7 +207,7 @@ def test_kit_brings_helm_values_back(monkeypatch: pytest.MonkeyPatch) -> None:
     assert run([*RECOVER, "--kubernetes"]) == 0
     values = yaml.safe_load(written_values.read_text())
     assert values["storage"] == "2Ti"
-    assert "keySecret" not in values
+    assert not {"keySecret", "policies"} & values.keys()
     assert "before" not in values["bootstrap"]["recovery"]
     assert "'1e3'" in written_values.read_text()
     assert read_kit(Path("shop/recovery-kit.toml")).helm_values == read_kit(KIT).helm_values

@@ -663,7 +663,7 @@ def _format_next_command(plan: ClusterPlan, prepared: PreparedRepositories) -> s
         return _format_restore_command(plan, prepared) if plan.await_restore else _format_policy_command(plan)
     if plan.await_restore:
         return "kubectl wait --for condition=Complete job/quiesce-restore --timeout 24h"
-    return f"kubectl exec deployment/quiesce-coordinator -- {_format_policy_command(plan)}"
+    return "kubectl exec deployment/quiesce-coordinator -- quiesce policies"
 
 
 def _format_restore_command(plan: ClusterPlan, prepared: PreparedRepositories) -> str:
@@ -696,11 +696,11 @@ def _format_next_steps(
     lines += ["", f"1. Store {directory / DEFAULT_KIT_FILE} off-site. {KIT_SECRECY}"]
     if plan.hosts:
         lines += _format_host_steps(plan)
-        restore_step = "3. Restore the data:"
+        third_step = "Restore the data" if plan.await_restore else "Schedule backups"
     else:
         lines += _format_helm_steps(directory)
-        restore_step = "3. Wait for the restore:"
-    lines += [restore_step if plan.await_restore else "3. Schedule backups:", f"     {next_command}"]
+        third_step = "Wait for the restore" if plan.await_restore else f"Check the backup policies from {VALUES_FILE}"
+    lines += [f"3. {third_step}:", f"     {next_command}"]
     if plan.standby and not plan.staging:
         lines.append("   The standby must follow a repository that would survive the loss of the primary's site.")
     if plan.await_restore and not (plan.staging or plan.standby):
