@@ -545,10 +545,13 @@ class ApplyPoliciesRequest(_message.Message):
     SPECS_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     CONFIRM_FIELD_NUMBER: _builtins.int
+    MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     dry_run: _builtins.bool
     """Validate the request and return its changes, without making them. It needs no confirmation."""
     confirm: _builtins.bool
     """Accept that the changes shorten retention or the recovery window, or delete snapshots that exist."""
+    max_response_bytes: _builtins.int
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     @_builtins.property
     def specs(self) -> _containers.RepeatedCompositeFieldContainer[Global___PolicySpec]:
         """The complete settings of each policy. A setting that is unset is reset to its default."""
@@ -559,10 +562,11 @@ class ApplyPoliciesRequest(_message.Message):
         specs: _abc.Iterable[Global___PolicySpec] | None = ...,
         dry_run: _builtins.bool = ...,
         confirm: _builtins.bool = ...,
+        max_response_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirm", b"confirm", "dry_run", b"dry_run", "specs", b"specs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirm", b"confirm", "dry_run", b"dry_run", "max_response_bytes", b"max_response_bytes", "specs", b"specs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

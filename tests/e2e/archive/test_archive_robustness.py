@@ -120,7 +120,7 @@ def test_completely_full_repository_can_be_pruned(cluster: Cluster) -> None:
     write_vertex(cluster, "mine")
     wait_for_condition(cluster, "is full")
     wait_for_condition(cluster, f"The recovery window of policy {CONTINUOUS_POLICY} keeps")
-    update = ("policies", "update", CONTINUOUS_POLICY)
+    update = ("policies", "update", CONTINUOUS_POLICY, "--yes")
     assert "shrinks" in run(cluster, *update, "--continuous", "1s", "--keep-last", "1").error
     run(cluster, "snapshots", "forget", "--policy", CONTINUOUS_POLICY, "--yes")
     use_all_space(cluster.repository)

@@ -94,7 +94,7 @@ def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
         assert len(wait_until_restorable(cluster).periods) == 1
         check_archive(cluster)
 
-        policies.update(CONTINUOUS_POLICY, continuous=None)
+        policies.update(CONTINUOUS_POLICY, continuous=None, confirm=True)
         until(lambda: not is_change_log_on(client), 60, "the change log is off")
         assert not any(map(find_archiver, cluster.coordinators))
         with raises_error(reasons.change_log_off):

@@ -90,7 +90,7 @@ def test_jump_of_all_clocks_gives_no_wrong_state_and_deletes_nothing(
 ) -> None:
     set_clocks = control_clocks(monkeypatch, tmp_path)
     with open_shop(tmp_path) as shop:
-        shop.run("policies", "update", CONTINUOUS_POLICY, "--keep-last", "1", "--continuous", "1h")
+        shop.run("policies", "update", CONTINUOUS_POLICY, "--keep-last", "1", "--continuous", "1h", "--yes")
         before = shop.insert("a")
         shop.back_up()
         set_clocks(7_200)
@@ -144,7 +144,7 @@ def test_stop_of_the_cluster_is_no_gap(tmp_path: Path, monkeypatch: pytest.Monke
 @pytest.mark.long
 def test_window_starts_at_the_policys_own_snapshot(tmp_path: Path) -> None:
     with open_shop(tmp_path) as shop:
-        update = ("policies", "update", CONTINUOUS_POLICY)
+        update = ("policies", "update", CONTINUOUS_POLICY, "--yes")
         shop.run(*update, "--no-continuous", "--pause")
         shop.wait_for_status(lambda status: not status["archive"])
         until(lambda: shop.try_run("history", "--database", "shop").code, 30, "the change log is off")

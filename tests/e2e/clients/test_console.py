@@ -156,7 +156,7 @@ def test_export_and_import_round_trip(cluster: Cluster, tmp_path: Path) -> None:
 def test_backup_runs_from_console(cluster: Cluster) -> None:
     answer = console(cluster, "--database", "people", "-c", "BACKUP DATABASE")
     assert answer.code == 0, answer.error
-    assert "Content id" in answer.output
+    assert "Retention" in answer.output
 
 
 @pytest.mark.parametrize(

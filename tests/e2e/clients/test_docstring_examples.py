@@ -93,7 +93,7 @@ class ExampleSite:
             until(lambda: policies.get("nightly").last_success, 120, "the first snapshot of the policy")
             self._initial_policy = self._read_policy()
         elif self._read_policy() != self._initial_policy:
-            policies.update("nightly", every=timedelta(days=1), keep_daily=None)
+            policies.update("nightly", every=timedelta(days=1), keep_daily=None, confirm=True)
             policies.update("nightly", paused=False)
         target = f"--coordinator={self.cluster.coordinator_address}"
         if not self._snapshot_id or all(kept.id != self._snapshot_id for kept in self.coordinator.snapshots.list()):

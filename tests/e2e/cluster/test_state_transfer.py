@@ -51,7 +51,7 @@ def there(cluster: Cluster, node: int) -> int:
 @pytest.mark.timeout(240)
 @pytest.mark.long
 def test_state_transfer_resumes_after_two_interruptions(tmp_path: Path) -> None:
-    options = {"checkpoint-rate": str(RATE), "log-format": "json"}
+    options = {"checkpoint-rate": f"{RATE}B", "log-format": "json"}
     with (
         Cluster(tmp_path, spare=1, node_options=options | STABLE_LEADER) as cluster,
         cluster.client(timeout_s=30) as client,
@@ -108,7 +108,11 @@ def make_item() -> bytes:
 def test_node_is_replaced_although_writes_are_faster_than_the_transfer(tmp_path: Path, records: int) -> None:
     # The store alone takes 15 to 40 s. Scattered updates make RocksDB rewrite all of it after a few checkpoints.
     log_bytes = max(1 << 20, 4 * records)
-    options = {"checkpoint-rate": str(max(1 << 18, 2 * records)), "log-retention": str(log_bytes), "log-format": "json"}
+    options = {
+        "checkpoint-rate": f"{max(1 << 18, 2 * records)}B",
+        "log-retention": str(log_bytes),
+        "log-format": "json",
+    }
     with (
         Cluster(tmp_path, spare=1, node_options=options | STABLE_LEADER) as cluster,
         cluster.client(timeout_s=120) as client,

@@ -592,7 +592,7 @@ def delete_all_policies(site: Production) -> Case:
     run_command(site, (yield))
     yield
     wait_for_site_archive(site)
-    site.run("policies", "update", POLICY, *DAILY, "--no-continuous", "--copy-to", "offsite")
+    site.run("policies", "update", POLICY, *DAILY, "--no-continuous", "--copy-to", "offsite", "--yes")
     verify_policy(site)
 
 

@@ -104,7 +104,7 @@ def test_every_control_works_and_each_fault_appears_once(site: Production, page:
 
 def test_time_line_shows_gaps_and_a_click_opens_its_time(site: Production, page: Page) -> None:
     turn_on_in_production(site)
-    site.run("policies", "update", POLICY, "--no-continuous")
+    site.run("policies", "update", POLICY, "--no-continuous", "--yes")
     with site.connect_application() as client:
         until(lambda: not client.admin.status(f"{site.subnet}.1:7101").proto.change_log.enabled, 60, "the log is off")
         turn_on_in_production(site)
@@ -332,7 +332,7 @@ def use_backups_view(page: Page, site: Production) -> None:
     open_view(page, "Backups")
     expect(page.get_by_role("table", name="Schedules").get_by_role("rowheader")).to_have_text([POLICY, SECOND_POLICY])
     jobs = page.get_by_role("table", name="Jobs")
-    slow_job = site.run_json("backup", "--full", "--rate-limit", "10", "--detach")
+    slow_job = site.run_json("backup", "--full", "--rate-limit", "10B", "--detach")
     page.get_by_role("button", name="Cancel").click()
     expect(jobs.get_by_role("row", name=slow_job["id"])).to_contain_text("cancelled")
     with page.expect_response("**/status/start-backup") as answer:

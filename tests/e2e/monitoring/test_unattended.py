@@ -32,7 +32,7 @@ def test_hanging_repository_does_not_stop_retention_in_another(production: Produ
     production.back_up()
     production.offsite_s3.send_signal(signal.SIGSTOP)
     try:
-        production.run("policies", "update", POLICY, "--keep-last", "4")
+        production.run("policies", "update", POLICY, "--keep-last", "4", "--yes")
         for _ in range(3):
             snapshot_id = production.run_json("backup", "--policy", POLICY)["snapshot"]["id"]
             production.run("backup", "--policy", "local")

@@ -45,7 +45,7 @@ def test_retention_explains_its_plan_and_deletes_nothing_else(tmp_path: Path) ->
             for _ in range(3)
         )
         run("snapshots", "pin", pinned, "--reason", "an audit")
-        run("policies", "update", POLICY, "--keep-last", "1")
+        run("policies", "update", POLICY, "--keep-last", "1", "--yes")
         plan = run("snapshots", "forget", "--policy", POLICY, "--dry-run")
         assert "pinned: an audit" in plan
         assert "last 1 of 1" in plan

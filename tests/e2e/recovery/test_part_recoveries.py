@@ -181,7 +181,7 @@ def test_drills_check_the_assertions_of_their_policy(production: Production) -> 
     refused(site.try_run("policies", "update", POLICY, has_people, **operator), NotAllowed, "read")
     refused(site.try_run("drill", has_people, **operator), NotAllowed, "read")
     site.run("policies", "update", POLICY, has_people)
-    site.run("policies", "update", POLICY, "--keep-last", "4", **operator)
+    site.run("policies", "update", POLICY, "--keep-last", "4", "--yes", **operator)
     site.back_up()
     assert "assert" in [part["step"] for part in site.run_json("drill", "--policy", POLICY)["drill"]["parts"]]
 

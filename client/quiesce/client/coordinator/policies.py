@@ -14,6 +14,7 @@ from quiesce.client.calls import fetch_pages
 from quiesce.client.coordinator.backups import BackupOptions, fill_message, list_field_paths
 from quiesce.client.coordinator.calls import ServiceClient
 from quiesce.errors import InvalidRequest
+from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
 from quiesce.records.arguments import Duration
 from quiesce.records.recovery_target import to_time_ms
@@ -178,7 +179,8 @@ class AsyncPolicies(ServiceClient):
             'created'
         """
         specs = map(_to_spec, arguments.check_list("policies", policies, "dicts that each have a `name`"))
-        response = await self._call(rpc.Policies.Apply(specs=list(specs), dry_run=dry_run, confirm=confirm))
+        call = rpc.Policies.Apply(specs=list(specs), dry_run=dry_run, confirm=confirm, max_response_bytes=MESSAGE_BYTES)
+        response = await self._call(call)
         return [models.PolicyChange.from_proto(change) for change in response.changes]
 
     async def list(self) -> builtins.list[models.Policy]:

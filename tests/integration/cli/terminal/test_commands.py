@@ -201,10 +201,10 @@ def shared(tmp_path: Path) -> str:
 def test_snapshot_list_shows_clusters_and_databases(shared: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["snapshots", "list", shared]) == 0
     head, *lines = (line.split() for line in capsys.readouterr().out.splitlines())
-    assert head == ["ID", "TAKEN", "CLUSTER", "VERIFIED", "DATABASES"]
-    assert {(line[0], line[3], line[5]) for line in lines} == {
-        ("first", "a" * 8, "all"),
-        ("second", "b" * 8, "all"),
+    assert head == ["ID", "TAKEN", "CLUSTER", "VERIFIED", "DESCRIPTION"]
+    assert {(line[0], line[3], line[-1]) for line in lines} == {
+        ("first", "a" * 8, "-"),
+        ("second", "b" * 8, "-"),
         ("partial", "b" * 8, "world"),
     }
 
@@ -259,7 +259,7 @@ def test_a_password_needs_a_terminal_or_a_file() -> None:
 def test_keep_within_refuses_the_unit_m(subcommand: click.Command) -> None:
     [option] = [option for option in subcommand.params if "--keep-within" in option.opts]
     for text in ("7m", "7 m", "1h30m", "2m10s"):
-        with pytest.raises(click.BadParameter, match="months in restic"):
+        with pytest.raises(click.BadParameter, match="minutes or months"):
             option.type.convert(text, None, None)
     assert [option.type.convert(text, None, None) for text in ("7min", "7 min", "500ms")] == [420, 420, 0.5]
 
