@@ -6,12 +6,14 @@ from datetime import timedelta
 import quiesce
 
 with quiesce.Coordinator(os.environ["COORDINATOR_URL"]) as coordinator:
-    if "daily" not in [policy.name for policy in coordinator.policies.list()]:
-        coordinator.policies.create("daily", cron="30 2 * * *", keep_daily=7, keep_within=timedelta(days=2))
-    print(f"The next scheduled backup starts at {coordinator.policies.get('daily').next_run:%H:%M %Z}.")
+    # `apply` creates the policy or updates it, so the program can run any number of times.
+    daily = {"name": "daily", "cron": "30 2 * * *", "keep_daily": 7, "keep_within": timedelta(days=2)}
+    [change] = coordinator.policies.apply([daily])
+    print(f"The next scheduled backup starts at {change.policy.next_run:%H:%M %Z}.")
 
-    # `wait` raises the error of a backup that fails.
-    job = coordinator.backups.create().wait(timeout=timedelta(minutes=10))
+    # The policy's retention applies to this snapshot too. `wait` raises the error of a backup that fails.
+    backup = coordinator.backups.create(policy="daily", label="example")
+    job = backup.wait(timeout=timedelta(minutes=10))
     print(f"The backup {job.state} at {job.ended:%H:%M:%S %Z}.")
 
     coordinator.snapshots.verify(job.snapshot_id)

@@ -40,8 +40,9 @@ func main() {
 	defer cancel()
 	ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+os.Getenv("QUIESCE_TOKEN"))
 
+	// Without a Policy in the request, the snapshot is kept until you delete it, and is not copied.
 	// All attempts have the same request id, so they start one backup at most.
-	request := &quiesce.CreateBackupRequest{RequestId: rand.Text()}
+	request := &quiesce.CreateBackupRequest{Label: "from-go", RequestId: rand.Text()}
 	job, err := backUp(ctx, backups, request)
 	for attempt := 1; attempt < attempts && status.Code(err) == codes.Unavailable; attempt++ {
 		time.Sleep(5 * time.Second)

@@ -59,6 +59,7 @@ public final class Essentials {
     });
     System.out.println("records: " + count);
 
+    // Without setPolicy, the snapshot is kept until you delete it, and is not copied.
     // With a request id, a repeated request would follow the job that the first one started.
     var backup = CreateBackupRequest.newBuilder().setRequestId(UUID.randomUUID().toString()).build();
     var jobs = BackupsGrpc.newBlockingStub(connect(arguments[1])).create(backup);
