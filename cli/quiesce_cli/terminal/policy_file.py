@@ -173,7 +173,7 @@ def _fill_field(message: Any, field: Any, node: yaml.Node, path: str) -> None:
 
 def _suggest_key(key: str, known_keys: list[str]) -> str:
     if key == "paused":
-        return "To pause a policy, see `quiesce policies update --help`"
+        return "A file cannot pause a policy. See --pause in `quiesce policies update --help`"
     # People try the names of the command's options first.
     if option_path := SETTING_PATHS.get(key.replace("-", "_")):
         return f"In a file, it is `{option_path.removesuffix('_ms')}`"

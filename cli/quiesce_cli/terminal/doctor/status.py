@@ -148,5 +148,5 @@ def _format_overview(report: HealthReport) -> str:
         counts.append(format_amount(len(report.coordinators), "coordinators"))
     overview = f"Cluster {report.cluster_name}: {', '.join(counts)}."
     if report.last_success_ms:
-        overview += f" Last scheduled backup: {format_age(clock_ms() - report.last_success_ms)}."
+        overview += f" Last backup with a policy: {format_age(clock_ms() - report.last_success_ms)}."
     return overview

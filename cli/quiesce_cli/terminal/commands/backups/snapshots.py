@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
@@ -76,7 +77,9 @@ def snapshots_group(ctx: click.Context, label: str | None, source: Source) -> No
     elif source.repository:
         raise click.UsageError(f"--repository must follow the subcommand: snapshots {ctx.invoked_subcommand} …")
     elif label is not None:
-        raise click.UsageError("--label filters the list of snapshots, so it must follow `snapshots list`.")
+        raise click.UsageError(
+            f"--label filters a list of snapshots: quiesce snapshots list --label {shlex.quote(label)}"
+        )
 
 
 snapshots_group.add_command(save_snapshot_command)
