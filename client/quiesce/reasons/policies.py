@@ -44,7 +44,7 @@ def continuous_policy_exists(*, policy: object) -> None: ...
 
 @define_error(
     InvalidRequest,
-    message="Policy `{policy}` is not valid, so no policy was changed. {detail}",
+    message="Policy `{policy}` is not valid, so no policy was changed: {detail}",
     remedy="Correct it, and apply the policies again.",
 )
 def invalid_policy(*, policy: object, detail: object, cause: object = None) -> None: ...

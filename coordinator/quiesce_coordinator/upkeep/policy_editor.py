@@ -70,7 +70,9 @@ def name_policy_in_errors(name: str) -> Iterator[None]:
     except QuiesceError as error:
         if error.status not in (Status.INVALID_ARGUMENT, Status.NOT_FOUND):
             raise
-        raise reasons.invalid_policy(policy=name, detail=error.message(), cause=error.reason) from error
+        # The message of InvalidRequest would blame "the request".
+        detail = f"{error.fields['detail']}." if error.kind is InvalidRequest else error.message()
+        raise reasons.invalid_policy(policy=name, detail=detail, cause=error.reason) from error
 
 
 class PolicyEditor:
@@ -150,7 +152,7 @@ class PolicyEditor:
         """Check the rules that involve more than one policy, as they will be after the change."""
         for name, count in Counter(spec.name for spec in specs).items():
             if count > 1:
-                raise reasons.invalid_policy(policy=name, detail=f"Its name is used {count} times.")
+                raise reasons.invalid_policy(policy=name, detail=f"its name is used {count} times.")
             if name in self._policies.unreadable:
                 raise reasons.policy_exists(policy=name)
         names = {spec.name for spec in specs}
@@ -160,7 +162,7 @@ class PolicyEditor:
 
         continuous_names = [spec.name for spec in specs if spec.continuous_ms]
         if len(continuous_names) > 1:
-            detail = f"Only one policy can use continuous backup, and policy `{continuous_names[0]}` uses it too."
+            detail = f"only one policy can use continuous backup, and policy `{continuous_names[0]}` uses it too."
             raise reasons.invalid_policy(policy=continuous_names[1], detail=detail)
         for other in other_specs:
             if continuous_names and other.continuous_ms:

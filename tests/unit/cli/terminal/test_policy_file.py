@@ -49,7 +49,7 @@ policies:
         ("retention: {daily: -1}", "line 4, `retention.daily`: `-1` is not a number"),
         ("keep-daily: 7", "In a file, it is `retention.daily`"),
         ("retension: {daily: 7}", "Did you mean `retention`"),
-        ("paused: false", "To pause a policy"),
+        ("paused: false", "cannot pause a policy"),
         ("name: b", "line 4, `name`: this key occurs twice"),
         ("copy_to: offsite", "line 4, `copy_to`: expected a list"),
         ("drain: maybe", "`maybe` is not one of auto, always, never"),
