@@ -75,8 +75,8 @@ POLICIES_SERVICE = policies_pb2.DESCRIPTOR.services_by_name["Policies"].full_nam
 # The default and the maximum number of runs that `ListNextRuns` returns.
 _DEFAULT_RUNS = 10
 MAX_RUNS = 1_000
-# How long a change waits for a repository if the caller has set no deadline.
-_REPOSITORY_WAIT_S = 30.0
+# The longest time for which a change waits for a repository. A forwarded call does not carry its deadline.
+_REPOSITORY_WAIT_S = 10.0
 
 
 class PoliciesService(PoliciesServicer):

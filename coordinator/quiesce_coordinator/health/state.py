@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from quiesce import reasons
 from quiesce.client.admin import AsyncAdmin
-from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, Unavailable, WrongCluster
+from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, Unavailable, WrongCluster, is_error
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
@@ -301,7 +301,10 @@ async def _fetch_status(admin: AsyncAdmin, address: str) -> NodeStatus:
 
 
 def _awaits_restore(answer: NodeStatus | QuiesceError) -> bool:
-    return isinstance(answer, NodeStatus) and answer.serving == SERVING_STATE_AWAITING_RESTORE
+    if isinstance(answer, NodeStatus):
+        return answer.serving == SERVING_STATE_AWAITING_RESTORE
+    # A waiting node has no users, so it answers a user's token with an error instead of its status.
+    return is_error(answer, reasons.awaiting_restore, reasons.cluster_awaits_restore)
 
 
 def compute_clock_skews(clocks: Mapping[int, ClockOffset]) -> dict[int, ClockOffset]:

@@ -21,6 +21,7 @@ from quiesce.errors import InvalidRequest
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.conditions_pb2 import HealthReport
+from quiesce_core.daemon.children import URGENT_NICE
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.robustness.crashes.archive_crashes import check_archive
 from tests.support.e2e.metrics import scrape, value
@@ -74,7 +75,8 @@ def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
         status = wait_until_restorable(cluster)
         assert (status.lag_ms, sum(status.histograms[0].counts)) == (0, 1)
         [archiver] = filter(None, map(find_archiver, cluster.coordinators))
-        assert os.getpriority(os.PRIO_PROCESS, archiver) == os.getpriority(os.PRIO_PROCESS, cluster.coordinator.pid)
+        coordinator_nice = os.getpriority(os.PRIO_PROCESS, cluster.coordinator.pid)
+        assert os.getpriority(os.PRIO_PROCESS, archiver) == coordinator_nice + URGENT_NICE
         for address in map(cluster.metrics.__getitem__, cluster.coordinator_address.split(",")):
             name = "recovery_window_end_timestamp_seconds"
             until(
