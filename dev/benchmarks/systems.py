@@ -108,10 +108,10 @@ class QuiesceSystem:
         await self.client.database(DATABASE).create_property(class_name, "number", "LONG")
         await self.client.database(DATABASE).create_index(class_name, ["number"], unique=True)
 
-    async def back_up(self, *, full: bool, drain: DrainMode = "auto", node_id: int = 0) -> Backup:
+    async def back_up(self, *, full: bool, drain: DrainMode = "auto") -> Backup:
         """Take a backup. It ends when the replica serves again."""
         began_s = time.time()
-        backup = await self.backups.create(full=full, drain=drain, node_id=node_id)
+        backup = await self.backups.create(full=full, drain=drain)
         job = (await backup.wait()).proto
         seconds = time.time() - began_s
         if drain == "auto" and not job.backup.drained:

@@ -9,7 +9,7 @@ import copy
 import math
 import re
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from google.protobuf import json_format
 
@@ -153,28 +153,48 @@ def list_repository_names(spec: PolicySpec) -> list[str]:
     return [spec.repository or DEFAULT_REPOSITORY, *spec.copy_to]
 
 
-def estimate_retention_ms(spec: PolicySpec, now_ms: int) -> float:
-    """Estimate the longest time for which the policy keeps a snapshot. Without retention rules, it is infinite."""
-    if keeps_all(spec.retention):
-        return math.inf
+class RuleSpan(NamedTuple):
+    """An estimate of what one retention rule keeps."""
 
-    # Cron schedules can be irregular, so average the interval over the next few runs.
+    name: str
+    # How long the rule keeps a snapshot.
+    length_ms: float
+    # The period of which it keeps one snapshot, or 0 if it keeps every snapshot.
+    period_ms: int = 0
+
+
+def estimate_interval_ms(spec: PolicySpec, now_ms: int) -> float:
+    """Return the mean time between the next few backups of a policy, because cron schedules can be irregular."""
     schedule = build_schedule(spec.schedule, spec.name)
     first_ms = at_ms = schedule.find_next_ms(now_ms)
     for _ in range(_SAMPLED_RUNS):
         at_ms = schedule.find_next_ms(at_ms)
-    interval_ms = (at_ms - first_ms) / _SAMPLED_RUNS
+    return (at_ms - first_ms) / _SAMPLED_RUNS
 
-    rules = spec.retention
-    durations_ms = [rules.within_ms, rules.keep_last * interval_ms, rules.minimum * interval_ms]
+
+def list_rule_spans(rules: policies_pb2.RetentionRules, interval_ms: float) -> list[RuleSpan]:
+    """Estimate what each rule keeps if a backup runs every `interval_ms`. A rule that is not set has the length 0."""
+    spans = [
+        RuleSpan("within", rules.within_ms),
+        RuleSpan("keep_last", rules.keep_last * interval_ms),
+        # Every policy has a minimum of 1, which keeps the newest snapshot whatever the schedule is.
+        RuleSpan("minimum", rules.minimum * interval_ms if rules.minimum > 1 else 0),
+    ]
     for rule in PERIOD_RULES:
         # A rule counts only periods that contain a snapshot, so 24 hourly snapshots of a nightly policy last 24 days.
         count: int = getattr(rules, rule.name)
-        durations_ms.append(count * max(rule.max_period_ms, interval_ms))
-    if spec.continuous_ms:
-        # The recovery window needs a base snapshot from before its start.
-        durations_ms.append(spec.continuous_ms + interval_ms)
-    return max(durations_ms)
+        spans.append(RuleSpan(rule.name, count * max(rule.max_period_ms, interval_ms), rule.max_period_ms))
+    return spans
+
+
+def estimate_retention_ms(spec: PolicySpec, now_ms: int) -> float:
+    """Estimate the longest time for which the policy keeps a snapshot. Without retention rules, it is infinite."""
+    if keeps_all(spec.retention):
+        return math.inf
+    interval_ms = estimate_interval_ms(spec, now_ms)
+    lengths_ms = [span.length_ms for span in list_rule_spans(spec.retention, interval_ms)]
+    # The recovery window needs a base snapshot from before its start.
+    return max(*lengths_ms, spec.continuous_ms + interval_ms)
 
 
 def apply_spec_update(spec: PolicySpec, request: policies_pb2.UpdatePolicyRequest) -> PolicySpec:

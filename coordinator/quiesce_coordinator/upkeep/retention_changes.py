@@ -14,7 +14,7 @@ from quiesce.errors import QuiesceError, RepositoryMissing
 from quiesce.text import format_amount, format_duration, format_exact_duration
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.policies.retention import RetentionCandidate, keeps_all
-from quiesce_coordinator.policies.spec import estimate_retention_ms, list_repository_names
+from quiesce_coordinator.policies.spec import estimate_interval_ms, list_repository_names, list_rule_spans
 from quiesce_coordinator.upkeep.pruner import CopyConstraints, SnapshotOwner, plan_repository_retention
 from quiesce_coordinator.upkeep.queue import UpkeepContext
 from quiesce_core.repository import Repository
@@ -49,14 +49,27 @@ def describe_shorter_retention(old: PolicySpec, new: PolicySpec, now_ms: int) ->
             reductions.append(f"`{name}` from {format_value(old_value)} to {format_value(new_value)}")
     if reductions:
         yield f"The retention of {policy} is reduced: {', '.join(reductions)}."
-    elif new.continuous_ms >= old.continuous_ms:
-        # With a rule such as `keep_last`, more frequent backups displace the older snapshots sooner.
-        old_ms = estimate_retention_ms(old, now_ms)
-        new_ms = estimate_retention_ms(new, now_ms)
-        if new_ms < old_ms * _ESTIMATE_TOLERANCE:
+    else:
+        yield from _describe_displaced_rules(old, new, now_ms)
+
+
+def _describe_displaced_rules(old: PolicySpec, new: PolicySpec, now_ms: int) -> Iterator[str]:
+    """Yield a sentence for each rule that counts snapshots, and so keeps less because backups become more frequent."""
+    old_interval_ms = estimate_interval_ms(old, now_ms)
+    old_spans = list_rule_spans(old.retention, old_interval_ms)
+    new_spans = list_rule_spans(new.retention, estimate_interval_ms(new, now_ms))
+    for old_span, new_span in zip(old_spans, new_spans, strict=True):
+        # Any rule will do that keeps snapshots as closely spaced, and for as long, as the old rule did.
+        spacing_ms = max(old_span.period_ms, old_interval_ms)
+        is_still_kept = any(
+            span.period_ms * _ESTIMATE_TOLERANCE <= spacing_ms
+            and span.length_ms >= old_span.length_ms * _ESTIMATE_TOLERANCE
+            for span in new_spans
+        )
+        if not is_still_kept:
             yield (
-                f"With the new schedule, {policy} keeps a snapshot for about {format_duration(new_ms / 1000)} instead "
-                f"of {format_duration(old_ms / 1000)}."
+                f"With the new schedule, the rule `{old_span.name}` of policy `{new.name}` keeps a snapshot for about "
+                f"{format_duration(new_span.length_ms / 1000)} instead of {format_duration(old_span.length_ms / 1000)}."
             )
 
 

@@ -66,6 +66,7 @@ from quiesce_core.snapshot.manifest import (
     decode_manifest,
     encode_manifest,
     encode_withdrawal,
+    is_generated_snapshot_id,
     is_snapshot_id,
     is_withdrawal,
 )
@@ -296,7 +297,7 @@ class Repository:
         listing = [
             info for info in self.objects.list_objects(storage.SNAPSHOTS) if storage.parse_manifest_name(info.name)
         ]
-        listing.sort(key=lambda info: info.name, reverse=True)
+        listing.sort(key=_rank_manifest_by_age, reverse=True)
 
         # The cache is keyed by listing entry. `_read_listed_manifest` consults it, and the loop below fills it.
         cache = self._get_manifest_cache()
@@ -746,3 +747,10 @@ def _find_packs_locked_by_base(
     stored_packs = repository.list_packs()
     packs = (pack.digest for pack in base.packs if pack.digest in stored_packs)
     return {storage.format_pack_name(pack) for pack in packs if stored_packs[pack].modified_ms < base.ended_ms}
+
+
+def _rank_manifest_by_age(info: ObjectInfo) -> tuple[str, int, str]:
+    """Order manifests by id. Ids from the same second differ only in a random part, so use the file's time there."""
+    snapshot_id = storage.parse_manifest_name(info.name) or ""
+    time_part = snapshot_id.rpartition("-")[0] if is_generated_snapshot_id(snapshot_id) else info.name
+    return time_part, info.modified_ms, info.name
