@@ -15,7 +15,8 @@ from datetime import UTC, datetime, timedelta, tzinfo
 DAY_MS = 24 * 3_600_000
 # The largest values that the parsers accept. Larger values would not fit into the protocol's fields.
 MAX_DURATION_MS = 365_000 * DAY_MS
-_MAX_BYTES = (1 << 63) - 1
+MAX_SIZE_BYTES = (1 << 63) - 1
+MAX_COUNT = 999_999_999
 _UNITS_MS = {"ms": 1, "s": 1_000, "min": 60_000, "m": 60_000, "h": 3_600_000, "d": DAY_MS, "w": 7 * DAY_MS}
 _DURATION_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*(ms|s|min|m|h|d|w)\s*")
 # Maps plural suffixes to singular suffixes. The first match wins.
@@ -82,7 +83,7 @@ def parse_size_bytes(text: str) -> int:
     base = 1024 if binary_marker else 1000
     exponent = ("", "k", "m", "g", "t").index(prefix.lower())
     value = float(number) * float(base**exponent)
-    if value > _MAX_BYTES:
+    if value > MAX_SIZE_BYTES:
         raise ValueError(f"`{text}` is too large. The size must be less than 8 EiB")
     return round(value)
 

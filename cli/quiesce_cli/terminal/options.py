@@ -19,7 +19,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from quiesce.contexts import ClusterContext, find_context_by_address, read_contexts
-from quiesce.text import parse_duration_ms, parse_rate_bytes, parse_retention_ms
+from quiesce.text import MAX_COUNT, parse_duration_ms, parse_rate_bytes, parse_retention_ms
 from quiesce_cli.terminal.output import FORMATS, Output
 from quiesce_core.base.advanced_option import HELP_ALL_KEY
 
@@ -58,8 +58,8 @@ class ParsedValue(click.ParamType[Value]):
 
 def parse_count(text: str) -> int:
     """Parse a number of things, such as snapshots. Raises ValueError."""
-    if not (text.isascii() and text.isdigit() and len(text) < 10):
-        raise ValueError(f"`{text}` is not a number from 0 to 999999999")
+    if not (text.isascii() and text.isdigit() and len(text) <= len(str(MAX_COUNT))):
+        raise ValueError(f"`{text}` is not a number from 0 to {MAX_COUNT}")
     return int(text)
 
 

@@ -43,6 +43,17 @@ def continuous_policy_exists(*, policy: object) -> None: ...
 
 
 @define_error(
+    QuiesceError,
+    Status.FAILED_PRECONDITION,
+    message="Policy `{policy}` has been paused since this cluster was restored, because the original cluster may "
+    "still use its repositories.",
+    remedy="If this cluster replaces the original one, run `quiesce policies update {policy} --resume`. On a test "
+    "cluster, back up to a repository of its own.",
+)
+def policy_not_resumed(*, policy: object) -> None: ...
+
+
+@define_error(
     InvalidRequest,
     message="Policy `{policy}` is not valid, so no policy was changed: {detail}",
     remedy="Correct it, and apply the policies again.",

@@ -91,7 +91,8 @@ class JobsServicer(object):
 
     def Cancel(self, request, context):
         """Cancels a job, and returns once it has stopped. The job may still succeed. Cancelling a backup also requires
-        RIGHT_BACKUP, and cancelling a recovery requires RIGHT_RESTORE. Restore drills cannot be cancelled.
+        RIGHT_BACKUP, as well as RIGHT_RETENTION unless the caller requested it. Cancelling a recovery requires
+        RIGHT_RESTORE. Restore drills cannot be cancelled.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -52,7 +52,8 @@ class JobsStub:
     """
     Cancel: _grpc.UnaryUnaryMultiCallable[_jobs_pb2.JobRequest, _jobs_pb2.Job]
     """Cancels a job, and returns once it has stopped. The job may still succeed. Cancelling a backup also requires
-    RIGHT_BACKUP, and cancelling a recovery requires RIGHT_RESTORE. Restore drills cannot be cancelled.
+    RIGHT_BACKUP, as well as RIGHT_RETENTION unless the caller requested it. Cancelling a recovery requires
+    RIGHT_RESTORE. Restore drills cannot be cancelled.
     """
     Get: _grpc.UnaryUnaryMultiCallable[_jobs_pb2.JobRequest, _jobs_pb2.Job]
     """Returns a job with its event log."""
@@ -83,7 +84,8 @@ class JobsAsyncStub(JobsStub):
     """
     Cancel: _aio.UnaryUnaryMultiCallable[_jobs_pb2.JobRequest, _jobs_pb2.Job]  # type: ignore[assignment]
     """Cancels a job, and returns once it has stopped. The job may still succeed. Cancelling a backup also requires
-    RIGHT_BACKUP, and cancelling a recovery requires RIGHT_RESTORE. Restore drills cannot be cancelled.
+    RIGHT_BACKUP, as well as RIGHT_RETENTION unless the caller requested it. Cancelling a recovery requires
+    RIGHT_RESTORE. Restore drills cannot be cancelled.
     """
     Get: _aio.UnaryUnaryMultiCallable[_jobs_pb2.JobRequest, _jobs_pb2.Job]  # type: ignore[assignment]
     """Returns a job with its event log."""
@@ -123,7 +125,8 @@ class JobsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_jobs_pb2.Job, _abc.Awaitable[_jobs_pb2.Job]]:
         """Cancels a job, and returns once it has stopped. The job may still succeed. Cancelling a backup also requires
-        RIGHT_BACKUP, and cancelling a recovery requires RIGHT_RESTORE. Restore drills cannot be cancelled.
+        RIGHT_BACKUP, as well as RIGHT_RETENTION unless the caller requested it. Cancelling a recovery requires
+        RIGHT_RESTORE. Restore drills cannot be cancelled.
         """
 
     @_abc_1.abstractmethod

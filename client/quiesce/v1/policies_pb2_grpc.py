@@ -125,7 +125,8 @@ class PoliciesServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Deletes a policy. Its snapshots are kept, and a running backup continues.
+        """Deletes a policy. Its snapshots are kept, and a running backup continues. If the policy uses continuous backup,
+        the call fails with RETENTION_NOT_CONFIRMED unless `confirm` is set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -55,7 +55,9 @@ class PoliciesStub:
     Get: _grpc.UnaryUnaryMultiCallable[_policies_pb2.GetPolicyRequest, _policies_pb2.Policy]
     """Returns one policy."""
     Delete: _grpc.UnaryUnaryMultiCallable[_policies_pb2.DeletePolicyRequest, _policies_pb2.DeletePolicyResponse]
-    """Deletes a policy. Its snapshots are kept, and a running backup continues."""
+    """Deletes a policy. Its snapshots are kept, and a running backup continues. If the policy uses continuous backup,
+    the call fails with RETENTION_NOT_CONFIRMED unless `confirm` is set.
+    """
     ListNextRuns: _grpc.UnaryUnaryMultiCallable[_policies_pb2.ListNextRunsRequest, _policies_pb2.ListNextRunsResponse]
     """Returns the scheduled backup times for one or all policies, earliest first. By default, it lists upcoming runs."""
 
@@ -86,7 +88,9 @@ class PoliciesAsyncStub(PoliciesStub):
     Get: _aio.UnaryUnaryMultiCallable[_policies_pb2.GetPolicyRequest, _policies_pb2.Policy]  # type: ignore[assignment]
     """Returns one policy."""
     Delete: _aio.UnaryUnaryMultiCallable[_policies_pb2.DeletePolicyRequest, _policies_pb2.DeletePolicyResponse]  # type: ignore[assignment]
-    """Deletes a policy. Its snapshots are kept, and a running backup continues."""
+    """Deletes a policy. Its snapshots are kept, and a running backup continues. If the policy uses continuous backup,
+    the call fails with RETENTION_NOT_CONFIRMED unless `confirm` is set.
+    """
     ListNextRuns: _aio.UnaryUnaryMultiCallable[_policies_pb2.ListNextRunsRequest, _policies_pb2.ListNextRunsResponse]  # type: ignore[assignment]
     """Returns the scheduled backup times for one or all policies, earliest first. By default, it lists upcoming runs."""
 
@@ -150,7 +154,9 @@ class PoliciesServicer(metaclass=_abc_1.ABCMeta):
         request: _policies_pb2.DeletePolicyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_policies_pb2.DeletePolicyResponse, _abc.Awaitable[_policies_pb2.DeletePolicyResponse]]:
-        """Deletes a policy. Its snapshots are kept, and a running backup continues."""
+        """Deletes a policy. Its snapshots are kept, and a running backup continues. If the policy uses continuous backup,
+        the call fails with RETENTION_NOT_CONFIRMED unless `confirm` is set.
+        """
 
     @_abc_1.abstractmethod
     def ListNextRuns(

@@ -24,7 +24,7 @@ from quiesce.v1 import (
     jobs_pb2,
     jobs_pb2_grpc,
 )
-from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_READ, RIGHT_RESTORE
+from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_READ, RIGHT_RESTORE, RIGHT_RETENTION
 from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.jobs_pb2 import (
     JOB_KIND_BACKUP,
@@ -80,7 +80,11 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
         if job.kind not in _CANCEL_RIGHTS:
             raise InvalidRequest(detail=f"{job.id} is a restore drill, which cannot be cancelled")
         require_right(_CANCEL_RIGHTS[job.kind])
-        async for state in self._jobs.follow(job.id, cancel_reason="requested by a client"):
+        caller_name = get_caller_name()
+        if job.kind == JOB_KIND_BACKUP and job.user != caller_name:
+            # The right to take backups must not be enough to stop those of the schedule, or of other users.
+            require_right(RIGHT_RETENTION)
+        async for state in self._jobs.follow(job.id, cancel_reason=f"requested by {caller_name or 'a client'}"):
             job = state
         return redact_job(job)
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from google.protobuf import json_format
 
 from quiesce.errors import InvalidRequest
-from quiesce.text import DAY_MS, MAX_DURATION_MS, format_exact_duration
+from quiesce.text import DAY_MS, MAX_COUNT, MAX_DURATION_MS, MAX_SIZE_BYTES, format_exact_duration
 from quiesce.v1 import backup_job_pb2, policies_pb2
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.policies.retention import PERIOD_RULES, keeps_all
@@ -83,6 +83,12 @@ def check_new_spec(spec: PolicySpec) -> None:
             detail=f"keeping at least {spec.retention.minimum} snapshots has no effect without another retention rule, "
             "because all snapshots are kept. Add a rule such as --keep-last 7"
         )
+    # Refuse the values that a policy file cannot express, so that every listed policy can be applied again.
+    for field, count in spec.retention.ListFields():
+        if not field.name.endswith("_ms") and count > MAX_COUNT:
+            raise InvalidRequest(detail=f"`retention.{field.name}` must be at most {MAX_COUNT}, but is {count}")
+    if spec.rate_limit > MAX_SIZE_BYTES:
+        raise InvalidRequest(detail=f"`rate_limit` must be less than 8 EiB, but is {spec.rate_limit}")
     periods_ms = {
         "schedule.every": spec.schedule.every_ms,
         "drill.schedule.every": spec.drill.schedule.every_ms,

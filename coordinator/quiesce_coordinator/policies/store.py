@@ -109,15 +109,19 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
         if lines:
             await self.update_policy(name, append_events)
 
-    async def delete_policy(self, name: str) -> None:
+    async def delete_policy(self, name: str, *, confirm: bool = False) -> None:
         """Delete a policy, whatever its state.
 
         Raises:
             UnknownPolicy: no policy has this name.
+            RetentionNotConfirmed: the policy uses continuous backup, and `confirm` is not set.
         """
 
         async def delete() -> None:
-            await self.remove(await self.find_policy(name))
+            entry = await self.find_policy(name)
+            if entry.value.spec.continuous_ms and not confirm:
+                raise reasons.retention_not_confirmed(loss=f"Deleting policy `{name}` turns off continuous backup.")
+            await self.remove(entry)
 
         await retry_on_conflict(delete)
         self.changed.set()

@@ -108,7 +108,7 @@ def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
         assert [period.gap for period in status.periods] == ["", "continuous backup was off", ""]
         assert "archive-gap" not in list_kinds(wait_for_report(cluster, bool, "a report"))
         check_archive(cluster)
-        policies.delete(CONTINUOUS_POLICY)
+        policies.delete(CONTINUOUS_POLICY, confirm=True)
         until(lambda: not is_change_log_on(client), 60, "the change log is off")
 
 

@@ -59,7 +59,7 @@ def make_assertion(database: str, query: str) -> Value:
 DAY_S = 86_400
 _CRONS = make_plain("30 2 29 2 *", "@yearly", "0 0 1 1 *", "at noon", "0 0 31 2 *")
 _INTERVALS = make_durations(300 * DAY_S, 200 * DAY_S, 100 * DAY_S, 59, 10**11)
-_COUNTS = make_plain(0, 1, 7, 999_999_999)
+_COUNTS = make_plain(0, 1, 7, 999_999_999, 10**9)
 _PERIODS = make_durations(0, 180, 7 * DAY_S, 10**11)
 # For each setting, valid values and values on both sides of its limits.
 VALUES: dict[str, list[Value]] = {
@@ -87,7 +87,12 @@ VALUES: dict[str, list[Value]] = {
     "missed": make_words("MISSED", "run-once", "skip"),
     "retries": make_plain(0, 20, 21),
     "retry_pause": make_durations(1, DAY_S, DAY_S + 1),
-    "rate_limit": [Value("0", 0, 0), Value("50M", 50_000_000, 50_000_000), Value("1MiB/s", 1 << 20, 1 << 20)],
+    "rate_limit": [
+        Value("0", 0, 0),
+        Value("50M", 50_000_000, 50_000_000),
+        Value("1MiB/s", 1 << 20, 1 << 20),
+        Value("10000000T", 10**19, 10**19),
+    ],
     "drain": make_words("DRAIN", "auto", "always", "never"),
     "lease": make_durations(2, 3, DAY_S, 2 * DAY_S),
 }
@@ -153,7 +158,7 @@ class Interfaces:
     def create_with_grpc(self, settings: Settings) -> bool:
         fields = nest_fields({SETTING_PATHS[name]: value.protocol for name, value in settings.items()})
         request = CreatePolicyRequest(spec=json_format.ParseDict(fields, PolicySpec()))
-        metadata = [("authorization", f"Bearer {self._token}")]
+        metadata = (("authorization", f"Bearer {self._token}"),)
         try:
             self._stub.Create(request, metadata=metadata, timeout=60)
         except grpc.RpcError as error:
@@ -202,7 +207,7 @@ def test_all_interfaces_agree_and_each_accepted_policy_gives_a_valid_request(clu
                 # A single node cannot be drained, so that option is replaced.
                 assert coordinator.backups.preview(policy=_NAME, drain="auto")
                 assert "unchanged" in interfaces.apply_printed_policies()
-            coordinator.policies.delete(_NAME)
+            coordinator.policies.delete(_NAME, confirm=True)
             return spec
 
         ways = (interfaces.create_with_command, interfaces.create_with_file, interfaces.create_with_python)

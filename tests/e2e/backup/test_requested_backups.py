@@ -7,6 +7,7 @@ import json
 import zlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -136,7 +137,7 @@ def test_each_request_gets_one_snapshot_beside_a_schedule_a_takeover_and_mainten
         client.admin.release_lease(drain.epoch)
         wait_for_snapshots(len(callers) * SNAPSHOTS_PER_CALLER)
 
-        due_runs = coordinator.policies.list_next_runs("minutely", count=100, since=drain.acquired.replace(year=2000))
+        due_runs = coordinator.policies.list_next_runs("minutely", count=100, since=datetime(2000, 1, 1, tzinfo=UTC))
         due_count = sum(due_run.proto.at_ms <= clock_ms() for due_run in due_runs)
         assert due_count
 
@@ -164,6 +165,17 @@ def test_requested_snapshot_is_labelled_saved_copied_and_later_expires(cluster: 
     assert run(cluster, "policies", "apply", "-f", str(policy_file)).code == 0
     file = tmp_path / "before.snapshot"
     request = ("backup", "--policy", "rare", "--label", "before-migration", "--request-id", "migration-7")
+    passphrase_file = tmp_path / "passphrase"
+    passphrase_file.write_text("short")
+    passphrase_file.chmod(0o600)
+    refused = run(
+        cluster, "backup", "--label", "refused", "--save", str(file), "--passphrase-file", str(passphrase_file)
+    )
+    assert "shorter than" in refused.error
+    with cluster.backups() as backups:
+        labels = [job.proto.backup.request.label for job in backups.list()]
+    assert "refused" not in labels, "a mistake in the options of --save must not leave a snapshot"
+
     answer = run(cluster, *request, "--save", str(file))
     assert answer.code == 0, answer.error
     assert "snapshots pin" in answer.output

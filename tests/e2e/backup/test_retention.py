@@ -178,7 +178,7 @@ def test_coordinator_killed_during_removal(cluster: Cluster) -> None:
         run(cluster, "daily")
     command(cluster, "policies", "delete", "daily", "--yes")
     # A new policy with the same name inherits the snapshots of the deleted one.
-    command(cluster, "policies", "create", "daily", "--cron", LEAP_DAY, "--keep-last", "1")
+    command(cluster, "policies", "create", "daily", "--cron", LEAP_DAY, "--keep-last", "1", "--yes")
     kill = threading.Timer(0.6, cluster.coordinator.kill)
     kill.start()
     quiesce("snapshots", "forget", "--policy", "daily", "--yes", "--coordinator", cluster.coordinator_address)

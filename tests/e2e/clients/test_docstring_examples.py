@@ -86,7 +86,7 @@ class ExampleSite:
         policies = self.coordinator.policies
         names = {policy.name for policy in policies.list()}
         for name in names - {"nightly"}:
-            policies.delete(name)
+            policies.delete(name, confirm=True)
         # Recreating the policy would leave a gap in the archive, and start a backup beside that of the example.
         if "nightly" not in names:
             policies.create("nightly", every=timedelta(days=1), keep_last=5, continuous=timedelta(days=1))

@@ -86,8 +86,12 @@ def page(browser: Browser, address: str) -> Iterator[Page]:
 
 @contextlib.contextmanager
 def slow_backup(cluster: Cluster) -> Iterator[Job]:
-    """Run a backup during the block, and provide it when it is in the step `snapshot`."""
-    with cluster.backups() as backups:
+    """Run a backup as the page's user during the block, and provide it when it is in the step `snapshot`."""
+    with cluster.client() as client:
+        credentials = cluster.credentials.copy()
+        credentials["token"] = client.users.create_token("ada").token
+    with Coordinator(cluster.coordinator_address, **credentials) as coordinator:
+        backups = coordinator.backups
         job = backups.create(rate_limit=SLOW_BYTES_PER_S, full=True)
         try:
             until(lambda: backups.get(job.id).step == "snapshot", 60, "the backup reads its replica")

@@ -147,6 +147,20 @@ async def test_each_kind_has_its_rights(
     assert (await jobs.find_job(request.job_id)).cancelling == (kind in cancels)
 
 
+@pytest.mark.parametrize("requester", ["", "other"], ids=["schedule", "other user"])
+async def test_backup_role_cannot_cancel_the_backups_of_others(tmp_path: Path, requester: str) -> None:
+    jobs = (await Site(tmp_path).start_coordinator()).jobs
+    job = build_job("backup")
+    job.user = requester
+    request = JobRequest(job_id=await jobs.start(job))
+    CALLER.set(Caller.from_user(User(name="cron", roles=[ROLE_BACKUP])))
+    with raises_error(errors.NotAllowed):
+        await JobsService(jobs).Cancel(request, None)
+    CALLER.set(Caller.from_user(User(name="olga", roles=[ROLE_OPERATOR])))
+    cancelled = await JobsService(jobs).Cancel(request, None)
+    assert cancelled.state == JOB_STATE_CANCELLED
+
+
 async def test_leader_loop_that_returns_ends_the_daemon(tmp_path: Path) -> None:
     coordinator = await Site(tmp_path).start_coordinator()
     with pytest.raises(AssertionError, match="returned unexpectedly"):

@@ -244,7 +244,7 @@ class ArchiveCrashes:
 
     def _delete_policy(self) -> None:
         with self._connect() as policies:
-            policies.delete(CONTINUOUS_POLICY)
+            policies.delete(CONTINUOUS_POLICY, confirm=True)
         self._is_on = False
 
     def turn_on(self) -> None:

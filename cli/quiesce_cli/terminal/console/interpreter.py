@@ -610,7 +610,7 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
     then also saved to that file. OrientDB's own backup options are accepted, but ignored with a notice.
     """
     from quiesce_cli.terminal.commands.backups.backup import follow_backup
-    from quiesce_cli.terminal.commands.backups.snapshot_save import save_new_snapshot
+    from quiesce_cli.terminal.commands.backups.snapshot_save import prepare_save, save_new_snapshot
 
     file, options = split_file_and_options(arguments)
     flags = options.lower().split()
@@ -632,13 +632,16 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
     # After CONNECT, the session may use a cluster that the coordinator does not manage, so send the cluster id with the
     # request. Fetching the schema makes the client learn that id, and checks that the database exists.
     session.fetch_schema()
-    backups = connect_coordinator(session.coordinator).backups
-    backup = backups.create(databases=[session.database_name], cluster_id=session.client.cluster_id or "")
+    coordinator = connect_coordinator(session.coordinator)
+    passphrase = prepare_save(coordinator, None, session.passphrase_file, plain=plain) if file else ""
+    backup = coordinator.backups.create(databases=[session.database_name], cluster_id=session.client.cluster_id or "")
     snapshot_id = follow_backup(output, session.coordinator, stream_protos(backup.watch())).snapshot_id
 
     if file:
         source = Source(coordinator=session.coordinator, passphrase_file=session.passphrase_file, snapshot=snapshot_id)
-        save_new_snapshot(output, source, Path(file), [session.database_name], plain=plain, overwrite=overwrite)
+        save_new_snapshot(
+            output, source, Path(file), [session.database_name], passphrase, plain=plain, overwrite=overwrite
+        )
 
 
 def restore_database(session: ConsoleSession, output: Output, arguments: str) -> None:

@@ -967,20 +967,22 @@ class Policies(base.Blocking[AsyncPolicies]):
         """
         return self._thread.run(self._async_client.get(name))
 
-    def delete(self, name: str) -> None:
+    def delete(self, name: str, *, confirm: bool = False) -> None:
         """Delete a policy. Its snapshots are kept.
 
         Args:
             name: the policy name.
+            confirm: accept that continuous backup is turned off, if the policy uses it.
 
         Raises:
             UnknownPolicy: there is no such policy.
+            RetentionNotConfirmed: the policy uses continuous backup, and `confirm` is not set.
 
         Example:
             >>> policy = coordinator.policies.create("yearly", cron="@yearly")
             >>> coordinator.policies.delete("yearly")
         """
-        self._thread.run(self._async_client.delete(name))
+        self._thread.run(self._async_client.delete(name, confirm=confirm))
 
     def list_next_runs(
         self, name: str = "", *, count: int = 10, since: datetime | None = None

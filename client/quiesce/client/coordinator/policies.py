@@ -218,20 +218,22 @@ class AsyncPolicies(ServiceClient):
         """
         return models.Policy.from_proto(await self._call(rpc.Policies.Get(name=name)))
 
-    async def delete(self, name: str) -> None:
+    async def delete(self, name: str, *, confirm: bool = False) -> None:
         """Delete a policy. Its snapshots are kept.
 
         Args:
             name: the policy name.
+            confirm: accept that continuous backup is turned off, if the policy uses it.
 
         Raises:
             UnknownPolicy: there is no such policy.
+            RetentionNotConfirmed: the policy uses continuous backup, and `confirm` is not set.
 
         Example:
             >>> policy = coordinator.policies.create("yearly", cron="@yearly")
             >>> coordinator.policies.delete("yearly")
         """
-        await self._call(rpc.Policies.Delete(name=name))
+        await self._call(rpc.Policies.Delete(name=name, confirm=confirm))
 
     async def list_next_runs(
         self, name: str = "", *, count: int = 10, since: datetime | None = None

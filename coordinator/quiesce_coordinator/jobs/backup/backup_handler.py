@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from quiesce import reasons
 from quiesce.client.coordinator.jobs import is_unfinished
-from quiesce.errors import QuiesceError, RepositoryUnusable, WrongCluster
+from quiesce.errors import QuiesceError, RepositoryUnusable, WrongCluster, suppress_errors
 from quiesce.text import clock_ms
 from quiesce.v1.backup_job_pb2 import TRIGGER_REQUEST, BackupReport, CreateBackupRequest, Trigger
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY
@@ -76,6 +76,7 @@ class BackupHandler(JobHandler):
         Raises:
             InvalidRequest, UnknownPolicy, UnknownRepository, UnknownDatabase, WrongCluster, ReadOnlyCluster: the
                 request is rejected.
+            QuiesceError: the policy has not been resumed since the cluster was restored.
         """
         request = job.backup.request
         repositories = self._context.repositories
@@ -86,6 +87,8 @@ class BackupHandler(JobHandler):
         await self._check_is_primary()
         policy = (await self._policies.find_policy(request.policy)).value if request.policy else None
         if policy is not None:
+            if policy.is_paused_since_restore:
+                raise reasons.policy_not_resumed(policy=request.policy)
             apply_policy(request, policy.spec, repositories)
         await validate_request(request, self._client, repositories)
 
@@ -119,7 +122,7 @@ class BackupHandler(JobHandler):
             async with self._queue.take_turn(runner) as was_queued:
                 if was_queued:
                     timeout_s = self._context.timeouts.recover_ms / 1000
-                    await runner.run_step(BackupStep.CHECK, self._wait_for_role_check(), timeout_s)
+                    await runner.run_step(BackupStep.CHECK, self._check_again(runner), timeout_s)
                 return await run_backup(runner, self._context)
         except JobCancelled:
             return build_failure(reasons.backup_cancelled(job_id=job.id), cancelled=True)
@@ -143,11 +146,17 @@ class BackupHandler(JobHandler):
         # The probe has its own time limits.
         await runner.run_step(runner.job.step, wait_for_probe(), 2 * self._context.timeouts.check_ms / 1000)
 
-    async def _wait_for_role_check(self) -> None:
-        """Check again that the cluster is a primary, because it may have been demoted while the job was queued."""
+    async def _check_again(self, runner: JobRunner) -> None:
+        """Read the cluster's role and the job's policy again, because they may have changed during the wait."""
+        request = runner.job.backup.request
         while True:
             try:
                 await self._check_is_primary()
+                policy = None
+                if request.policy:
+                    with suppress_errors(reasons.unknown_policy):
+                        policy = (await self._policies.find_policy(request.policy)).value
+                runner.job.backup.retention = describe_retention(request, policy)
                 return
             except QuiesceError as error:
                 if not error.retryable:

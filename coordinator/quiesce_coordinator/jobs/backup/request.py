@@ -87,7 +87,8 @@ async def validate_request(request: CreateBackupRequest, client: DaemonClient, r
 def describe_retention(request: CreateBackupRequest, policy: BackupPolicy | None) -> str:
     """Return how long the snapshot of a request will be kept, and where it will be copied to."""
     if policy is None:
-        return "kept until you delete it, and not copied, because the request names no policy"
+        cause = f"policy {request.policy} no longer exists" if request.policy else "the request names no policy"
+        return f"kept until you delete it, and not copied, because {cause}"
     spec = policy.spec
     copies = f"copied to {', '.join(spec.copy_to)}" if spec.copy_to else "not copied"
     text = f"kept by the rules of policy {spec.name}, and {copies}"

@@ -255,6 +255,12 @@ def generate_master_key() -> MasterKey:
     return MasterKey(secrets.token_bytes(ID_BYTES), secrets.token_bytes(_MASTER_KEY_BYTES))
 
 
+def check_new_key(key: str) -> None:
+    """Raise InvalidRequest if a key is a passphrase that is too short."""
+    if is_passphrase(key) and len(key) < _MIN_PASSPHRASE:
+        raise InvalidRequest(detail=f"the passphrase is shorter than {_MIN_PASSPHRASE} characters")
+
+
 def add_key(
     objects: ObjectStore, repository_id: str, master_keys: tuple[MasterKey, ...], key: str, label: str, now_ms: int
 ) -> str:
@@ -263,8 +269,7 @@ def add_key(
     Raises:
         InvalidRequest: the key is a passphrase of fewer than 12 characters.
     """
-    if is_passphrase(key) and len(key) < _MIN_PASSPHRASE:
-        raise InvalidRequest(detail=f"the passphrase is shorter than {_MIN_PASSPHRASE} characters")
+    check_new_key(key)
     empty_slot = KeySlot(
         label=label, created_ms=now_ms, passphrase=is_passphrase(key), salt=os.urandom(16), master_keys=b""
     )

@@ -115,6 +115,8 @@ async def test_restored_cluster_gets_new_policies_paused_until_their_repository_
         return change.proto.policy.paused
 
     assert await is_created_paused("a", "default")
+    with raises_error(reasons.policy_not_resumed):
+        await client.backups.create(policy="a")
     assert await is_created_paused("b", "offsite")
     await client.policies.update("b", paused=False)
     assert await is_created_paused("c", "default"), "a trial's own repository must not release production's"
@@ -173,6 +175,15 @@ async def test_refusal_lists_the_snapshots_and_a_new_policy_is_no_way_around_it(
         await client.policies.create("p", every=3_600, keep_last=2)
     await client.policies.create("unrelated", every=3_600, keep_last=2)
     await client.policies.create("p", every=3_600, keep_last=4)
+
+
+async def test_deleting_the_continuous_policy_needs_confirmation(running: Running) -> None:
+    _, client = running
+    await client.policies.create("p", every=DAY, continuous=7 * DAY)
+    with raises_error(reasons.retention_not_confirmed):
+        await client.policies.delete("p")
+    await client.policies.delete("p", confirm=True)
+    assert not await client.policies.list()
 
 
 async def test_confirmation_is_needed_although_the_repository_is_unreachable(running: Running) -> None:

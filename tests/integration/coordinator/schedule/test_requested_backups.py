@@ -200,6 +200,19 @@ async def test_snapshot_reaches_its_policy_although_the_coordinator_dies_first(
         assert not (await client.policies.get("p")).last_success
 
 
+async def test_result_says_that_the_policy_was_deleted_during_the_wait(
+    running: Running, cluster: BackupCluster
+) -> None:
+    _, client = running
+    await client.policies.create("p", every=3_600)
+    await start_blocked_backup(cluster, client)
+    backup = await client.backups.create(policy="p")
+    await wait_until_queued(client, 1)
+    await client.policies.delete("p")
+    cluster.worker_may_end.set()
+    assert "policy p no longer exists" in (await backup.wait()).proto.backup.retention
+
+
 async def test_failed_request_does_not_use_up_the_retries_of_the_schedule(running: Running) -> None:
     coordinator, client = running
     await client.policies.create("p", every=3_600, retry_pause=1)

@@ -181,6 +181,15 @@ def run_backup(
         _preview_backup(output, client.backups, options)
         return
 
+    passphrase = ""
+    if file is not None:
+        # Imported here, because a backup without a file does not need the repository code.
+        from quiesce_cli.terminal.commands.backups.snapshot_save import prepare_save
+
+        target = options["repository"]
+        if options["policy"] and not target:
+            target = client.policies.get(options["policy"]).proto.spec.repository
+        passphrase = prepare_save(client, target, passphrase_file, plain=plain)
     backup = client.backups.create(**options)
     if detach:
         job = next(stream_protos(backup.watch())).job
@@ -189,14 +198,13 @@ def run_backup(
         return
     job = follow_backup(output, coordinator, stream_protos(backup.watch()))
     if file is not None:
-        # Imported here, because a backup without a file does not need the repository code.
         from quiesce_cli.terminal.commands.backups.snapshot_save import save_new_snapshot
         from quiesce_cli.terminal.source.point import Source
 
         # Read through the coordinator, which has the repository's key and credentials.
         repository_name = client.snapshots.list_repositories(job.repository)[0].name
         source = Source(repository_name, coordinator, passphrase_file=passphrase_file, snapshot=job.snapshot_id)
-        save_new_snapshot(output, source, file, options["databases"], plain=plain, overwrite=overwrite)
+        save_new_snapshot(output, source, file, options["databases"], passphrase, plain=plain, overwrite=overwrite)
 
 
 def _check_save_options(file: Path, *, overwrite: bool, detach: bool) -> None:

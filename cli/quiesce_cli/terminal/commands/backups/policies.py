@@ -460,7 +460,7 @@ def delete_policy(output: Output, name: str, coordinator: str) -> None:
     """
     policies = connect_coordinator(coordinator, TIMEOUT_S).policies
     output.confirm_change(lambda: _describe_policy_loss(policies.get(name).proto))
-    policies.delete(name)
+    policies.delete(name, confirm=True)
     output.print_result({"name": name, "deleted": True}, f'Policy "{name}" deleted.')
 
 

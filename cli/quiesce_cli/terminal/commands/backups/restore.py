@@ -542,8 +542,10 @@ def _restore_into_directories(
             f"Start it: quiesce up --data {shlex.quote(str(data))}",
         ]
 
+    lines.append(f"The new cluster gets a new certificate authority, and backs up to {layout.repository}.")
+    if protection.encrypted:
+        lines.append("That repository must be encrypted too, so create it first. See `quiesce repository init --help`.")
     lines += [
-        f"The new cluster gets a new certificate authority, and backs up to {layout.repository}.",
         *summary.format_lines(),
         f"Protection of the repository: {format_protection(protection.encrypted, protection.lock_days)}.",
     ]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -21,11 +21,13 @@ from quiesce_cli.terminal.source.files import add_passphrase_option, choose_pass
 from quiesce_cli.terminal.source.options import add_source_options
 from quiesce_cli.terminal.source.point import Source
 from quiesce_cli.terminal.source.routes import DirectRoute
+from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.snapshot.manifest import LATEST, decode_manifest
 from quiesce_core.snapshot.pages import SegmentRow
 from quiesce_core.snapshot.short_ids import expand_id
 
 if TYPE_CHECKING:
+    from quiesce.client.blocking.coordinator import Coordinator
     from quiesce.client.coordinator.snapshot_records import ServedDatabase
     from quiesce_core.repository.snapshots.snapshot_file import DatabaseToSave
 
@@ -61,19 +63,33 @@ def save_snapshot_command(
         raise click.UsageError(
             "Cannot save to standard output, because the file is read back to verify it. Specify a path."
         )
-    save_snapshot(output, source.select(snapshot), file, databases, plain=plain, overwrite=overwrite)
+
+    def get_passphrase(source_encrypted: bool) -> str:
+        return choose_passphrase(source.passphrase_file, plain=plain, source_encrypted=source_encrypted)
+
+    save_snapshot(output, source.select(snapshot), file, databases, get_passphrase, overwrite=overwrite)
 
 
 def save_snapshot(
-    output: Output, source: Source, path: Path, names: Sequence[str], *, plain: bool, overwrite: bool
+    output: Output,
+    source: Source,
+    path: Path,
+    names: Sequence[str],
+    get_passphrase: Callable[[bool], str],
+    *,
+    overwrite: bool,
 ) -> None:
-    """Save a snapshot to `path` and print the result. `names` selects databases; empty means all readable ones."""
+    """Save a snapshot to `path` and print the result.
+
+    `names` selects databases; empty means all readable ones. `get_passphrase` receives whether the repository is
+    encrypted, and returns the file's passphrase, or an empty string for an unencrypted file.
+    """
     # Imported here because the encryption library is slow to load.
     from quiesce_core.repository.snapshots.snapshot_file import save_snapshot_file
 
     open_databases = _open_in_repository if source.is_direct else _open_through_coordinator
     with open_databases(source, names) as (databases, source_encrypted):
-        passphrase = choose_passphrase(source.passphrase_file, plain=plain, source_encrypted=source_encrypted)
+        passphrase = get_passphrase(source_encrypted)
         with output.show_progress("Save", unit="pages") as bar:
             manifest = save_snapshot_file(path, databases, passphrase, overwrite=overwrite, progress=bar.update)
 
@@ -97,14 +113,39 @@ def save_snapshot(
     )
 
 
+def prepare_save(client: Coordinator, repository_name: str | None, passphrase_file: Path | None, *, plain: bool) -> str:
+    """Check that the user may read snapshots, and return the passphrase for `save_new_snapshot`, which may be empty.
+
+    Call this before the backup. Otherwise a cron job with such a mistake would leave a snapshot on every run.
+    """
+    from quiesce_core.repository.keys.keys import check_new_key
+
+    # This call needs the same right as reading the snapshot.
+    client.snapshot_records.list_repositories()
+    [repository] = to_protos(client.snapshots.list_repositories(repository_name or DEFAULT_REPOSITORY))
+    is_encrypted = repository.expected.encrypted or repository.actual.encrypted
+    passphrase = choose_passphrase(passphrase_file, plain=plain, source_encrypted=is_encrypted)
+    if passphrase:
+        check_new_key(passphrase)
+    return passphrase
+
+
 def save_new_snapshot(
-    output: Output, source: Source, path: Path, names: Sequence[str], *, plain: bool, overwrite: bool
+    output: Output, source: Source, path: Path, names: Sequence[str], passphrase: str, *, plain: bool, overwrite: bool
 ) -> None:
     """Like `save_snapshot`, for the snapshot of a backup that has just finished. A failure says how to retry."""
+
+    def get_passphrase(source_encrypted: bool) -> str:
+        return passphrase or choose_passphrase(None, plain=plain, source_encrypted=source_encrypted)
+
     try:
-        save_snapshot(output, source, path, names, plain=plain, overwrite=overwrite)
+        save_snapshot(output, source, path, names, get_passphrase, overwrite=overwrite)
     except QuiesceError:
         words = ["quiesce", "snapshots", "save", source.snapshot, str(path)]
+        if plain:
+            words.append("--plain")
+        if source.passphrase_file:
+            words += ["--passphrase-file", str(source.passphrase_file)]
         words += [word for name in names for word in ("--database", name)]
         if source.repository:
             words += ["--repository", source.repository]
