@@ -300,9 +300,13 @@ class Cluster(RunningCluster):
         """Return the command through which a node starts, such as `nsenter`."""
         return ()
 
+    def prepare_address_options(self, node: int) -> Mapping[str, str]:
+        """Return the options that tell a new node where to listen. `LinkedCluster` puts a relay in front of it."""
+        return {"listen": self.members[node]}
+
     def _create_node(self, node: int, arguments: Sequence[str]) -> Daemon:
         address = self.members[node]
-        options = _flags({"node-id": str(node), "data": str(self.data(node)), "listen": address})
+        options = _flags({"node-id": str(node), "data": str(self.data(node)), **self.prepare_address_options(node)})
         return Daemon(
             ["node", *options, *arguments, *self._metrics_flags(address), *_flags(self._node_options)],
             self.directory / f"node-{node}.log",

@@ -33,7 +33,6 @@ from random import Random
 from typing import NoReturn
 from urllib.parse import urlsplit
 
-# With the segments and buffers of the loopback device, a sender could hand megabytes to its kernel at once.
 _SEGMENT_BYTES = 1460
 _RECEIVE_BUFFER_BYTES = 65_536
 _MAX_CHUNK_BYTES = 262_144
@@ -101,7 +100,16 @@ class _FaultRule:
     path_part: str
 
 
-class _Direction:
+def shrink_buffers(listener: socket.socket) -> None:
+    """Give a listener's connections the segments of Ethernet, and a small window.
+
+    With the segments and buffers of the loopback device, a sender could hand megabytes to its kernel at once.
+    """
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, _SEGMENT_BYTES)
+
+
+class LinkDirection:
     """One direction of the link, which all connections share."""
 
     def __init__(self) -> None:
@@ -153,8 +161,8 @@ class Proxy(ThreadingHTTPServer):
         self.connection_bytes_per_s = math.inf
         # A body crosses the link in chunks that take this long, so that parallel transfers take turns.
         self.chunk_s = 0.01
-        self.uplink = _Direction()
-        self.downlink = _Direction()
+        self.uplink = LinkDirection()
+        self.downlink = LinkDirection()
         # The highest number of requests that were in progress at once. A test may reset it to 0.
         self.peak_requests = 0
         self._open_requests = 0
@@ -258,8 +266,7 @@ class Proxy(ThreadingHTTPServer):
 
     def server_bind(self) -> None:
         """Bind the listening socket, whose options the connections inherit."""
-        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, _SEGMENT_BYTES)
+        shrink_buffers(self.socket)
         # An outage can remove the connection that `accept` was about to return.
         self.socket.settimeout(_POLL_S)
         # A socket keeps its port while it does not listen only if it has asked for that port by number.
@@ -409,7 +416,7 @@ class _Handler(BaseHTTPRequestHandler):
         bytes_per_s = min(self.server.bytes_per_s, self.server.connection_bytes_per_s)
         return int(min(max(bytes_per_s * self.server.chunk_s, _SEGMENT_BYTES), _MAX_CHUNK_BYTES))
 
-    def _cross_link(self, direction: _Direction, size: int, previous_crossed_at: float) -> float:
+    def _cross_link(self, direction: LinkDirection, size: int, previous_crossed_at: float) -> float:
         """Wait until a chunk has crossed the link, and return the time at which it was due."""
         earliest = max(previous_crossed_at, time.monotonic() - _CATCH_UP_S)
         crossed_at = max(
