@@ -173,7 +173,7 @@ class Consensus:
             options=self._options,
             on_created=lambda metadata: self._post(lambda: self._node.on_checkpoint_created(metadata)),
             on_removed=lambda index: self._post(lambda: self._node.on_checkpoint_removed(index)),
-            on_delivered=lambda peer: self._post(lambda: self._node.on_checkpoint_delivered(peer)),
+            on_delivered=lambda _: None,
             on_sent=lambda peer, installed: self._post(lambda: self._node.on_checkpoint_sent(peer, installed)),
         )
         self.state_receiver = CheckpointReceiver(

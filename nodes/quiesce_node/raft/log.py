@@ -1,4 +1,4 @@
-"""The on-disk Raft log: its file format (docs/formats/raft-log.md), its writer and its retention rules.
+"""The on-disk Raft log: its file format (docs/formats/raft-log.md) and its writer.
 
 The log is a sequence of segment files that contain checksummed records. An APPEND record stores entries, and a STATE
 record stores the log's metadata. Compaction drops old entries; the "base" is the position of the last dropped entry.
@@ -12,7 +12,7 @@ from __future__ import annotations
 import copy
 import struct
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from quiesce import reasons
 from quiesce.errors import DiskFailed
 from quiesce_node.raft.disk import Disk
-from quiesce_node.raft.options import SEGMENT_BYTES, ConsensusOptions, SaltGenerator, generate_salt
+from quiesce_node.raft.options import SEGMENT_BYTES, SaltGenerator, generate_salt
 from quiesce_node.raft.timing import OperationTimer
 
 FORMAT_VERSION = 1
@@ -483,110 +483,3 @@ class DurableLog:
         if count:
             self._disk.sync_directory(self._directory)
             del self._segments[:count]
-
-
-class CompactionLimit(NamedTuple):
-    """Allows dropping entries up to `max_index`, as long as at least `keep_bytes` of log remain."""
-
-    max_index: int
-    keep_bytes: int
-
-
-class LogRetention:
-    """Decides how far the log may be compacted while followers and checkpoints still need it. Does no I/O.
-
-    An unbounded log would fill the disk. But if no entries were retained for followers, constant writes would make
-    every checkpoint obsolete before it arrives, and the follower would never catch up. As a compromise, the log may
-    grow to `hold_bytes` for followers that are catching up or down, and to three quarters of that size for checkpoints
-    that are being sent.
-    """
-
-    def __init__(self, options: ConsensusOptions) -> None:
-        self._options = options
-        # The existing checkpoints, by index.
-        self._checkpoints: set[int] = set()
-        # The index of the last checkpoint sent to each follower.
-        self._sent: dict[int, int] = {}
-        # The index of the checkpoint that each follower is installing or has installed, until it acknowledges it.
-        self._installed: dict[int, int] = {}
-
-    def add_checkpoint(self, index: int) -> None:
-        """Start retaining the entries that follow the checkpoint at `index`."""
-        self._checkpoints.add(index)
-
-    def remove_checkpoint(self, index: int) -> None:
-        """Stop retaining entries for the checkpoint at `index`."""
-        self._checkpoints.discard(index)
-
-    def record_checkpoint_sent(self, peer: int, index: int) -> None:
-        """Record that a checkpoint is being sent to a follower."""
-        self._sent[peer] = index
-
-    def record_checkpoint_installed(self, peer: int) -> None:
-        """Record that a follower is installing, or has installed, the checkpoint that it was sent."""
-        if (index := self._sent.get(peer)) is not None:
-            self._installed[peer] = index
-
-    def list_resume_indexes(self, first_index: int, match_indexes: Mapping[int, int]) -> list[int]:
-        """Return the last index of each member that may still catch up from this leader's log, even if it is down.
-
-        A match index of 0 means that the member has not responded to this leader yet, so it may need any entry.
-        """
-        resume_indexes = []
-        for peer, match_index in match_indexes.items():
-            may_resume = match_index == 0 or match_index >= first_index - 1
-            is_receiving_checkpoint = self._sent.get(peer) in self._checkpoints
-            if may_resume and not is_receiving_checkpoint:
-                resume_indexes.append(match_index)
-        return resume_indexes
-
-    def compute_compaction_limits(
-        self,
-        *,
-        durable_index: int,
-        first_index: int,
-        match_indexes: Mapping[int, int],
-        resume_indexes: Sequence[int] = (),
-    ) -> Sequence[CompactionLimit]:
-        """Decide how much of the Raft log may be deleted, trading its size against the needs of lagging followers.
-
-        A follower that needs a deleted entry must be sent a checkpoint, which is a copy of the whole store. The result
-        is three limits, and the caller may compact as far as any one of them allows:
-
-        1. Beyond `keep_bytes` of log, delete the entries that no follower or outgoing checkpoint needs.
-        2. Beyond `checkpoint_hold_bytes`, also delete the entries that only outgoing checkpoints need.
-        3. Beyond `hold_bytes`, delete any entries that are durable in this node's store.
-
-        Args:
-            durable_index: the last index that is durable in the store of this node.
-            first_index: the index of the first entry in the log.
-            match_indexes: the last index acknowledged by each reachable follower.
-            resume_indexes: the indexes after which other nodes may need the log when they return.
-        """
-        if self._options.is_space_low():
-            # On a nearly full disk, keep no entries for absent nodes. They can catch up by state transfer instead.
-            resume_indexes = ()
-
-        last_compacted_index = first_index - 1
-        # `_installed` maps a follower to the log index of the checkpoint it received, after which it needs the log.
-        # Forget followers that are unreachable, have acknowledged their checkpoint, or can no longer continue from it.
-        self._installed = {
-            peer: checkpoint_index
-            for peer, checkpoint_index in self._installed.items()
-            if match_indexes.get(peer, checkpoint_index) < checkpoint_index and checkpoint_index >= last_compacted_index
-        }
-        # Ignore followers that need already compacted entries, because they cannot catch up from the log anyway.
-        follower_indexes = [index for index in match_indexes.values() if index >= last_compacted_index]
-        slowest_replica_index = min([durable_index, *resume_indexes, *self._installed.values(), *follower_indexes])
-
-        options = self._options
-        # Each limit allows dropping entries up to `max_index`, provided that `keep_bytes` of log remain.
-        return (
-            CompactionLimit(max_index=min([slowest_replica_index, *self._checkpoints]), keep_bytes=options.keep_bytes),
-            CompactionLimit(max_index=slowest_replica_index, keep_bytes=options.checkpoint_hold_bytes),
-            CompactionLimit(max_index=durable_index, keep_bytes=options.hold_bytes),
-        )
-
-    def find_obsolete_checkpoints(self, compaction_index: int) -> set[int]:
-        """Return the checkpoints that become useless if the log is compacted up to `compaction_index`."""
-        return {checkpoint_index for checkpoint_index in self._checkpoints if checkpoint_index < compaction_index}

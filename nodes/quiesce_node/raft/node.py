@@ -29,10 +29,11 @@ from quiesce.limits import MEBIBYTE
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NODE_ROLE_UNSPECIFIED, NodeRole
 from quiesce_core._native import LightReady, RaftCore, Ready, Status, snapshot_members
 from quiesce_node.raft.applier import Applier, CheckpointMetadata, CommittedEntry
-from quiesce_node.raft.log import DurableLog, HardState, LogPosition, LogRetention, LogState, StoredEntry
+from quiesce_node.raft.log import DurableLog, HardState, LogPosition, LogState, StoredEntry
 from quiesce_node.raft.membership import CoreMembership
 from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.read_barriers import ReadBarriers
+from quiesce_node.raft.retention import LogRetention
 from quiesce_node.raft.startup import rewrite_log
 
 _log = structlog.get_logger(__name__)
@@ -392,7 +393,7 @@ class RaftNode:
 
     def _send_checkpoint(self, peer_id: int, index: int, message: bytes) -> None:
         self._checkpoint_receivers.add(peer_id)
-        self._retention.record_checkpoint_sent(peer_id, index)
+        self._retention.pin(peer_id, index)
         self._effects.send_checkpoint(peer_id, index, message)
 
     def _deliver_committed_entries(self) -> None:
@@ -462,16 +463,13 @@ class RaftNode:
         index, term = appended
         self._appended.add(index, term, [proposal_id])
 
-    def on_checkpoint_delivered(self, peer: int) -> None:
-        """Retain the log for a follower that is installing a checkpoint, since another could not reuse its files."""
-        self._retention.record_checkpoint_installed(peer)
-
     def on_checkpoint_sent(self, peer: int, installed: bool) -> None:
         """Report the end of a state transfer to the core, whether or not the follower installed the checkpoint."""
         self._checkpoint_receivers.discard(peer)
         if installed:
             self._repair_requests.pop(peer, None)
-            self._retention.record_checkpoint_installed(peer)
+        else:
+            self._retention.unpin(peer)
         self.core.report_snapshot(peer, installed)
 
     def on_checkpoint_created(self, metadata: CheckpointMetadata) -> None:
@@ -678,19 +676,17 @@ class RaftNode:
     def _find_compaction_index(self, durable_index: int) -> int:
         """Return the index up to which the log can be dropped if the store is durable up to `durable_index`, or 0."""
         status = self.core.status()
-        match_indexes = {node: match for node, match, _, _ in status.progress}
-        if status.role == NODE_ROLE_LEADER:
-            resume_indexes = self._retention.list_resume_indexes(status.first_index, match_indexes)
-        else:
-            # Only the leader knows what the members need. A follower keeps the same entries, because it may lead next.
-            resume_indexes = [self._first_log_indexes.get(status.leader, 0) - 1]
-        limits = self._retention.compute_compaction_limits(
-            durable_index=durable_index,
-            first_index=status.first_index,
-            match_indexes={node: match for node, match in match_indexes.items() if self._is_peer_active(node)},
-            resume_indexes=resume_indexes,
+        unneeded_index = self._retention.find_unneeded_index(
+            base_index=status.first_index - 1,
+            match_indexes={node: match for node, match, _, _ in status.progress},
+            reachable=[node for node in self._last_contact_ticks if self._is_peer_active(node)],
+            leader_base_index=max(0, self._first_log_indexes.get(status.leader, 0) - 1),
         )
-        return max(self.log.find_compaction_index(max_index, keep_bytes) for max_index, keep_bytes in limits)
+        max_index = durable_index if unneeded_index is None else min(durable_index, unneeded_index)
+        return max(
+            self.log.find_compaction_index(max_index, self._options.keep_bytes),
+            self.log.find_compaction_index(durable_index, self._retention.compute_limit_bytes(self.log.size)),
+        )
 
     def _compact_log(self, durable_index: int) -> None:
         """Drop unneeded entries from disk and memory, now that the store is synced up to `durable_index`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 import time
 from collections.abc import Callable
@@ -64,6 +65,8 @@ class ConsensusOptions:
     hold_bytes: int = HOLD_BYTES
     # Whether the disk is nearly full. The log is then not kept for nodes that are down.
     is_space_low: Callable[[], bool] = lambda: False
+    # By how many bytes the log may still grow. If negative, it must give that much back, so that writes can continue.
+    get_spare_bytes: Callable[[], float] = lambda: math.inf
 
     # Bytes per second for all checkpoint transfers together. 0: no limit.
     checkpoint_rate: int = DEFAULT_CHECKPOINT_RATE

@@ -16,7 +16,6 @@ from quiesce_node.raft.log import (
     INITIAL_INDEX,
     HardState,
     LogPosition,
-    LogRetention,
     LogState,
     StoredEntry,
     decode_append,
@@ -506,69 +505,6 @@ def test_a_crash_between_reset_and_removal_brings_no_old_entry_back(raft):
     assert len(list(raft.glob("*.log"))) == 2
     assert recover(raft).last_position == LogPosition(10, 3)
     assert len(list(raft.glob("*.log"))) == 1
-
-
-# A checkpoint transfer retains 3/4 of `hold_bytes`, so the three size thresholds are 10, 75 and 100.
-OPTIONS = ConsensusOptions(keep_bytes=10, hold_bytes=100)
-
-
-def limits(retention: LogRetention, *, durable: int = 90, first: int = 21, **followers: int) -> dict[int, int]:
-    """Map each number of bytes to keep to the last index that may be compacted. `n2=50` is node 2's match index."""
-    heard = {int(name[1:]): match for name, match in followers.items()}
-    return {
-        keep: index
-        for index, keep in retention.compute_compaction_limits(
-            durable_index=durable, first_index=first, match_indexes=heard
-        )
-    }
-
-
-def test_only_store_retains_log_without_lagging_followers():
-    assert limits(LogRetention(OPTIONS)) == {10: 90, 75: 90, 100: 90}
-    assert limits(LogRetention(OPTIONS), n2=95, n3=90) == {10: 90, 75: 90, 100: 90}
-
-
-def test_checkpoint_transfer_retains_three_quarters_of_limit():
-    retention = LogRetention(OPTIONS)
-    retention.add_checkpoint(40)
-    retention.add_checkpoint(30)
-    assert limits(retention) == {10: 30, 75: 90, 100: 90}
-    retention.remove_checkpoint(30)
-    assert limits(retention) == {10: 40, 75: 90, 100: 90}
-
-
-def test_catching_up_follower_retains_full_limit():
-    assert limits(LogRetention(OPTIONS), n2=50, n3=80) == {10: 50, 75: 50, 100: 90}
-
-
-def test_follower_behind_log_start_retains_nothing():
-    assert limits(LogRetention(OPTIONS), n2=19) == {10: 90, 75: 90, 100: 90}
-    assert limits(LogRetention(OPTIONS), n2=20) == {10: 20, 75: 20, 100: 90}
-
-
-def test_log_is_retained_after_installation_until_follower_reports():
-    retention = LogRetention(OPTIONS)
-    retention.add_checkpoint(40)
-    retention.record_checkpoint_sent(2, 40)
-    retention.record_checkpoint_installed(2)
-    retention.remove_checkpoint(40)
-    assert limits(retention, n2=0) == {10: 40, 75: 40, 100: 90}
-    assert limits(retention, n2=45) == {10: 45, 75: 45, 100: 90}
-    assert limits(retention, n2=0) == {10: 90, 75: 90, 100: 90}
-
-
-def test_log_is_not_retained_for_follower_that_died_after_installation():
-    retention = LogRetention(OPTIONS)
-    retention.record_checkpoint_sent(2, 40)
-    retention.record_checkpoint_installed(2)
-    assert limits(retention) == {10: 90, 75: 90, 100: 90}
-
-
-def test_checkpoint_behind_compacted_log_is_obsolete():
-    retention = LogRetention(OPTIONS)
-    for index in (30, 40, 50):
-        retention.add_checkpoint(index)
-    assert retention.find_obsolete_checkpoints(40) == {30}
 
 
 def test_log_limits_match_documentation():
