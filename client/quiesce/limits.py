@@ -248,12 +248,12 @@ PEER_CONNECTIONS = 128
 # Size of the first message on a connection, and the timeout in seconds for receiving it, including the TLS handshake.
 PEER_HELLO_BYTES = 4 << 10
 PEER_HELLO_S = 10
-# Timeout in seconds for receiving a message, measured from its first byte.
-PEER_FRAME_S = 30
 # Messages larger than 1 MiB that are received concurrently. Each may be up to MESSAGE_BYTES.
 PEER_LARGE_FRAMES = 4
 # A connection is closed if the peer is unresponsive for this many seconds.
 PEER_SILENCE_S = 10
+# Seconds between the keepalives with which a node confirms the bytes that it has received from a peer.
+PEER_KEEPALIVE_S = 1
 
 # --- OrientDB's HTTP interface, `quiesce web`
 

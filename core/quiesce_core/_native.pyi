@@ -70,6 +70,7 @@ class RaftCore:
         heartbeat_tick: int,
         max_size_per_msg: int,
         max_inflight_msgs: int,
+        max_inflight_bytes: int = ...,
         pre_vote: bool = True,
         check_quorum: bool = True,
         priority: int = 0,

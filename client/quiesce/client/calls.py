@@ -434,6 +434,8 @@ class RetryState:
     cluster_id: str = ""
     # Whether the call may be retried on a new primary that has replaced that cluster.
     may_move: bool = True
+    # The time that each attempt gets in addition, to send and replicate a large request.
+    transmission_s: float = 0.0
 
     @property
     def maybe_changed(self) -> bool:
@@ -482,7 +484,7 @@ class RetryState:
         if self.idempotency is Idempotency.NOT_IDEMPOTENT:
             # The call cannot be retried after a lost response, so this attempt gets all of the remaining time.
             return remaining_s
-        limit_s = min(remaining_s, base_timeout_s * TIMEOUT_GROWTH**self.timeout_count)
+        limit_s = min(remaining_s, base_timeout_s * TIMEOUT_GROWTH**self.timeout_count + self.transmission_s)
         # If the rest would be too short for another attempt, this attempt gets all of the remaining time.
         return remaining_s if remaining_s - limit_s < base_timeout_s / 4 else limit_s
 

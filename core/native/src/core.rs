@@ -14,6 +14,7 @@ use crate::admission::{admit, is_plausible_term, Admission};
 use crate::configuration;
 use crate::convert;
 use crate::elections::{tick_without_campaign, VoteDelay};
+use crate::flow_control::{step_without_resending, FlowControl, StallDetector, RAFT_WINDOW};
 use crate::ready::{LightReady, Ready};
 use crate::status::Status;
 use crate::view::LogView;
@@ -32,6 +33,8 @@ pub struct RaftCore {
     claim: Option<(u64, u64, u64)>,
     may_campaign: bool,
     vote_delay: Option<VoteDelay>,
+    flow_control: FlowControl,
+    stall_detector: StallDetector,
 }
 
 fn to_py_error(error: raft::Error) -> PyErr {
@@ -46,7 +49,7 @@ impl RaftCore {
     /// `entries` are the encoded entries after it. See `raft::Config` for the tuning arguments.
     #[new]
     #[pyo3(signature = (*, node_id, applied, hard_state, voters, learners, base, entries, election_tick, heartbeat_tick,
-        max_size_per_msg, max_inflight_msgs, pre_vote=true, check_quorum=true, priority=0))]
+        max_size_per_msg, max_inflight_msgs, max_inflight_bytes=usize::MAX, pre_vote=true, check_quorum=true, priority=0))]
     #[allow(clippy::too_many_arguments)]
     fn new(
         node_id: u64,
@@ -60,6 +63,7 @@ impl RaftCore {
         heartbeat_tick: usize,
         max_size_per_msg: u64,
         max_inflight_msgs: usize,
+        max_inflight_bytes: usize,
         pre_vote: bool,
         check_quorum: bool,
         priority: i64,
@@ -70,7 +74,7 @@ impl RaftCore {
             heartbeat_tick,
             applied,
             max_size_per_msg,
-            max_inflight_msgs,
+            max_inflight_msgs: RAFT_WINDOW,
             check_quorum,
             pre_vote,
             read_only_option: ReadOnlyOption::Safe,
@@ -97,12 +101,15 @@ impl RaftCore {
             claim: None,
             may_campaign: true,
             vote_delay: None,
+            flow_control: FlowControl::new(max_inflight_msgs, max_inflight_bytes),
+            stall_detector: StallDetector::default(),
         })
     }
 
     /// Advances the core's clock by one tick. Returns whether `ready` probably has something to
     /// return.
     fn tick(&mut self) -> bool {
+        self.stall_detector.tick();
         if !self.may_campaign {
             tick_without_campaign(&mut self.node.raft);
             return true;
@@ -225,6 +232,7 @@ impl RaftCore {
                 "the previous Ready has not been advanced",
             ));
         }
+        self.flow_control.fill_windows(&mut self.node.raft);
         if !self.node.has_ready() {
             return Ok(None);
         }
@@ -394,8 +402,14 @@ impl RaftCore {
         self.node.store().take_snapshot_request()
     }
 
+    /// Reports that appends to a node may have been lost. A leader steps down if that keeps happening
+    /// for so many followers that it cannot commit.
     fn report_unreachable(&mut self, node_id: u64) {
         self.node.report_unreachable(node_id);
+        let raft = &mut self.node.raft;
+        if self.stall_detector.record_failure(raft, node_id) {
+            raft.become_follower(raft.term, raft::INVALID_ID);
+        }
     }
 
     fn report_snapshot(&mut self, node_id: u64, arrived: bool) {
@@ -469,7 +483,7 @@ impl RaftCore {
             }
         }
 
-        let accepted = self.node.step(message);
+        let accepted = step_without_resending(&mut self.node, message);
         let raft = &mut self.node.raft;
         raft.read_only.option = ReadOnlyOption::Safe;
 
@@ -477,6 +491,7 @@ impl RaftCore {
             // Drop the response that `step` just queued.
             raft.msgs.pop();
         }
+        self.flow_control.fill_windows(raft);
         accepted
     }
 
@@ -491,7 +506,10 @@ impl RaftCore {
         message.set_entries(entries);
         let first = raft.raft_log.last_index() + 1;
         match raft.step(message) {
-            Ok(()) => Ok(Some((first, raft.term))),
+            Ok(()) => {
+                self.flow_control.fill_windows(raft);
+                Ok(Some((first, raft.term)))
+            }
             Err(raft::Error::ProposalDropped) => Ok(None),
             Err(error) => Err(to_py_error(error)),
         }

@@ -26,6 +26,7 @@ mod delta;
 mod elections;
 mod elements;
 mod export;
+mod flow_control;
 mod graph;
 mod index_keys;
 mod index_sort;

@@ -3,8 +3,8 @@
 Start with `Consensus` (consensus.py), which proposes commands, waits for read barriers and transfers leadership.
 The work is split across three threads, so that a slow disk does not block request handling:
 
-* The **event loop** runs `Consensus` and all networking (peers.py, transport.py). It also drives state transfers
-  (checkpoint_sender.py, checkpoint_receiver.py), whose file I/O runs on worker threads.
+* The **event loop** runs `Consensus` and all networking (peers.py, peer_link.py, transport.py). It also drives state
+  transfers (checkpoint_sender.py, checkpoint_receiver.py), whose file I/O runs on worker threads.
 * The **Raft thread** runs `RaftNode` (node.py). It owns the Raft core (raft-rs), and writes the log (log.py).
 * The **applier thread** runs `Applier` (applier.py), which applies committed entries to the state machine.
 

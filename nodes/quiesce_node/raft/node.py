@@ -53,8 +53,8 @@ class PeerMessages(NamedTuple):
     sender: int
     messages: list[bytes]
     size: int
-    # The first index in the sender's log, or 0 if unknown.
-    first_log_index: int = 0
+    # The first index in the sender's log. None on the append connection, which carries no reports.
+    first_log_index: int | None = None
 
 
 class WaitingReader(NamedTuple):
@@ -71,7 +71,7 @@ RaftEvent = Proposal | PeerMessages | WaitingReader | Callable[[], None]
 class RaftEffects:
     """The work that a Raft node delegates to the event loop. These are called on the Raft thread and must not block."""
 
-    # Send messages: (node, message), in order for each node. Any message may be lost.
+    # Send messages: (node, message). Any message may be lost, and others may overtake the appends.
     send: Callable[[list[tuple[int, bytes]]], None]
     # Start a state transfer: (node, checkpoint index, snapshot message). `on_checkpoint_sent` must follow.
     send_checkpoint: Callable[[int, int, bytes], None]
@@ -132,7 +132,7 @@ class ConsensusStatus:
 
 
 # The first bytes of an encoded eraftpb.Message of type MsgAppend.
-_APPEND_MESSAGE = b"\x08\x03"
+APPEND_MESSAGE = b"\x08\x03"
 
 
 class RaftNode:
@@ -235,7 +235,8 @@ class RaftNode:
                     self._waiting_bytes += len(event.data)
                 case PeerMessages():
                     self._last_contact_ticks[event.sender] = self._ticks
-                    self._first_log_indexes[event.sender] = event.first_log_index
+                    if event.first_log_index is not None:
+                        self._first_log_indexes[event.sender] = event.first_log_index
                     self._step_peer_messages(event.sender, event.messages)
                 case WaitingReader():
                     barriers.append(self._barriers.begin_round(event.reader, self._ticks))
@@ -428,7 +429,7 @@ class RaftNode:
         accepted = []
         for message in messages:
             # Dropping is safe, because the leader retransmits.
-            if message.startswith(_APPEND_MESSAGE) and (log_is_full or not self._options.accepts_append(len(message))):
+            if message.startswith(APPEND_MESSAGE) and (log_is_full or not self._options.accepts_append(len(message))):
                 continue
             accepted.append(message)
         self.core.step(sender, accepted)

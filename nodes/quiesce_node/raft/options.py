@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from quiesce.limits import MEBIBYTE
+from quiesce.limits import MEBIBYTE, PEER_KEEPALIVE_S
 from quiesce_node.raft.disk import Disk, exit_with_error
 
 SEGMENT_BYTES = 16 * MEBIBYTE
@@ -36,8 +36,10 @@ class ConsensusOptions:
     # Maximum number and size of the commands in one log entry. A larger command gets its own entry.
     entry_commands: int = 1024
     entry_bytes: int = MEBIBYTE
-    # Maximum number and size of the unacknowledged appends to one follower. A larger entry is sent alone.
+    # Maximum number and total size of the unacknowledged appends to one follower. The last append may exceed the size.
     inflight_messages: int = 128
+    inflight_bytes: int = 8 * MEBIBYTE
+    # Maximum size of one append. A larger entry is sent alone.
     message_bytes: int = MEBIBYTE
     # Maximum number and total size of the commands that are waiting for their outcome.
     waiting_proposals: int = 16_384
@@ -114,6 +116,11 @@ class ConsensusOptions:
         """
         tick_ms = min(self.tick_ms, timeout_ms // self.election_ticks)
         return replace(self, tick_ms=tick_ms, election_ticks=timeout_ms // tick_ms)
+
+    @property
+    def peer_silence_s(self) -> float:
+        """A connection for Raft messages is opened again if the peer has not responded or read for this long."""
+        return 3 * PEER_KEEPALIVE_S + self.election_ticks * self.tick_ms / 1000
 
     def resize_log(self, hold_bytes: int) -> ConsensusOptions:
         """Return a copy with a different `hold_bytes`. A smaller value scales down segment and compaction sizes too."""

@@ -1,23 +1,21 @@
 """Communication with the other nodes (peers). Runs on the event loop.
 
 `Peers` maintains one outgoing `PeerLink` per peer, and opens and closes links as the membership changes. `PeerService`
-handles incoming calls, and queues their Raft messages for the Raft thread. Each batch of messages also carries the
-sender's clock and disk state. transport.py implements the wire protocol.
+handles incoming calls, and queues their Raft messages for the Raft thread. Each batch on a heartbeat connection
+also carries the sender's clock and disk state. transport.py implements the wire protocol.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 import structlog
 
 from quiesce import reasons
 from quiesce.addresses import to_client_address, to_internal_address
-from quiesce.errors import InvalidRequest, QuiesceError, WrongCluster, is_error
+from quiesce.errors import InvalidRequest, QuiesceError, WrongCluster
 from quiesce.internal.v1.peer_pb2 import (
     GetAcknowledgedRequest,
     GetAcknowledgedResponse,
@@ -32,11 +30,11 @@ from quiesce.internal.v1.peer_pb2 import (
     StateInstalled,
     StateOffer,
 )
-from quiesce.limits import MEBIBYTE
 from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver
 from quiesce_node.raft.node import PeerMessages, RaftThread
 from quiesce_node.raft.options import ConsensusOptions
-from quiesce_node.raft.transport import IncomingCall, PeerHandlers, call_peer, open_peer_call
+from quiesce_node.raft.peer_link import PeerLink
+from quiesce_node.raft.transport import IncomingCall, PeerHandlers, call_peer
 
 _log = structlog.get_logger(__name__)
 # The link to a removed node stays open for this long, because the queue may still contain the entry that removes it.
@@ -181,8 +179,6 @@ class Peers:
     def report_disk_state(self, disk_state: DiskState) -> None:
         """Send this state with all further messages to the peers."""
         self.disk_state = disk_state
-        for link in self._links.values():
-            link.disk_state = disk_state
 
     def report_replica(self, report: ReplicaReport) -> None:
         """Send a report to all peers, unless it equals the last one."""
@@ -287,16 +283,22 @@ class Peers:
             hello=self.hello,
             peer_id=node,
             address=address,
-            max_bytes=self._options.peer_outbox_bytes,
-            clock=self._options.clock,
-            disk_state=self.disk_state,
+            options=self._options,
+            build_batch=self._build_batch,
             on_unreachable=self._on_unreachable,
             on_refused=self._on_refused,
-            get_first_log_index=self._get_first_log_index,
         )
         self._links[node] = link
         link.send_replica_report(self.replica_report)
         link.start()
+
+    def _build_batch(self) -> RaftBatch:
+        """Return a batch without messages, which contains what this node currently reports about itself."""
+        return RaftBatch(
+            clock_ms=int(self._options.clock() * 1000),
+            first_log_index=self._get_first_log_index(),
+            **self.disk_state._asdict(),
+        )
 
     def _close_link(self, node: int) -> None:
         if (link := self._links.pop(node, None)) is not None:
@@ -382,6 +384,7 @@ class PeerService:
         self._received_bytes = 0
         self.handlers: PeerHandlers = {
             PeerHello.METHOD_SEND_MESSAGES: self._receive_messages,
+            PeerHello.METHOD_SEND_APPENDS: self._receive_appends,
             PeerHello.METHOD_OFFER_STATE: self._receive_offer,
             PeerHello.METHOD_TRANSFER_STATE: self._receive_checkpoint,
             PeerHello.METHOD_MEET: self._handle_bootstrap_request,
@@ -389,13 +392,13 @@ class PeerService:
         }
 
     async def _receive_messages(self, call: IncomingCall) -> None:
-        """Queue a peer's Raft messages for the Raft thread, until the peer closes the connection (EOFError).
+        """Queue the messages of a heartbeat connection for the Raft thread, until the peer closes it (EOFError).
 
-        The clock, disk state and store report in each batch are recorded too. While the Raft thread's inbox is full,
-        this method stops reading, which applies backpressure to the sender.
+        The clock, disk state and store report in each batch are recorded too.
         """
         caller = call.caller
-        max_bytes = self._options.peer_inbox_bytes
+        # Appends stop at half of this size, so only a Raft thread that hangs can stop the heartbeats.
+        max_bytes = 2 * self._options.peer_inbox_bytes
         sender = caller.from_node_id
         address = caller.from_address
         self._check_caller(caller)
@@ -420,16 +423,30 @@ class PeerService:
                     self._on_replica_report(sender, batch.replica)
 
                 messages = list(batch.messages)
-                size = sum(map(len, messages))
-                self._received_bytes += size
-                self._thread.inbox.put(PeerMessages(sender, messages, size, batch.first_log_index))
-                # Poll, because the limit is rarely reached: a notification from the Raft thread would cost more.
-                while self._received_bytes - self._thread.peer_bytes_dequeued > max_bytes:  # noqa: ASYNC110
-                    await asyncio.sleep(_BACKPRESSURE_POLL_S)
+                event = PeerMessages(sender, messages, sum(map(len, messages)), batch.first_log_index)
+                await self._queue_messages(event, max_bytes)
         finally:
             # The peer may have reconnected already.
             if self._peers.callers.get(sender) is caller:
                 del self._peers.callers[sender]
+
+    async def _receive_appends(self, call: IncomingCall) -> None:
+        """Queue the messages of an append connection for the Raft thread, until the peer closes it (EOFError)."""
+        self._check_caller(call.caller)
+        while True:
+            messages = list((await call.read_request(RaftBatch)).messages)
+            # The sender may have been removed since its last message.
+            self._check_caller(call.caller)
+            event = PeerMessages(call.caller.from_node_id, messages, sum(map(len, messages)))
+            await self._queue_messages(event, self._options.peer_inbox_bytes)
+
+    async def _queue_messages(self, event: PeerMessages, max_bytes: int) -> None:
+        """Put messages into the Raft thread's inbox. Wait while it exceeds `max_bytes`, which slows the sender down."""
+        self._received_bytes += event.size
+        self._thread.inbox.put(event)
+        # Poll, because the limit is rarely reached: a notification from the Raft thread would cost more.
+        while self._received_bytes - self._thread.peer_bytes_dequeued > max_bytes:  # noqa: ASYNC110
+            await asyncio.sleep(_BACKPRESSURE_POLL_S)
 
     async def _receive_offer(self, call: IncomingCall) -> ReceivedState:
         """Return the parts of the offered checkpoint that this node has already received."""
@@ -468,169 +485,3 @@ class PeerService:
         # Unknown senders are accepted: this node may not have applied their addition yet.
         if sender in self._peers.removed:
             raise reasons.node_removed(node_id=sender, cluster_id=caller.cluster_id)
-
-
-_BATCH_BYTES = MEBIBYTE
-WRITE_TIMEOUT_S = 10.0
-_MIN_BACKOFF_S = 0.1
-_MAX_BACKOFF_S = 1.0
-# A warning is logged after this long without a working connection.
-_WARN_AFTER_S = 10.0
-
-
-class PeerLink:
-    """An outgoing message queue and connection to one peer. Used only on the event loop.
-
-    Raft retransmits lost messages, so messages for an unreachable peer are dropped.
-
-    Args:
-        hello: identifies this node to the peer.
-        address: the peer's address, as listed in the membership.
-        max_bytes: the queue size limit.
-        on_unreachable: called when the connection fails or the queue overflows.
-        on_refused: called when the peer responds that this node was removed from the cluster.
-    """
-
-    def __init__(
-        self,
-        *,
-        hello: PeerHello,
-        peer_id: int,
-        address: str,
-        max_bytes: int,
-        clock: Callable[[], float],
-        disk_state: DiskState,
-        on_unreachable: Callable[[int], None],
-        on_refused: Callable[[int], None],
-        get_first_log_index: Callable[[], int] = lambda: 0,
-    ) -> None:
-        """Set up the outgoing message queue for one peer. Messages that would exceed `max_bytes` are dropped.
-
-        `on_unreachable` is called when the queue overflows or the connection fails, and `on_refused` when the peer
-        reports that this node was removed from the cluster. Both receive `peer_id`.
-        """
-        self._hello = hello
-        self._get_first_log_index = get_first_log_index
-        self.peer_id = peer_id
-        self.address = address
-        # The address that the peer reports. After each failure the link switches between the two addresses.
-        self.alternative_address = address
-        self._max_bytes = max_bytes
-        self._clock = clock
-        # What this node reports about its disk.
-        self.disk_state = disk_state
-        self._on_unreachable = on_unreachable
-        self._on_refused = on_refused
-        # Whether to send a batch even if the queue is empty.
-        self._probe_pending = False
-        self._replica_report = ReplicaReport()
-        self._is_report_pending = False
-        self._queue: deque[bytes] = deque()
-        self._queued_bytes = 0
-        self._queue_full = False
-        # Set when there is something to send, or when the connection closes.
-        self._wakeup = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
-
-    def start(self) -> None:
-        """Start sending."""
-        self._task = asyncio.create_task(self._run_send_loop(), name=f"raft-to-{self.peer_id}")
-
-    async def stop(self) -> None:
-        """Stop sending, and close the connection."""
-        if self._task is not None:
-            self._task.cancel()
-            with suppress(asyncio.CancelledError):
-                await self._task
-
-    def enqueue(self, message: bytes) -> None:
-        """Queue a message, or drop it if the queue is full."""
-        if self._queued_bytes + len(message) > self._max_bytes and self._queue:
-            if not self._queue_full:
-                self._queue_full = True
-                self._on_unreachable(self.peer_id)
-            return
-        self._queue_full = False
-        self._queued_bytes += len(message)
-        self._queue.append(message)
-        self._wakeup.set()
-
-    def send_probe(self) -> None:
-        """Send a batch even if it is empty, so that the peer can respond if this node was removed."""
-        self._probe_pending = True
-        self._wakeup.set()
-
-    def send_replica_report(self, report: ReplicaReport) -> None:
-        """Send a report now, and again on each new connection. An empty report is not sent."""
-        self._replica_report = report
-        if report.health:
-            self._is_report_pending = True
-            self.send_probe()
-
-    async def _run_send_loop(self) -> None:
-        """Keep a connection to the peer open, and send the queued messages over it. Runs until cancelled.
-
-        After a failure, drop the queue and reconnect with exponential backoff, alternating between the peer's two
-        known addresses. A long outage is logged once.
-        """
-        clock = asyncio.get_running_loop().time
-        backoff_s = _MIN_BACKOFF_S
-        last_healthy_at = clock()
-        warned = False
-        while True:
-            connected_at = None
-            try:
-                address = to_internal_address(self.address)
-                async with open_peer_call(self.peer_id, address, PeerHello.METHOD_SEND_MESSAGES, self._hello) as call:
-                    connected_at = clock()
-                    # Repeat this node's store health report, because the peer may have restarted or missed it.
-                    self.send_replica_report(self._replica_report)
-                    # A probe is an empty batch. If the connection has ended, `send` raises the reason.
-                    call.ended.add_done_callback(lambda _: self._wakeup.set())
-                    while True:
-                        while not self._queue and not self._probe_pending and not call.ended.done():
-                            self._wakeup.clear()
-                            await self._wakeup.wait()
-                        await call.send(self._dequeue_batch(), timeout_s=WRITE_TIMEOUT_S)
-                        backoff_s = _MIN_BACKOFF_S
-            except Exception as error:  # noqa: BLE001 - if this task died, the peer would be cut off forever
-                if not isinstance(error, QuiesceError):
-                    _log.exception("sending to a node failed unexpectedly", peer=self.peer_id)
-                _log.debug("peer lost", peer=self.peer_id, address=self.address, error=str(error))
-                if is_error(error, reasons.node_removed) and error.fields["node_id"] == str(self._hello.from_node_id):
-                    self._on_refused(self.peer_id)
-                # A connection that failed right away does not end an outage.
-                was_stable = connected_at is not None and clock() - connected_at > _MAX_BACKOFF_S
-                if was_stable:
-                    last_healthy_at = clock()
-                    warned = False
-                elif clock() - last_healthy_at > _WARN_AFTER_S and not warned:
-                    warned = True
-                    _log.warning("a node cannot be reached at its internal port", peer=self.peer_id, error=str(error))
-
-            # Dropping messages is safe, because Raft resends whatever the peer still needs.
-            self._queue.clear()
-            self._queued_bytes = 0
-            self._on_unreachable(self.peer_id)
-            await asyncio.sleep(backoff_s)
-            backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
-            self.address, self.alternative_address = self.alternative_address, self.address
-
-    def _dequeue_batch(self) -> RaftBatch:
-        """Build the next batch from up to _BATCH_BYTES of queued messages. A larger message is sent alone."""
-        self._probe_pending = False
-        messages: list[bytes] = []
-        size = 0
-        while self._queue and (not messages or size + len(self._queue[0]) <= _BATCH_BYTES):
-            messages.append(self._queue.popleft())
-            size += len(messages[-1])
-        self._queued_bytes -= size
-        report = self._replica_report if self._is_report_pending else None
-        self._is_report_pending = False
-        return RaftBatch(
-            replica=report,
-            messages=messages,
-            clock_ms=int(self._clock() * 1000),
-            first_log_index=self._get_first_log_index(),
-            **self.disk_state._asdict(),
-        )

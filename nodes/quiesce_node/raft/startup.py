@@ -111,6 +111,7 @@ def recover_raft_state(
         heartbeat_tick=options.heartbeat_ticks,
         max_size_per_msg=options.message_bytes,
         max_inflight_msgs=options.inflight_messages,
+        max_inflight_bytes=options.inflight_bytes,
         priority=priority,
     )
 

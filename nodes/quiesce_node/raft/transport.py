@@ -24,14 +24,14 @@ from google.protobuf.message import DecodeError, Message
 from quiesce import reasons
 from quiesce.addresses import is_same_or_successor, join_address, split_address
 from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, ServerOverloaded, Unavailable
-from quiesce.internal.v1.peer_pb2 import Failure, PeerHello
+from quiesce.internal.v1.peer_pb2 import Failure, PeerHello, PeerKeepalive
 from quiesce.limits import (
     MEBIBYTE,
     MESSAGE_BYTES,
     PEER_CONNECTIONS,
-    PEER_FRAME_S,
     PEER_HELLO_BYTES,
     PEER_HELLO_S,
+    PEER_KEEPALIVE_S,
     PEER_LARGE_FRAMES,
     PEER_SILENCE_S,
 )
@@ -49,7 +49,7 @@ from quiesce_core.server.tls import (
 
 _log = structlog.get_logger(__name__)
 # The first bytes on every connection. The last byte is the protocol version.
-MAGIC = b"quiesce\x02"
+MAGIC = b"quiesce\x03"
 # The common name of a certificate that `quiesce certs issue` creates for a node.
 _NODE_NAME = re.compile(r"node-(\d{1,19})")
 # The frame header: payload size and frame kind.
@@ -73,7 +73,7 @@ class FrameKind(IntEnum):
     REQUEST = 1
     RESPONSE = 2
     FAILURE = 3
-    # An empty frame, which shows that the server is alive but has no response yet.
+    # The server is alive, and has no response yet. The frame confirms how much the server has read.
     KEEPALIVE = 4
 
 
@@ -89,6 +89,8 @@ class FrameReader:
     def __init__(self, stream: asyncio.StreamReader) -> None:
         self._stream = stream
         self._buffer = bytearray()
+        # The number of bytes that were read from the stream.
+        self.received_bytes = 0
 
     async def read_frame(
         self, max_bytes: int = MESSAGE_BYTES, large_frame_slots: asyncio.Semaphore | None = None
@@ -99,14 +101,11 @@ class FrameReader:
 
         Raises:
             EOFError, OSError: the connection was closed.
-            TimeoutError: the header arrived, but the payload did not follow in time.
+            TimeoutError: the header arrived, but then the payload stopped arriving.
             InvalidRequest: the payload is larger than `max_bytes`.
         """
-        if not self._buffer:
-            # Fast path: the whole frame nearly always arrives in a single read.
-            self._buffer += await self._stream.read(_READ_BYTES)
-        if len(self._buffer) < _HEADER.size:
-            await self._fill_buffer(_HEADER.size)
+        while len(self._buffer) < _HEADER.size:
+            await self._read_more()
         size, kind = _HEADER.unpack_from(self._buffer)
         if size > max_bytes:
             raise InvalidRequest(
@@ -116,18 +115,20 @@ class FrameReader:
         end = _HEADER.size + size
         if len(self._buffer) < end:
             slots = large_frame_slots if size > _LARGE_FRAME_BYTES else None
-            async with nullcontext() if slots is None else slots, asyncio.timeout(PEER_FRAME_S):
-                await self._fill_buffer(end)
+            async with nullcontext() if slots is None else slots:
+                while len(self._buffer) < end:
+                    # Only silence is limited, because a large frame may take any time on a slow link.
+                    async with asyncio.timeout(PEER_SILENCE_S):
+                        await self._read_more()
         payload = bytes(self._buffer[_HEADER.size : end])
         del self._buffer[:end]
         return kind, payload
 
-    async def _fill_buffer(self, min_bytes: int) -> None:
-        """Wait until `min_bytes` bytes of the current frame have arrived."""
-        while len(self._buffer) < min_bytes:
-            if not (data := await self._stream.read(_READ_BYTES)):
-                raise EOFError("the connection was closed")
-            self._buffer += data
+    async def _read_more(self) -> None:
+        if not (data := await self._stream.read(_READ_BYTES)):
+            raise EOFError("the connection was closed")
+        self.received_bytes += len(data)
+        self._buffer += data
 
 
 # --- the caller
@@ -135,7 +136,7 @@ class FrameReader:
 
 @asynccontextmanager
 async def open_peer_call(
-    peer_id: int, address: str, method: PeerHello.Method.ValueType, caller: PeerHello
+    peer_id: int, address: str, method: PeerHello.Method.ValueType, caller: PeerHello, *, silence_s: float | None = None
 ) -> AsyncIterator[PeerCall]:
     """Connect to a peer, send the hello message, and yield the call. The connection is closed on exit.
 
@@ -144,6 +145,7 @@ async def open_peer_call(
         address: the peer's host and internal port.
         method: selects the handler on the peer.
         caller: identifies this node. Its `method` and `to_node_id` fields are ignored.
+        silence_s: the call fails if the peer sends no keepalive for this long. The default is `PEER_SILENCE_S`.
 
     Raises:
         Unavailable: the connection could not be established.
@@ -166,9 +168,7 @@ async def open_peer_call(
     hello.CopyFrom(caller)
     hello.method = method
     hello.to_node_id = peer_id
-    if not writer.is_closing():
-        writer.write(MAGIC + encode_frame(FrameKind.REQUEST, hello))
-    call = PeerCall(address, reader, writer)
+    call = PeerCall(address, reader, writer, hello, silence_s or PEER_SILENCE_S)
     try:
         yield call
     finally:
@@ -201,17 +201,40 @@ async def call_peer(
 class PeerCall:
     """An outgoing call. The `ended` task completes with either the encoded response or the error."""
 
-    def __init__(self, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(
+        self,
+        address: str,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        hello: PeerHello,
+        silence_s: float,
+    ) -> None:
+        """Start the call by sending `hello`."""
         self._address = address
         self._frames = FrameReader(reader)
         self._writer = writer
+        self._silence_s = silence_s
+        hello_frame = encode_frame(FrameKind.REQUEST, hello)
+        if not writer.is_closing():
+            writer.write(MAGIC + hello_frame)
+        self._sent_bytes = len(hello_frame)
+        # The state at the latest keepalive, and the event loop time of the latest one that showed progress.
+        self._confirmed_bytes = 0
+        self._had_unconfirmed_bytes = False
+        self._progress_at = 0.0
+        self._stall_timeout_s = silence_s
         self.ended = asyncio.create_task(self._read_response())
+        # This also wakes a `send` that is waiting.
+        self.ended.add_done_callback(lambda _: writer.transport.abort())
 
     async def send(self, request: Message, *, timeout_s: float) -> None:
         """Send a request, waiting if the peer is not reading fast enough.
 
+        The call fails, now or later, if the peer reads nothing for `timeout_s` while sent bytes are waiting. The whole
+        request may take longer.
+
         Raises:
-            QuiesceError: the call failed, or the send buffer did not drain within `timeout_s`.
+            QuiesceError: the call failed.
         """
         if self._writer.is_closing():
             # uvloop would raise RuntimeError on a write. Wait for the actual error, which arrives soon.
@@ -219,19 +242,20 @@ class PeerCall:
         if self.ended.done():
             raise self._get_failure()
 
-        self._writer.write(encode_frame(FrameKind.REQUEST, request))
+        frame = encode_frame(FrameKind.REQUEST, request)
+        self._stall_timeout_s = timeout_s
+        self._sent_bytes += len(frame)
+        self._writer.write(frame)
         if not self._writer.transport.get_write_buffer_size():
-            # The kernel nearly always accepts the whole frame. Skip the timeout, which adds 10% to a message's cost.
+            # The kernel nearly always accepts the whole frame.
             return
         try:
-            async with asyncio.timeout(timeout_s):
-                await self._writer.drain()
-        except TimeoutError:
-            raise self._build_unavailable_error("the node stopped reading from the connection", timeout_s) from None
+            await self._writer.drain()
         except OSError:
             # The peer may have sent an error before it closed the connection.
             await asyncio.wait([self.ended])
-            raise self._get_failure() from None
+        if self.ended.done() and isinstance(failure := self.ended.result(), QuiesceError):
+            raise failure
 
     async def receive_response(self, response_type: type[M], *, timeout_s: float) -> M:
         """Wait for the response. Raises the peer's error, Unavailable or DeadlineExceeded."""
@@ -254,15 +278,18 @@ class PeerCall:
         try:
             while True:
                 # The peer sends regular keepalives, so silence means that it is hung or unreachable.
-                async with asyncio.timeout(PEER_SILENCE_S):
+                async with asyncio.timeout(self._silence_s):
                     kind, payload = await self._frames.read_frame()
                 if kind == FrameKind.RESPONSE:
                     return payload
                 if kind == FrameKind.FAILURE:
                     failure = Failure.FromString(payload)
                     return reasons.build_error_from_reason(failure.reason, dict(failure.fields))
+                if self._is_stalled(PeerKeepalive.FromString(payload).received_bytes):
+                    detail = "the node stopped reading from the connection, or the network drops the data"
+                    return self._build_unavailable_error(detail, self._stall_timeout_s)
         except TimeoutError:
-            return self._build_unavailable_error("the node is hung or unreachable", PEER_SILENCE_S)
+            return self._build_unavailable_error("the node is hung or unreachable", self._silence_s)
         except ssl.SSLError as error:
             return self._build_unavailable_error(_describe_connection_error(error), 0)
         except (EOFError, OSError):
@@ -273,6 +300,18 @@ class PeerCall:
             )
         except (InvalidRequest, DecodeError):
             return self._build_unavailable_error("the server is not a Quiesce node of this version", 0)
+
+    def _is_stalled(self, confirmed_bytes: int) -> bool:
+        """Record a keepalive. Return whether sent bytes are waiting, and the peer has read none for too long.
+
+        A full send buffer is no reliable sign of that, because the kernel and proxies can buffer megabytes.
+        """
+        now = asyncio.get_running_loop().time()
+        if confirmed_bytes > self._confirmed_bytes or not self._had_unconfirmed_bytes:
+            self._progress_at = now
+        self._confirmed_bytes = confirmed_bytes
+        self._had_unconfirmed_bytes = confirmed_bytes < self._sent_bytes
+        return now - self._progress_at > self._stall_timeout_s
 
     def _build_unavailable_error(self, detail: str, seconds: float) -> Unavailable:
         return Unavailable(addresses=self._address, seconds=f"{seconds:g}", detail=detail)
@@ -385,8 +424,9 @@ class IncomingCall:
         return join_address(*self._writer.get_extra_info("sockname")[:2])
 
     def send_keepalive(self) -> None:
-        """Tell the caller that this node is alive."""
-        self._write_if_open(encode_frame(FrameKind.KEEPALIVE))
+        """Tell the caller that this node is alive, and how much it has read."""
+        keepalive = PeerKeepalive(received_bytes=self._frames.received_bytes)
+        self._write_if_open(encode_frame(FrameKind.KEEPALIVE, keepalive))
 
     def _write_if_open(self, data: bytes) -> None:
         if not self._writer.is_closing():
@@ -527,7 +567,7 @@ class PeerServer:
 
     async def _send_keepalives(self) -> None:
         while True:
-            await asyncio.sleep(PEER_SILENCE_S / 3)
+            await asyncio.sleep(PEER_KEEPALIVE_S)
             for call in self._calls:
                 call.send_keepalive()
 

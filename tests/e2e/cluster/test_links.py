@@ -6,13 +6,79 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cluster import STABLE_LEADER
 from dev.harness.links import LinkedCluster
 from dev.harness.waiting import until
-from tests.support.e2e.people import make_database
+from quiesce import Client, create
+from quiesce.limits import BATCH_BYTES, MEBIBYTE
+from quiesce.records import encode_document
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = pytest.mark.timeout(600)
+RECORD_BYTES = 64 << 10
+# Leaves space for the name of the class, which the client adds.
+BODY = encode_document({"text": "x" * (RECORD_BYTES - 64)})
 
 
+def create_pages(client: Client) -> None:
+    client.create_database("pages")
+    client.database("pages").create_class("Page")
+
+
+def write_pages(client: Client, size: int) -> None:
+    """Write `size` bytes in one transaction, which becomes one log entry."""
+    client.database("pages").write([create(BODY, class_name="Page")] * (size // RECORD_BYTES))
+
+
+def wait_until_replicated(cluster: LinkedCluster, client: Client) -> None:
+    index = client.admin.status(cluster.members[cluster.leader()]).proto.commit_index
+    for address in cluster.members.values():
+        until(lambda: client.admin.status(address).proto.applied_index >= index, 60, address)  # noqa: B023
+
+
+def list_terms(cluster: LinkedCluster, client: Client) -> list[int]:
+    return [client.admin.status(address).proto.term for address in cluster.members.values()]
+
+
+@pytest.mark.promise("P13", fault="a write needs longer than an election timeout to reach the followers")
+@pytest.mark.parametrize(
+    ("node_options", "megabits_per_s", "write_bytes", "write_count"),
+    [
+        # The write needs 9 s, so it outlasts even the election timeout that a busy machine needs.
+        pytest.param(STABLE_LEADER, 1.8, MEBIBYTE, 1, id="sample", marks=pytest.mark.extended),
+        pytest.param({}, 50, BATCH_BYTES, 10, id="largest", marks=pytest.mark.long),
+    ],
+)
+def test_large_writes_on_slow_links_cause_no_election(
+    tmp_path: Path, node_options: dict[str, str], megabits_per_s: float, write_bytes: int, write_count: int
+) -> None:
+    with LinkedCluster(tmp_path, node_options=node_options) as cluster, cluster.client(timeout_s=60) as client:
+        create_pages(client)
+        terms = list_terms(cluster, client)
+        cluster.links.limit(*cluster.nodes, megabits_per_s=megabits_per_s)
+
+        for _ in range(write_count):
+            write_pages(client, write_bytes)
+
+        wait_until_replicated(cluster, client)
+        assert list_terms(cluster, client) == terms
+        for follower in cluster.followers():
+            assert cluster.links.count_received_bytes(follower) < 1.2 * write_count * write_bytes, "it was sent twice"
+
+
+@pytest.mark.long
+def test_leader_whose_entries_reach_no_follower_is_replaced_and_catches_up(tmp_path: Path) -> None:
+    with LinkedCluster(tmp_path) as cluster, cluster.client(timeout_s=300) as client:
+        create_pages(client)
+        old_leader = cluster.leader()
+        cluster.links.drop_large_packets([old_leader], cluster.followers())
+
+        write_pages(client, MEBIBYTE)
+
+        assert cluster.leader() != old_leader
+        wait_until_replicated(cluster, client)
+
+
+@pytest.mark.long
 def test_leader_that_cannot_send_is_replaced_and_returns(tmp_path: Path) -> None:
     with LinkedCluster(tmp_path) as cluster, cluster.client() as client:
         old_leader = cluster.leader()
@@ -22,6 +88,6 @@ def test_leader_that_cannot_send_is_replaced_and_returns(tmp_path: Path) -> None
 
         address = cluster.members[followers[0]]
         until(lambda: client.admin.status(address).proto.leader_id in followers, 30, "a follower is elected")
-        make_database(client, 10)
+        create_pages(client)
         cluster.links.heal()
-        cluster.wait_until_serving()
+        wait_until_replicated(cluster, client)

@@ -15,6 +15,7 @@ from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce_node.raft.applier import Outcomes
 from quiesce_node.raft.membership import parse_membership_change
 from quiesce_node.raft.node import PeerMessages, Proposal, WaitingReader
+from quiesce_node.raft.peer_link import needs_append_connection
 from quiesce_node.store import StoreView
 from tests.robustness.simulation.messages import read_message
 from tests.robustness.simulation.violation import require
@@ -48,7 +49,8 @@ class NodeEffects:
     # --- messages to peers
 
     def send(self, messages: list[tuple[int, bytes]]) -> None:
-        groups: dict[int, list[bytes]] = {}
+        # By receiver, and by whether the messages use the append connection.
+        groups: dict[tuple[int, bool], list[bytes]] = {}
         node = self._node
         world = self._world
         for to, message in messages:
@@ -56,10 +58,10 @@ class NodeEffects:
             world.invariants.check_sent(node, read)
             if world.trace.on:
                 world.trace(node.id, f"-> {to} {read}")
-            groups.setdefault(to, []).append(message)
+            groups.setdefault((to, needs_append_connection(message)), []).append(message)
         left_at = world.scheduler.now + node.disk.elapsed
         clock_ms = node.clock.wall_ms()
-        for to, group in groups.items():
+        for (to, is_append), group in groups.items():
             life = node.life
 
             def lost(to: int = to, life: int = life) -> None:
@@ -71,13 +73,13 @@ class NodeEffects:
                 continue
             peer = world.nodes[to]
 
-            def arrive(peer: SimulatedNode = peer, group: list[bytes] = group) -> None:
+            def arrive(peer: SimulatedNode = peer, group: list[bytes] = group, is_append: bool = is_append) -> None:
                 if peer.up:
-                    peer.effects.receive_messages(node.id, group, clock_ms)
+                    peer.effects.receive_messages(node.id, group, clock_ms, is_append=is_append)
 
-            world.network.send(node.id, to, left_at, arrive, lost)
+            world.network.send(node.id, to, left_at, arrive, lost, is_append=is_append)
 
-    def receive_messages(self, sender: int, group: list[bytes], clock_ms: int) -> None:
+    def receive_messages(self, sender: int, group: list[bytes], clock_ms: int, *, is_append: bool = False) -> None:
         """Receive messages from a peer. If the peer was removed from the cluster, refuse them."""
         node = self._node
         world = self._world
@@ -92,6 +94,8 @@ class NodeEffects:
                 lambda: world.nodes[sender].peers.record_refusal(node.id),
                 _nothing,
             )
+        elif is_append:
+            node.post(PeerMessages(sender, group, sum(map(len, group))))
         elif group:
             peer = world.nodes[sender]
             first_log_index = peer.replica.status.first_index if peer.up else 0

@@ -22,8 +22,9 @@ class Network:
         # Links (from, to) that lose all messages.
         self.cut: set[tuple[int, int]] = set()
         self.healed = False
-        # Arrival time of the last message of each link. The next message arrives later, unless it is reordered.
-        self._arrivals: dict[tuple[int, int], int] = {}
+        # Arrival time of the last message on each connection: (from, to, whether it is the append connection). The next
+        # message on that connection arrives later, unless it is reordered.
+        self._arrivals: dict[tuple[int, int, bool], int] = {}
 
     def latency(self) -> int:
         """Return the random latency of one message."""
@@ -37,7 +38,16 @@ class Network:
             delay *= _LATE
         return delay
 
-    def send(self, sender: int, to: int, left_at: int, arrive: Callable[[], None], lost: Callable[[], None]) -> None:
+    def send(
+        self,
+        sender: int,
+        to: int,
+        left_at: int,
+        arrive: Callable[[], None],
+        lost: Callable[[], None],
+        *,
+        is_append: bool = False,
+    ) -> None:
         """Call `arrive` once, twice or never. If the message is lost, `lost` may be called to inform the sender."""
         rng = self._rng
         faults = self._plan.faults
@@ -51,9 +61,12 @@ class Network:
             copies = 2 if rng.random() < faults.duplicate else 1
         for _ in range(copies):
             at = left_at + self.latency()
+            if is_append and not self.healed and rng.random() < faults.late / 5:
+                # A large entry holds up the appends behind it, while heartbeats and votes overtake them.
+                at += rng.randint(1, 3 * self._plan.election_ticks) * self._plan.tick_us
             if self.healed or rng.random() >= faults.reorder:
-                at = max(at, self._arrivals.get((sender, to), 0))
-                self._arrivals[sender, to] = at
+                at = max(at, self._arrivals.get((sender, to, is_append), 0))
+                self._arrivals[sender, to, is_append] = at
             self._scheduler.at(at, lambda: self._arrive(sender, to, arrive))
 
     def _arrive(self, sender: int, to: int, arrive: Callable[[], None]) -> None:

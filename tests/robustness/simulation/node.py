@@ -61,6 +61,7 @@ class SimulatedNode:
             entry_bytes=plan.entry_bytes,
             message_bytes=plan.message_bytes,
             inflight_messages=plan.inflight,
+            inflight_bytes=4 * plan.message_bytes,
             apply_bytes=plan.apply_bytes,
             memory_bytes=plan.memory_bytes,
             segment_bytes=plan.segment_bytes,

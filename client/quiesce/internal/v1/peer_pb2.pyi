@@ -47,7 +47,9 @@ class PeerHello(_message.Message):
         DESCRIPTOR: _descriptor.EnumDescriptor
         METHOD_UNSPECIFIED: PeerHello._Method.ValueType  # 0
         METHOD_SEND_MESSAGES: PeerHello._Method.ValueType  # 1
-        """Sends Raft messages in order, until the caller closes the connection: RaftBatch*. There is no response."""
+        """The heartbeat connection. Sends Raft messages other than appends, and the caller's reports about itself, until
+        the caller closes the connection: RaftBatch*. There is no response.
+        """
         METHOD_OFFER_STATE: PeerHello._Method.ValueType  # 2
         """Offers a checkpoint to a follower, and returns which parts of it the follower already has: StateOffer,
         ReceivedState.
@@ -66,11 +68,17 @@ class PeerHello(_message.Message):
         GetAcknowledgedResponse. A node calls this when a message implies that its log should be longer than it is. It
         uses the leader's address from the membership.
         """
+        METHOD_SEND_APPENDS: PeerHello._Method.ValueType  # 330
+        """The append connection. Like METHOD_SEND_MESSAGES, but for appends and other messages with log entries. Its
+        batches contain only `messages`.
+        """
 
     class Method(_Method, metaclass=_MethodEnumTypeWrapper): ...
     METHOD_UNSPECIFIED: PeerHello.Method.ValueType  # 0
     METHOD_SEND_MESSAGES: PeerHello.Method.ValueType  # 1
-    """Sends Raft messages in order, until the caller closes the connection: RaftBatch*. There is no response."""
+    """The heartbeat connection. Sends Raft messages other than appends, and the caller's reports about itself, until
+    the caller closes the connection: RaftBatch*. There is no response.
+    """
     METHOD_OFFER_STATE: PeerHello.Method.ValueType  # 2
     """Offers a checkpoint to a follower, and returns which parts of it the follower already has: StateOffer,
     ReceivedState.
@@ -88,6 +96,10 @@ class PeerHello(_message.Message):
     """Returns the last log entry that the caller acknowledged to this leader: GetAcknowledgedRequest,
     GetAcknowledgedResponse. A node calls this when a message implies that its log should be longer than it is. It
     uses the leader's address from the membership.
+    """
+    METHOD_SEND_APPENDS: PeerHello.Method.ValueType  # 330
+    """The append connection. Like METHOD_SEND_MESSAGES, but for appends and other messages with log entries. Its
+    batches contain only `messages`.
     """
 
     METHOD_FIELD_NUMBER: _builtins.int
@@ -123,6 +135,28 @@ class PeerHello(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PeerHello: _TypeAlias = PeerHello  # noqa: Y015
+
+@_typing.final
+class PeerKeepalive(_message.Message):
+    """The payload of a keepalive frame."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECEIVED_BYTES_FIELD_NUMBER: _builtins.int
+    received_bytes: _builtins.int
+    """How many bytes of frames the node has read from this connection, including those of an incomplete frame."""
+    def __init__(
+        self,
+        *,
+        received_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["received_bytes", b"received_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PeerKeepalive: _TypeAlias = PeerKeepalive  # noqa: Y015
 
 @_typing.final
 class RaftBatch(_message.Message):

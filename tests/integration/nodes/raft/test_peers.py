@@ -1,4 +1,7 @@
 import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -8,55 +11,89 @@ import pytest
 from dev.harness.waiting import async_until
 from quiesce.addresses import to_internal_address
 from quiesce.internal.v1.peer_pb2 import PeerHello, RaftBatch
-from quiesce_node.raft.peers import DiskState, PeerClocks, PeerLink
+from quiesce_node.raft.node import APPEND_MESSAGE
+from quiesce_node.raft.options import ConsensusOptions
+from quiesce_node.raft.peer_link import PeerLink
+from quiesce_node.raft.peers import PeerClocks
 from quiesce_node.raft.transport import IncomingCall, PeerServer
 from tests.support.nodes.raft_group import RaftGroup, RaftMember, free_address
 
+APPEND = APPEND_MESSAGE + bytes(100)
+HEARTBEAT = b"\x08\x08"
 
-class StalledPeer:
-    """Never reads the first stream, but reads all later streams."""
 
-    def __init__(self) -> None:
-        self.streams = 0
-        self.heard = asyncio.Event()
+class ScriptedPeer:
+    """Node 2. It reads nothing from its first `stalled_connections` append connections."""
+
+    def __init__(self, stalled_connections: int) -> None:
+        self._stalled_connections = stalled_connections
+        self.connections: Counter[int] = Counter()
+        self.messages: list[bytes] = []
+        # One item for each time that the link has reported lost appends.
+        self.losses: list[int] = []
 
     async def receive_messages(self, call: IncomingCall) -> None:
-        self.streams += 1
-        if self.streams == 1:
+        method = call.caller.method
+        self.connections[method] += 1
+        if method == PeerHello.METHOD_SEND_APPENDS and self.connections[method] <= self._stalled_connections:
             await asyncio.Event().wait()
-        async for _ in call.read_requests(RaftBatch):
-            self.heard.set()
+        async for batch in call.read_requests(RaftBatch):
+            self.messages += batch.messages
 
 
-async def test_link_reconnects_to_stalled_peer(monkeypatch):
-    monkeypatch.setattr("quiesce_node.raft.peers.WRITE_TIMEOUT_S", 0.3)
-    peer = StalledPeer()
-    lost = []
-    address = free_address(2)
-    server = PeerServer(2, to_internal_address(address))
-    await server.start()
-    server.set_handlers({PeerHello.METHOD_SEND_MESSAGES: peer.receive_messages})
-    sender = PeerLink(
+def create_link(address: str, on_unreachable: Callable[[int], None] = lambda _: None) -> PeerLink:
+    return PeerLink(
         hello=PeerHello(cluster_id="c", from_node_id=1),
         peer_id=2,
         address=address,
-        max_bytes=1 << 24,
-        clock=lambda: 0.0,
-        disk_state=DiskState(),
-        on_unreachable=lost.append,
+        options=ConsensusOptions(),
+        build_batch=RaftBatch,
+        on_unreachable=on_unreachable,
         on_refused=lambda _: None,
     )
-    sender.start()
 
-    def send_and_check() -> bool:
-        sender.enqueue(bytes(1 << 20))
-        return peer.heard.is_set()
 
-    await async_until(send_and_check, every_s=0.05)
-    assert peer.streams >= 2
-    assert lost
-    await sender.stop()
-    await server.stop()
+@asynccontextmanager
+async def link_to(peer: ScriptedPeer) -> AsyncIterator[PeerLink]:
+    address = free_address(2)
+    server = PeerServer(2, to_internal_address(address))
+    await server.start()
+    methods = (PeerHello.METHOD_SEND_MESSAGES, PeerHello.METHOD_SEND_APPENDS)
+    server.set_handlers(dict.fromkeys(methods, peer.receive_messages))
+    link = create_link(address, peer.losses.append)
+    link.start()
+    try:
+        yield link
+    finally:
+        await link.stop()
+        await server.stop()
+
+
+async def test_heartbeat_overtakes_appends_that_the_peer_does_not_read() -> None:
+    peer = ScriptedPeer(stalled_connections=1)
+    async with link_to(peer) as link:
+        link.enqueue(APPEND + bytes(16 << 20))
+        link.enqueue(HEARTBEAT)
+
+        await async_until(lambda: peer.messages)
+
+        assert peer.messages == [HEARTBEAT]
+        assert not peer.losses
+
+
+@pytest.mark.parametrize("padding_bytes", [0, 16 << 20], ids=["fits into the socket buffers", "blocks the sender"])
+async def test_stalled_append_connection_is_opened_again(monkeypatch: pytest.MonkeyPatch, padding_bytes: int) -> None:
+    monkeypatch.setattr("quiesce_node.raft.transport.PEER_KEEPALIVE_S", 0.05)
+    monkeypatch.setattr("quiesce_node.raft.options.PEER_KEEPALIVE_S", 0.05)
+    peer = ScriptedPeer(stalled_connections=1)
+    async with link_to(peer) as link:
+        await async_until(lambda: peer.connections[PeerHello.METHOD_SEND_APPENDS])
+        link.enqueue(APPEND + bytes(padding_bytes))
+
+        await async_until(lambda: peer.losses and peer.connections[PeerHello.METHOD_SEND_APPENDS] > 1)
+        link.enqueue(APPEND)
+
+        await async_until(lambda: peer.messages == [APPEND])
 
 
 async def test_link_leaves_an_address_at_which_another_node_answers() -> None:
@@ -71,16 +108,7 @@ async def test_link_leaves_an_address_at_which_another_node_answers() -> None:
     for node_id, server in zip(addresses, servers, strict=True):
         await server.start()
         server.set_handlers({PeerHello.METHOD_SEND_MESSAGES: partial(record_call, node_id)})
-    link = PeerLink(
-        hello=PeerHello(cluster_id="c", from_node_id=1),
-        peer_id=2,
-        address=addresses[3],
-        max_bytes=1 << 24,
-        clock=lambda: 0.0,
-        disk_state=DiskState(),
-        on_unreachable=lambda _: None,
-        on_refused=lambda _: None,
-    )
+    link = create_link(addresses[3])
     link.alternative_address = addresses[2]
     link.start()
     assert await received_by.get() == 2

@@ -258,7 +258,7 @@ async def test_a_message_that_is_too_large_or_too_slow_ends_its_call(
     assert InvalidRequest.reason.encode() in payload
     writer.close()
 
-    monkeypatch.setattr(transport, "PEER_FRAME_S", 0.3)
+    monkeypatch.setattr(transport, "PEER_SILENCE_S", 0.3)
     reader, writer = await connect(server)
     writer.write(GREETING + encode_frame(FrameKind.REQUEST, MeetRequest(initial_member_ids=[1, 2]))[:-1])
     assert await reader.read() == b""

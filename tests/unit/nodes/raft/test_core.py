@@ -15,6 +15,7 @@ def core(node_id: int, *, voters: Iterable[int] = (1, 2, 3), base: tuple[int, in
     return RaftCore(
         node_id=node_id, applied=base[0], hard_state=(max(term, base[1]), 0, base[0]), voters=list(voters), learners=[],
         base=base, entries=[], election_tick=10, heartbeat_tick=1, max_size_per_msg=1 << 20, max_inflight_msgs=16,
+        max_inflight_bytes=4 << 20,
     )  # fmt: skip
 
 
