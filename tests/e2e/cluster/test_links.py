@@ -15,8 +15,8 @@ from quiesce.records import encode_document
 
 pytestmark = pytest.mark.timeout(600)
 RECORD_BYTES = 64 << 10
-# Leaves space for the name of the class, which the client adds.
-BODY = encode_document({"text": "x" * (RECORD_BYTES - 64)})
+# The JSON syntax and the field names take the rest of the record.
+BODY = encode_document({"@class": "Page", "text": "x" * (RECORD_BYTES - 64)})
 
 
 def create_pages(client: Client) -> None:
