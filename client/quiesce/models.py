@@ -869,7 +869,8 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
             and `protection`.
         change_log: ``ChangeLogStatus | None``.
         scrub: ``ScrubStatus | None``. Unset if the node has no data.
-        state_transfers: ``list[StateTransferStatus]``. Reported only by the leader.
+        state_transfers: ``list[StateTransferStatus]``. The running state transfers of the cluster, as far as this node
+            knows.
         replication: ``Replication | None``.
         repair: ``RepairStatus | None``.
     """
@@ -2030,18 +2031,38 @@ class StateChange(Model[node_pb2.StateChange], message=node_pb2.StateChange):
 
 
 class StateTransferStatus(Model[node_pb2.StateTransferStatus], message=node_pb2.StateTransferStatus):
-    """A state transfer, in which the leader sends its store to a node that is new or far behind.
+    """A state transfer, in which a node sends its store to a node that is new, far behind, or being repaired.
 
     Attributes:
         node_id: ``int``. The receiver.
-        write_limit: ``int``. The rate in bytes per second to which the leader throttles writes so that this transfer
-            can finish, or 0 for no limit.
-        obstacle: ``str``. What is preventing the transfer from finishing, if anything.
+        obstacle: ``str``. What may prevent the transfer from finishing, other than a lack of disk space.
+        sender_id: ``int``. The node that started the transfer as the leader. It finishes the transfer even if it loses
+            leadership.
+        checkpoint_id: ``str``. The id of the checkpoint. Empty until the receiver has accepted one.
+        checkpoint_index: ``int``. The last log entry that the checkpoint contains.
+        total_bytes: ``int``. The size of the checkpoint.
+        received_bytes: ``int``. How much of the checkpoint has arrived.
+        bytes_per_second: ``int``. The average rate over about ten seconds.
+        needed_free_bytes: ``int``. If the checkpoint does not fit on the receiver's disk: the free space that it needs,
+            including the reserve.
+        free_bytes: ``int``. If the checkpoint does not fit on the receiver's disk: the free space that it has.
+        installing: ``bool``. The receiver has all files, and is verifying their records or installing them.
+        installed: ``bool``. Only between nodes: the receiver has installed the checkpoint, and is waiting for the
+            entries that follow it.
     """
 
     node_id: int
-    write_limit: int
     obstacle: str
+    sender_id: int
+    checkpoint_id: str
+    checkpoint_index: int
+    total_bytes: int
+    received_bytes: int
+    bytes_per_second: int
+    needed_free_bytes: int
+    free_bytes: int
+    installing: bool
+    installed: bool
 
 
 class StatementSummary(Model[history_pb2.StatementSummary], message=history_pb2.StatementSummary):

@@ -1,7 +1,6 @@
 """Renders the command, settings, gRPC and metrics references from the code, for generate_docs.py to write."""
 
 import inspect
-import math
 import re
 import tempfile
 import textwrap
@@ -169,7 +168,7 @@ def render_metrics() -> str:
         "Coordinator": build_metrics(HealthState(now_ms=0), (), 0, leads=True),
         "Node": [
             *build_node_metrics(NodeStatus(role=NODE_ROLE_LEADER)),
-            *ProposalPacer({}, lambda: math.inf).build_metrics(),
+            *ProposalPacer({}).build_metrics(),
             *build_timing_metrics(OperationTimer(), OperationTimer()),
         ],
         "Both": [*build_request_metrics(RequestCounts()), *build_admission_metrics(()), build_certificate_metric(0)],

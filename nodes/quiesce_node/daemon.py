@@ -108,7 +108,7 @@ from quiesce_node.repair.monitor import ReplicaMonitor
 from quiesce_node.repair.repairing_node import RepairingNode
 from quiesce_node.restore_mode import needs_restore, serve_until_restored
 from quiesce_node.scrub.progress import DAMAGED_FILE
-from quiesce_node.scrub.scheduler import Scrubber
+from quiesce_node.scrub.scheduler import Scrubber, verify_checkpoint_records
 from quiesce_node.serving.calls import CLIENT_SERVICES, NODE, RECORDS, ClientCalls
 from quiesce_node.serving.control import ServingControl
 from quiesce_node.serving.gate import GateState, ServingGate
@@ -476,7 +476,12 @@ class RunningNode:
             directory=self._data.raft,
             state=self._state,
             on_removed=self._on_removed,
-            options=replace(options, on_fatal=partial(self._on_fatal, options.on_fatal)),
+            options=replace(
+                options,
+                on_fatal=partial(self._on_fatal, options.on_fatal),
+                verify_records=partial(verify_checkpoint_records, identity.node_id),
+                on_damage_found=lambda: self._scrubber.record_damage(),  # noqa: PLW0108 - it is created later
+            ),
         )
 
     def _create_workers(self) -> None:

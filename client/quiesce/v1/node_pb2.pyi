@@ -248,7 +248,7 @@ class NodeStatus(_message.Message):
 
     @_builtins.property
     def state_transfers(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateTransferStatus]:
-        """Reported only by the leader."""
+        """The running state transfers of the cluster, as far as this node knows."""
 
     @_builtins.property
     def replication(self) -> _changes_pb2.Replication: ...
@@ -373,31 +373,65 @@ Global___RepairStatus: _TypeAlias = RepairStatus  # noqa: Y015
 
 @_typing.final
 class StateTransferStatus(_message.Message):
-    """A state transfer, in which the leader sends its store to a node that is new or far behind."""
+    """A state transfer, in which a node sends its store to a node that is new, far behind, or being repaired."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     NODE_ID_FIELD_NUMBER: _builtins.int
-    WRITE_LIMIT_FIELD_NUMBER: _builtins.int
     OBSTACLE_FIELD_NUMBER: _builtins.int
+    SENDER_ID_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_ID_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_INDEX_FIELD_NUMBER: _builtins.int
+    TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    RECEIVED_BYTES_FIELD_NUMBER: _builtins.int
+    BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    NEEDED_FREE_BYTES_FIELD_NUMBER: _builtins.int
+    FREE_BYTES_FIELD_NUMBER: _builtins.int
+    INSTALLING_FIELD_NUMBER: _builtins.int
+    INSTALLED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     """The receiver."""
-    write_limit: _builtins.int
-    """The rate in bytes per second to which the leader throttles writes so that this transfer can finish, or 0 for no
-    limit.
-    """
     obstacle: _builtins.str
-    """What is preventing the transfer from finishing, if anything."""
+    """What may prevent the transfer from finishing, other than a lack of disk space."""
+    sender_id: _builtins.int
+    """The node that started the transfer as the leader. It finishes the transfer even if it loses leadership."""
+    checkpoint_id: _builtins.str
+    """The id of the checkpoint. Empty until the receiver has accepted one."""
+    checkpoint_index: _builtins.int
+    """The last log entry that the checkpoint contains."""
+    total_bytes: _builtins.int
+    """The size of the checkpoint."""
+    received_bytes: _builtins.int
+    """How much of the checkpoint has arrived."""
+    bytes_per_second: _builtins.int
+    """The average rate over about ten seconds."""
+    needed_free_bytes: _builtins.int
+    """If the checkpoint does not fit on the receiver's disk: the free space that it needs, including the reserve."""
+    free_bytes: _builtins.int
+    """If the checkpoint does not fit on the receiver's disk: the free space that it has."""
+    installing: _builtins.bool
+    """The receiver has all files, and is verifying their records or installing them."""
+    installed: _builtins.bool
+    """Only between nodes: the receiver has installed the checkpoint, and is waiting for the entries that follow it."""
     def __init__(
         self,
         *,
         node_id: _builtins.int = ...,
-        write_limit: _builtins.int = ...,
         obstacle: _builtins.str = ...,
+        sender_id: _builtins.int = ...,
+        checkpoint_id: _builtins.str = ...,
+        checkpoint_index: _builtins.int = ...,
+        total_bytes: _builtins.int = ...,
+        received_bytes: _builtins.int = ...,
+        bytes_per_second: _builtins.int = ...,
+        needed_free_bytes: _builtins.int = ...,
+        free_bytes: _builtins.int = ...,
+        installing: _builtins.bool = ...,
+        installed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "obstacle", b"obstacle", "write_limit", b"write_limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_per_second", b"bytes_per_second", "checkpoint_id", b"checkpoint_id", "checkpoint_index", b"checkpoint_index", "free_bytes", b"free_bytes", "installed", b"installed", "installing", b"installing", "needed_free_bytes", b"needed_free_bytes", "node_id", b"node_id", "obstacle", b"obstacle", "received_bytes", b"received_bytes", "sender_id", b"sender_id", "total_bytes", b"total_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -62,9 +62,9 @@ class ConditionKind(StrEnum):
     # The node repaired its store or its Raft log within the last 24 hours. Severity: warning. Subject: node. See
     # docs/runbooks/node-damaged.md.
     NODE_REPAIRED = "node-repaired", Topic.MEMBERS
-    # The leader is throttling writes until a state transfer to this node finishes. Severity: warning; error if the
-    # transfer cannot finish. Subject: node. See docs/guide/membership.md#slow-state-transfers.
-    STATE_TRANSFER_SLOW = "state-transfer-slow", Topic.MEMBERS
+    # The node is receiving a copy of another node's store. Severity: warning; error if the node lacks the disk space,
+    # or if the transfer keeps failing or restarting. Subject: node. See docs/guide/membership.md#state-transfers.
+    STATE_TRANSFER = "state-transfer", Topic.MEMBERS
     # A clock differs from the others by more than a second. Synchronize it with NTP. Severity: warning; error above 5
     # minutes. Subject: node or coordinator address. See docs/guide/production.md#clocks.
     CLOCK_SKEW = "clock-skew", Topic.CLOCKS

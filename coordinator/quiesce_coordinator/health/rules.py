@@ -27,7 +27,7 @@ from quiesce.errors import (
 from quiesce.text import DAY_MS, format_age, format_duration, format_size, format_time
 from quiesce.v1.conditions_pb2 import CoordinatorStatus
 from quiesce.v1.jobs_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED, Job
-from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus, SpaceHolder
+from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus, SpaceHolder, StateTransferStatus
 from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_coordinator.health.conditions import Condition, Severity
 from quiesce_coordinator.health.conditions import ConditionKind as Kind
@@ -163,11 +163,12 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
 
     for member, status in state.nodes:
         node = member.node_id
+        if (transfer := _find_state_transfer(state, leader, node)) is not None:
+            yield _build_transfer_condition(transfer)
         if isinstance(status, QuiesceError):
             yield from _check_unavailable_node(state, node, member.address, status)
         elif disk_condition := _find_slow_disk(status, is_silent=node in silent_members):
             yield disk_condition
-            yield from _check_state_transfer(leader, node)
         elif node in silent_members and node != leader.node_id:
             yield Condition(
                 Kind.NODE_DOWN,
@@ -176,10 +177,9 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
                 f"Node {node} is running, but the leader (node {leader.node_id}) cannot reach it.",
                 f"Open port {silent_members[node].internal_port} of node {node} to the other nodes.",
             )
-        elif node not in diverged and state.has_leader:
-            # Divergence and a missing leader have their own conditions, which explain why a node is not serving.
+        elif node not in diverged and state.has_leader and transfer is None:
+            # Divergence, a missing leader and a state transfer have conditions of their own, which explain more.
             yield from _check_serving(status)
-            yield from _check_state_transfer(leader, node)
 
 
 def _check_unavailable_node(state: HealthState, node: int, address: str, error: QuiesceError) -> Iterator[Condition]:
@@ -294,29 +294,62 @@ def _check_serving(status: NodeStatus) -> Iterator[Condition]:
         )
 
 
-def _check_state_transfer(leader: NodeStatus, node: int) -> Iterator[Condition]:
-    """Yield a condition if sending the leader's full state to `node` cannot finish, or is throttling writes."""
+def _find_state_transfer(state: HealthState, leader: NodeStatus, node: int) -> StateTransferStatus | None:
+    """Return the running state transfer to `node`. Prefer the account of its sender, which knows why attempts fail."""
     for transfer in leader.state_transfers:
-        if transfer.node_id == node and transfer.obstacle:
-            yield Condition(
-                Kind.STATE_TRANSFER_SLOW,
-                str(node),
-                _ERROR,
-                f"The state transfer to node {node} cannot finish.",
-                "If the transfer cannot keep up with writes, reduce the write load, or raise `checkpoint_rate` or "
-                "`log_retention`. Otherwise, check the node's disk and network. See docs/guide/membership.md",
-                detail=f"Cause: {transfer.obstacle}",
-            )
-        elif transfer.node_id == node and transfer.write_limit:
-            yield Condition(
-                Kind.STATE_TRANSFER_SLOW,
-                str(node),
-                _WARNING,
-                f"Writes are throttled until the state transfer to node {node} finishes.",
-                "Wait for the transfer, and avoid changing the leader in the meantime. Alternatively, "
-                "raise `checkpoint_rate` or `log_retention`. See docs/guide/membership.md",
-                detail=f"The leader limits writes to {format_size(transfer.write_limit)} per second",
-            )
+        if transfer.node_id == node:
+            sender = state.statuses.get(transfer.sender_id, leader)
+            return next((known for known in sender.state_transfers if known.node_id == node), transfer)
+    return None
+
+
+def _build_transfer_condition(transfer: StateTransferStatus) -> Condition:
+    node = transfer.node_id
+    if transfer.needed_free_bytes:
+        missing_bytes = transfer.needed_free_bytes - transfer.free_bytes
+        return Condition(
+            Kind.STATE_TRANSFER,
+            str(node),
+            _ERROR,
+            f"Node {node} does not have enough disk space for a state transfer.",
+            "Enlarge its disk, or free space on it. The transfer then starts automatically. See "
+            "docs/guide/membership.md",
+            detail=f"It has {format_size(transfer.free_bytes)} of free space, and needs {format_size(missing_bytes)} "
+            "more to store the copy beside its own data and its reserve",
+        )
+    if transfer.obstacle:
+        return Condition(
+            Kind.STATE_TRANSFER,
+            str(node),
+            _ERROR,
+            f"The state transfer to node {node} may not finish.",
+            "Check the disks of both nodes, and the network between them. If the log no longer reached the checkpoint, "
+            "raise `checkpoint_rate` or `log_retention`. See docs/guide/membership.md",
+            detail=f"{_describe_transfer_progress(transfer)}. Cause: {transfer.obstacle}",
+        )
+    return Condition(
+        Kind.STATE_TRANSFER,
+        str(node),
+        _WARNING,
+        f"Node {node} is receiving a copy of the store from node {transfer.sender_id}.",
+        f"Wait for the state transfer to finish, and do not restart node {transfer.sender_id} in the meantime.",
+        detail=_describe_transfer_progress(transfer),
+    )
+
+
+def _describe_transfer_progress(transfer: StateTransferStatus) -> str:
+    if not transfer.total_bytes:
+        return "No data has arrived yet"
+    total = format_size(transfer.total_bytes)
+    if transfer.installing:
+        return f"All {total} have arrived, and are being verified and installed"
+    progress = f"{format_size(transfer.received_bytes)} of {total} have arrived"
+    if not transfer.bytes_per_second or transfer.obstacle:
+        return progress
+    remaining_s = max(transfer.total_bytes - transfer.received_bytes, 0) / transfer.bytes_per_second
+    return (
+        f"{progress}, at {format_size(transfer.bytes_per_second)}/s, about {format_duration(round(remaining_s))} left"
+    )
 
 
 def _check_clocks(state: HealthState) -> Iterator[Condition]:

@@ -129,7 +129,7 @@ fn is_in_range(message: &Message) -> bool {
         message.commit_term,
         message.reject_hint,
     ];
-    // Nodes never use `request_snapshot`; see `RaftCore::build_snapshot_message`.
+    // Nodes never use `request_snapshot`, because state transfers are planned outside raft-rs.
     numbers.iter().all(|number| *number < MAX_TERM_OR_INDEX) && message.request_snapshot == 0
 }
 

@@ -8,8 +8,6 @@ use raft::StateRole;
 
 use crate::admission::is_valid_snapshot;
 
-pub type Messages = (Py<PyList>, Py<PyList>);
-
 /// Encodes a message directly into a Python object.
 pub fn encode<'py, M: prost::Message>(
     py: Python<'py>,
@@ -26,20 +24,13 @@ pub fn decode<M: prost::Message + Default>(bytes: &[u8]) -> PyResult<M> {
     M::decode(bytes).map_err(|error| PyValueError::new_err(error.to_string()))
 }
 
-/// Returns `[(to, message)]`, and a separate list `[(to, index, message)]` for state transfers.
-pub fn encode_messages(py: Python<'_>, sent: Vec<Message>) -> PyResult<Messages> {
-    let plain = PyList::empty(py);
-    let snapshots = PyList::empty(py);
+/// Returns `[(to, message)]`.
+pub fn encode_messages(py: Python<'_>, sent: Vec<Message>) -> PyResult<Py<PyList>> {
+    let list = PyList::empty(py);
     for message in sent {
-        let bytes = encode(py, &message)?;
-        if message.get_msg_type() == MessageType::MsgSnapshot {
-            let index = message.get_snapshot().get_metadata().index;
-            snapshots.append((message.to, index, bytes))?;
-        } else {
-            plain.append((message.to, bytes))?;
-        }
+        list.append((message.to, encode(py, &message)?))?;
     }
-    Ok((plain.unbind(), snapshots.unbind()))
+    Ok(list.unbind())
 }
 
 /// Returns `[(index, term, encoded entry)]`.

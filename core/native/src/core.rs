@@ -8,7 +8,7 @@ use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList};
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType};
-use raft::{Config, RawNode, ReadOnlyOption, SnapshotStatus, StateRole, Storage};
+use raft::{Config, RawNode, ReadOnlyOption, StateRole};
 
 use crate::admission::{admit, is_plausible_term, Admission};
 use crate::configuration;
@@ -330,76 +330,47 @@ impl RaftCore {
             .map_err(to_py_error)
     }
 
-    /// Sets the state transfer to offer to followers that are too far behind. `voters` and
-    /// `learners` are the membership at `index`.
-    fn set_snapshot(
-        &mut self,
-        index: u64,
-        term: u64,
-        data: Vec<u8>,
-        voters: Vec<u64>,
-        learners: Vec<u64>,
-    ) {
-        let conf = (voters, learners).into();
-        self.node.mut_store().set_snapshot(index, term, data, conf);
-    }
-
-    /// Builds the message that offers a state transfer to follower `to`, which lost its store.
-    ///
-    /// Returns (index, encoded message). If no state at `min_index` or later is available, returns
-    /// None, and `snapshot_wanted` reports the request.
-    ///
-    /// raft-rs's own `request_snapshot` is not used, because the follower would acknowledge no
-    /// entries during the state transfer, and would discard its log afterwards.
+    /// Builds the message that describes a checkpoint to follower `to`. `voters` and `learners` are
+    /// the membership at the checkpoint's `position`, which is (index, term).
     fn build_snapshot_message<'py>(
         &self,
         py: Python<'py>,
         to: u64,
-        min_index: u64,
-    ) -> PyResult<Option<(u64, Bound<'py, PyBytes>)>> {
-        let Ok(snapshot) = self.node.store().snapshot(min_index, to) else {
-            return Ok(None);
-        };
-        let index = snapshot.get_metadata().index;
+        position: (u64, u64),
+        data: Vec<u8>,
+        voters: Vec<u64>,
+        learners: Vec<u64>,
+    ) -> PyResult<Bound<'py, PyBytes>> {
         let mut message = Message {
             to,
             from: self.node.raft.id,
-            term: self.node.raft.term,
+            term: position.1,
             ..Message::default()
         };
         message.set_msg_type(MessageType::MsgSnapshot);
-        message.set_snapshot(snapshot);
-        Ok(Some((index, convert::encode(py, &message)?)))
+        let snapshot = message.mut_snapshot();
+        snapshot.data = data;
+        let metadata = snapshot.mut_metadata();
+        (metadata.index, metadata.term) = position;
+        metadata.set_conf_state((voters, learners).into());
+        convert::encode(py, &message)
     }
 
-    fn clear_snapshot(&mut self) {
-        self.node.mut_store().clear_snapshot();
-    }
-
-    /// Resets the log to the position of the state transfer in `message`. The caller must have
-    /// installed the state already.
+    /// Resets the log to the position of the state transfer in `message`, unless the log contains
+    /// that position. The caller must have installed the state already.
     ///
-    /// The state is committed, so it is valid even if this node has reached a later term than the
-    /// message.
+    /// The state is committed, so it is valid in any term. The message is not stepped, because
+    /// raft-rs would take its sender for the leader. See `probe_after_state_transfer`.
     fn restore(&mut self, message: &[u8]) -> PyResult<()> {
         let mut message = convert::decode_snapshot(message)?;
         let raft = &mut self.node.raft;
-        if message.term >= raft.term && is_plausible_term(raft, message.term) {
-            // An error means that the sender is unknown, or that the message contains nothing new.
-            let _ = self.node.step(message);
-            return Ok(());
-        }
-        if raft.state != StateRole::Follower {
+        if message.term > raft.term && is_plausible_term(raft, message.term) {
+            raft.become_follower(message.term, raft::INVALID_ID);
+        } else if raft.state != StateRole::Follower {
             raft.become_follower(raft.term, raft::INVALID_ID);
         }
         raft.restore(message.take_snapshot());
         Ok(())
-    }
-
-    /// Returns and clears (follower, minimum index) of a state transfer that was needed but not
-    /// available.
-    fn snapshot_wanted(&self) -> Option<(u64, u64)> {
-        self.node.store().take_snapshot_request()
     }
 
     /// Reports that appends to a node may have been lost. A leader steps down if that keeps happening
@@ -410,15 +381,6 @@ impl RaftCore {
         if self.stall_detector.record_failure(raft, node_id) {
             raft.become_follower(raft.term, raft::INVALID_ID);
         }
-    }
-
-    fn report_snapshot(&mut self, node_id: u64, arrived: bool) {
-        let status = if arrived {
-            SnapshotStatus::Finish
-        } else {
-            SnapshotStatus::Failure
-        };
-        self.node.report_snapshot(node_id, status);
     }
 
     fn transfer_leader(&mut self, to: u64) {
@@ -483,6 +445,10 @@ impl RaftCore {
             }
         }
 
+        if message.get_msg_type() == MessageType::MsgHeartbeatResponse {
+            self.probe_after_state_transfer(&message);
+        }
+
         let accepted = step_without_resending(&mut self.node, message);
         let raft = &mut self.node.raft;
         raft.read_only.option = ReadOnlyOption::Safe;
@@ -493,6 +459,27 @@ impl RaftCore {
         }
         self.flow_control.fill_windows(raft);
         accepted
+    }
+
+    /// Resumes replication to a follower that has installed a checkpoint, whichever node sent it.
+    ///
+    /// Once a follower needs a compacted entry, raft-rs sends it no more appends. But every heartbeat
+    /// response contains the follower's commit index, so the leader probes there if its log reaches
+    /// back that far. Only the answer to that probe counts as an acknowledgement.
+    fn probe_after_state_transfer(&mut self, response: &Message) {
+        let raft = &mut self.node.raft;
+        if raft.state != StateRole::Leader || response.term != raft.term {
+            return;
+        }
+        let first_index = raft.raft_log.first_index();
+        let next_index = response.commit + 1;
+        let can_resume = (first_index..=raft.raft_log.last_index() + 1).contains(&next_index);
+        if let Some(progress) = raft.mut_prs().get_mut(response.from) {
+            if can_resume && progress.next_idx < first_index {
+                progress.become_probe();
+                progress.next_idx = next_index;
+            }
+        }
     }
 
     fn append(&mut self, entries: Vec<Entry>) -> PyResult<Option<(u64, u64)>> {

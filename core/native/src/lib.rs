@@ -106,7 +106,9 @@ mod _native {
     #[pymodule_export]
     use super::status::Status;
     #[pymodule_export]
-    use super::tables::{read_table_page, NeedsRocksDb, TableFile, UnflushedWrites};
+    use super::tables::{
+        find_table_damage, read_table_page, NeedsRocksDb, TableFile, UnflushedWrites,
+    };
 
     #[pymodule_init]
     fn init(_module: &Bound<'_, PyModule>) -> PyResult<()> {

@@ -14,8 +14,6 @@ type SnapshotParts = (u64, u64, Py<PyBytes>, Vec<u64>, Vec<u64>);
 pub struct Ready {
     /// [(to, message)] that may be sent immediately.
     messages: Py<PyList>,
-    /// [(to, index, message)] with state transfers.
-    snapshots: Py<PyList>,
     /// [(to, message)] that may be sent only after everything in this ready is on disk.
     persisted_messages: Py<PyList>,
     /// [(index, term, encoded entry)] to persist. They replace any entries at the same or higher
@@ -46,9 +44,8 @@ impl Ready {
         ready: &mut raft::Ready,
         commit_first: bool,
     ) -> PyResult<Self> {
-        let (messages, snapshots) = convert::encode_messages(py, ready.take_messages())?;
-        let (persisted_messages, _) =
-            convert::encode_messages(py, ready.take_persisted_messages())?;
+        let messages = convert::encode_messages(py, ready.take_messages())?;
+        let persisted_messages = convert::encode_messages(py, ready.take_persisted_messages())?;
         let read_states = PyList::empty(py);
         for state in ready.take_read_states() {
             read_states.append((state.index, PyBytes::new(py, &state.request_ctx)))?;
@@ -67,7 +64,6 @@ impl Ready {
         });
         Ok(Ready {
             messages,
-            snapshots,
             persisted_messages,
             entries: convert::encode_entries(py, ready.entries())?,
             hard_state: ready.hs().map(|hs| (hs.term, hs.vote, hs.commit)),
@@ -87,7 +83,6 @@ impl Ready {
 #[pyclass(frozen, get_all, module = "quiesce_core._native")]
 pub struct LightReady {
     messages: Py<PyList>,
-    snapshots: Py<PyList>,
     committed: u64,
     /// The commit index if it changed. It need not be written separately.
     commit: Option<u64>,
@@ -101,10 +96,9 @@ impl LightReady {
         light: &mut raft::LightReady,
         commit_first: bool,
     ) -> PyResult<Self> {
-        let (messages, snapshots) = convert::encode_messages(py, light.take_messages())?;
+        let messages = convert::encode_messages(py, light.take_messages())?;
         Ok(LightReady {
             messages,
-            snapshots,
             committed: last_index(&light.take_committed_entries()),
             commit: light.commit_index(),
             commit_first,

@@ -1,7 +1,6 @@
 //! Implements raft-rs's `Storage` trait with an in-memory copy of the log since the last compaction.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
@@ -17,10 +16,6 @@ pub struct LogView {
     base_term: u64,
     entries: VecDeque<Entry>,
     bytes: u64,
-    /// The state transfer for followers that are too far behind, if the caller has set one.
-    snapshot: Option<Snapshot>,
-    /// (follower, minimum index) of a state transfer that was needed but not available.
-    snapshot_request: Mutex<Option<(u64, u64)>>,
 }
 
 impl LogView {
@@ -37,8 +32,6 @@ impl LogView {
             base_term: base.1,
             entries: VecDeque::new(),
             bytes: 0,
-            snapshot: None,
-            snapshot_request: Mutex::new(None),
         };
         view.append(entries);
         view
@@ -109,33 +102,6 @@ impl LogView {
 
     pub fn set_conf_state(&mut self, conf: ConfState) {
         self.conf_state = conf;
-    }
-
-    pub fn set_snapshot(&mut self, index: u64, term: u64, data: Vec<u8>, conf: ConfState) {
-        let mut snapshot = Snapshot {
-            data,
-            ..Snapshot::default()
-        };
-        let metadata = snapshot.mut_metadata();
-        metadata.index = index;
-        metadata.term = term;
-        metadata.set_conf_state(conf);
-        self.snapshot = Some(snapshot);
-        *self
-            .snapshot_request
-            .lock()
-            .expect("the lock is never poisoned") = None;
-    }
-
-    pub fn clear_snapshot(&mut self) {
-        self.snapshot = None;
-    }
-
-    pub fn take_snapshot_request(&self) -> Option<(u64, u64)> {
-        self.snapshot_request
-            .lock()
-            .expect("the lock is never poisoned")
-            .take()
     }
 
     /// Copies all entries after `index`, and up to `earlier_bytes` of the entries before them.
@@ -244,33 +210,9 @@ impl Storage for LogView {
         Ok(self.last())
     }
 
-    /// Returns the state transfer for follower `to`. If none is suitable, records the request for
-    /// `take_snapshot_request`, and reports it as temporarily unavailable.
-    fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot> {
-        // A state older than the start of the log would leave a gap between the state and the first
-        // entry.
-        let min_index = request_index.max(self.base_index);
-        match &self.snapshot {
-            Some(snapshot)
-                if snapshot.get_metadata().index >= min_index
-                    && is_member(snapshot.get_metadata(), to) =>
-            {
-                Ok(snapshot.clone())
-            }
-            _ => {
-                *self
-                    .snapshot_request
-                    .lock()
-                    .expect("the lock is never poisoned") = Some((to, min_index));
-                Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
-            }
-        }
+    /// Never provides a state, so that raft-rs leaves state transfers to `transfer_planner.py`.
+    /// raft-rs ties a transfer to one leadership, but a transfer must survive elections.
+    fn snapshot(&self, _request_index: u64, _to: u64) -> Result<Snapshot> {
+        Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }
-}
-
-/// Whether a node was a member at the log position of a state transfer. Otherwise, it could not
-/// install it.
-fn is_member(metadata: &SnapshotMetadata, node: u64) -> bool {
-    let conf = metadata.get_conf_state();
-    conf.voters.contains(&node) || conf.learners.contains(&node)
 }

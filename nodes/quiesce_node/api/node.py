@@ -133,7 +133,7 @@ class NodeService(
             replication=self.state.store.state.replication,
             scrub=self.get_scrub_status(),
             repair=self.get_repair_status(),
-            state_transfers=self.consensus.state_transfers.pacer.list_transfers() if self.consensus.is_leader else [],
+            state_transfers=self.consensus.list_state_transfers(),
         )
 
     async def ListMembers(self, _request: node_pb2.ListMembersRequest, context: Context) -> node_pb2.MemberList:
@@ -289,7 +289,7 @@ class NodeService(
             if holder.kind == node_pb2.SpaceHolder.KIND_BACKUP:
                 await self.workers.remove_checkpoint(int(holder.name))
             else:
-                await self.consensus.state_transfers.remove_checkpoint(holder.name)
+                await self.consensus.state_transfers.release_checkpoint(holder.name)
         return node_pb2.ReleaseSpaceResponse(views=len(reads), checkpoints=len(checkpoints))
 
     async def ComputeContentId(
@@ -411,9 +411,13 @@ def build_node_metrics(status: NodeStatus) -> list[Metric]:
         build_unlabeled_gauge("raft_log_bytes", "Size of the Raft log on disk.", status.log_bytes),
         build_unlabeled_gauge("node_checkpoints", "Number of checkpoints kept for backups.", len(status.checkpoints)),
         build_unlabeled_gauge(
-            "state_transfer_write_limit_bytes",
-            "Write rate limit, in bytes per second, that lets a state transfer finish. 0 means unlimited.",
-            min((transfer.write_limit for transfer in status.state_transfers if transfer.write_limit), default=0),
+            "state_transfer_remaining_bytes",
+            "How much of a state transfer this node has yet to receive. 0 if it is not receiving one.",
+            sum(
+                max(transfer.total_bytes - transfer.received_bytes, 0)
+                for transfer in status.state_transfers
+                if transfer.node_id == status.node_id
+            ),
         ),
         build_unlabeled_gauge("disk_free_bytes", "Free space on the data disk.", disk.free_bytes),
         build_unlabeled_gauge("disk_reserve_bytes", "Free space kept in reserve on the data disk.", disk.reserve_bytes),

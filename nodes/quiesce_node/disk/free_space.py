@@ -174,8 +174,7 @@ class FreeSpaceMonitor:
     async def _release_state_transfers(self) -> bool:
         """Release outgoing checkpoints, if that frees enough space to resume writes. Return whether any were released.
 
-        Stepping down would not help here, because the new leader would restart the state transfer and fill its own
-        disk.
+        Stepping down would not help here, because a node finishes its state transfers even after losing leadership.
         """
         released = False
         for checkpoint_id in self._compactor.list_blocking_state_transfers():
@@ -199,7 +198,7 @@ class FreeSpaceMonitor:
         full_voters = reachable & full_peers
         # Nodes that are receiving a state transfer respond, but store no entries. If they counted toward the quorum,
         # no full follower would use its reserve, and the log would stall while the transfer waits for free space.
-        transfers = self._consensus.state_transfers.pacer.list_transfers()
+        transfers = self._consensus.list_state_transfers()
         receivers = {transfer.node_id for transfer in transfers} & (reachable - full_voters)
         majority = len(voters) // 2 + 1
         writable_voters = reachable - full_voters - receivers

@@ -155,8 +155,7 @@ class DiskLatencyMonitor:
     async def _step_down_while_slow(self) -> None:
         while True:
             await asyncio.sleep(_CHECK_INTERVAL_S)
-            # A state transfer may be what slows the disk. Each new leader would start it again, and become slow too.
-            if self._slower_than_peer.is_set and not self._consensus.state_transfers.pacer.list_transfers():
+            if self._slower_than_peer.is_set:
                 await self._leadership.step_down(_STEP_DOWN_TIMEOUT_S)
                 await asyncio.sleep(_STEP_DOWN_PAUSE_S)
 

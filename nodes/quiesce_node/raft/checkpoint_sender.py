@@ -1,10 +1,8 @@
-"""The leader's side of a state transfer: creates checkpoints of the store, and sends them to followers.
+"""The sending side of a state transfer: creates one checkpoint of the store, and sends it until it is installed.
 
-A follower needs a checkpoint if it is new, is repairing its store, or needs entries that the log no longer contains.
-It first reports which parts it already has, so an interrupted transfer resumes where it stopped.
-
-A checkpoint is "superseded" once the log has been compacted past it, because a follower could then no longer catch up
-from it. `CheckpointSender` runs on the event loop, and does its file I/O on worker threads.
+Only a leader starts a transfer (transfer_planner.py), but the sender finishes it in any role. After an interruption,
+the receiver reports which parts it already has, so the transfer resumes where it stopped. `CheckpointSender` runs on
+the event loop, and each transfer does its file I/O on a thread of its own.
 """
 
 from __future__ import annotations
@@ -14,51 +12,80 @@ import contextlib
 import secrets
 import shutil
 import zlib
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
+from typing import TypeVar
 
 import structlog
 
 from quiesce import reasons
 from quiesce.errors import DamagedStore, QuiesceError, is_error
 from quiesce.internal.v1.peer_pb2 import PeerHello, ReceivedState, StateChunk, StateInstalled, StateOffer
+from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_core.base.throttle import Throttle
 from quiesce_node.raft.applier import CheckpointMetadata, StateMachine
 from quiesce_node.raft.options import ConsensusOptions
-from quiesce_node.raft.transfer_pacing import StateTransferPacer
+from quiesce_node.raft.transfer_planner import TransferOrder
 from quiesce_node.raft.transport import call_peer, open_peer_call
+from quiesce_node.store.verification import verify_store_file
 
 _log = structlog.get_logger(__name__)
 PAUSE_AFTER_FAILURE_S = 2.0
-# Retry less often if the follower's disk is full, because each attempt creates a new checkpoint.
-PAUSE_AFTER_DISK_FULL_S = 8.0
-# Maximum number of earlier checkpoints that a follower may resume from.
-_MAX_EARLIER_CHECKPOINTS = 8
-# RocksDB writes these files once and never changes them.
-_IMMUTABLE_SUFFIXES = (".sst", ".blob")
+# A lack of space lasts until an operator acts, and each attempt creates a new checkpoint.
+PAUSE_AFTER_DISK_FULL_S = 10.0
+# A transfer is reported as failing after this many failed attempts that completed no file.
+_MAX_FAILURES = 3
 _READ_BYTES = 1 << 20
+T = TypeVar("T")
 
 
-class _OutgoingTransfer(NamedTuple):
-    checkpoint_index: int
-    task: asyncio.Task[None]
+@dataclass(slots=True, eq=False)
+class _OutgoingTransfer:
+    """The transfer of one checkpoint to one node."""
+
+    order: TransferOrder
+    # Its name is the checkpoint's id.
+    directory: Path
+    # A single thread ensures that the checkpoint is removed only after the last operation on it.
+    executor: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(1, "quiesce-checkpoint"))
+    task: asyncio.Task[None] = field(init=False)
+    # False during the pause that follows the transfer.
+    is_running: bool = True
+    # Whether the receiver has accepted the checkpoint.
+    is_accepted: bool = False
+    # The number of complete files that the receiver has last reported.
+    received_files: int = 0
+    # The monotonic time at which the last chunk was sent.
+    progressed_at_s: float = 0.0
+    verified_files: set[Path] = field(default_factory=set)
+
+    async def run_in_thread(self, function: Callable[..., T], *args: object) -> T:
+        """Run a blocking function on the transfer's thread."""
+        return await asyncio.get_running_loop().run_in_executor(self.executor, function, *args)
+
+
+@dataclass(slots=True)
+class _Failures:
+    """What has gone wrong for one receiver since it last completed a file."""
+
+    count: int = 0
+    last_error: str = ""
+
+
+class _CheckpointRejected(Exception):
+    """The receiver has all files of the checkpoint, but they do not form an intact store."""
 
 
 class CheckpointSender:
-    """Creates checkpoints under `directory` and sends them to followers. Used on the event loop.
-
-    A checkpoint is deleted once it is installed, superseded, or unused for `checkpoint_keep_s`. Until then, an
-    interrupted transfer can be resumed.
+    """Creates checkpoints under `directory` and sends them to other nodes. Used on the event loop.
 
     Args:
         hello: identifies this node to its peers.
-        get_address: returns a node's internal address. Raises ConnectionError if the node is unknown.
-        get_match_index: returns the last index that a node has acknowledged, or that the leader itself has stored.
-        on_removed: called with the index of a deleted checkpoint, or with None if a checkpoint could not be created.
-        on_delivered: called with the id of a follower that has received all files and is installing them.
-        on_sent: called at the end of a transfer, with the follower's id and whether it installed the checkpoint.
+        get_address: returns a node's internal address. Raises ConnectionError if the node is not a member.
+        build_message: returns Raft's snapshot message for a receiver and a checkpoint.
+        on_ended: called with the receiver's id at the end of a transfer, whatever its result.
     """
 
     def __init__(
@@ -68,95 +95,81 @@ class CheckpointSender:
         directory: Path,
         state: StateMachine,
         get_address: Callable[[int], str],
-        get_match_index: Callable[[int], int],
+        build_message: Callable[[int, CheckpointMetadata], Awaitable[bytes]],
+        on_ended: Callable[[int], None],
         options: ConsensusOptions,
-        on_created: Callable[[CheckpointMetadata], None],
-        on_removed: Callable[[int | None], None],
-        on_delivered: Callable[[int], None],
-        on_sent: Callable[[int, bool], None],
     ) -> None:
-        """Set up the leader's side of state transfers. The `on_*` callbacks report their progress to Raft."""
+        """Set up the sending side of state transfers. Nothing runs until `start_transfer`."""
         self._hello = hello
-        self._get_address = get_address
-        self._get_match_index = get_match_index
-        self._options = options
-        self._on_created = on_created
-        self._on_removed = on_removed
-        self._on_delivered = on_delivered
-        self._on_sent = on_sent
-        self.pacer = StateTransferPacer(options, get_match_index)
         self._directory = directory
         self._state = state
+        self._get_address = get_address
+        self._build_message = build_message
+        self._on_ended = on_ended
+        self._options = options
         # Shared by all transfers.
         self._throttle = Throttle(options.checkpoint_rate, options.monotonic)
-        self._slots = asyncio.Semaphore(options.max_state_transfers)
-        # The checkpoints that are available for sending, by log index.
-        self._checkpoints: dict[int, OutgoingCheckpoint] = {}
-        # The newest superseded checkpoint. It is kept until the next one is created, to find the files they share.
-        self._superseded: OutgoingCheckpoint | None = None
-        # The transfer to each follower, by node id.
+        # These three use the receiver's id as the key.
         self._transfers: dict[int, _OutgoingTransfer] = {}
+        self._failures: dict[int, _Failures] = {}
+        self._withdrawals: dict[int, asyncio.Task[None]] = {}
+        # Set if an earlier checkpoint had a damaged file with this name, or was rejected by its receiver. The next
+        # checkpoint is then checked before it is offered.
+        self._suspect_name = ""
+        self._suspects_records = False
+        # The number of checkpoints that receivers could not install since the last one that was installed.
+        self._rejections = 0
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def start_checkpoint(self) -> None:
-        """Start creating a checkpoint of the current state in the background."""
-        self._spawn_task(self._create_checkpoint())
-
-    def start_transfer(self, peer_id: int, index: int, message: bytes) -> None:
-        """Start sending the checkpoint at `index`, together with its Raft snapshot message.
-
-        A running transfer to `peer_id` is cancelled.
-        """
-        if (previous := self._transfers.pop(peer_id, None)) is not None:
+    def start_transfer(self, order: TransferOrder) -> None:
+        """Create a checkpoint and send it in the background. A running transfer to the same node is cancelled."""
+        if (previous := self._transfers.get(order.receiver_id)) is not None:
             previous.task.cancel()
-        task = self._spawn_task(self._send_and_report(peer_id, index, message))
-        self._transfers[peer_id] = _OutgoingTransfer(index, task)
+        transfer = _OutgoingTransfer(order, self._directory / secrets.token_hex(16))
+        transfer.task = self._spawn_task(self._run_transfer_and_pause(transfer))
+        self._transfers[order.receiver_id] = transfer
         # Use a callback, because a task that is cancelled before it starts never runs its `finally` clauses.
-        task.add_done_callback(lambda _: self._report_result(peer_id, task, installed=False))
-
-    def supersede_checkpoint(self, index: int) -> None:
-        """Stop sending a checkpoint, because the log has been compacted past it."""
-        checkpoint = self._checkpoints.pop(index, None)
-        if checkpoint is None:
-            return
-        _log.info("checkpoint superseded", index=index, checkpoint=checkpoint.checkpoint_id)
-        self._replace_superseded(checkpoint)
-        for transfer in self._transfers.values():
-            if transfer.checkpoint_index == index:
-                transfer.task.cancel()
+        transfer.task.add_done_callback(lambda _: self._end_transfer(transfer))
 
     async def release_checkpoint(self, checkpoint_id: str) -> bool:
-        """Release a checkpoint to free the obsolete tables that it pins. Return whether the checkpoint exists.
-
-        A checkpoint that is being sent is superseded first, so that followers can reuse the files they have received.
-        """
-        for checkpoint in [*self._checkpoints.values(), self._superseded]:
-            if checkpoint is not None and checkpoint.checkpoint_id == checkpoint_id:
-                if checkpoint.active_transfers and checkpoint is not self._superseded:
-                    self._on_removed(checkpoint.index)
-                    self.supersede_checkpoint(checkpoint.index)
-                else:
-                    await self._remove_checkpoint(checkpoint)
+        """Give up a transfer, to free the obsolete tables that its checkpoint pins. Return whether it was running."""
+        for transfer in self._transfers.values():
+            if transfer.directory.name == checkpoint_id and transfer.is_running:
+                _log.warning("checkpoint released to free disk space", to=transfer.order.receiver_id)
+                transfer.task.cancel()
+                await asyncio.wait([transfer.task])
                 return True
         return False
 
-    async def remove_checkpoint(self, checkpoint_id: str) -> None:
-        """Remove a checkpoint, if it exists, and cancel its transfers. The followers then get a newer one."""
-        for checkpoint in [*self._checkpoints.values(), self._superseded]:
-            if checkpoint is not None and checkpoint.checkpoint_id == checkpoint_id:
-                for transfer in self._transfers.values():
-                    if transfer.checkpoint_index == checkpoint.index:
-                        transfer.task.cancel()
-                await self._remove_checkpoint(checkpoint)
-
     def cancel_transfers(self) -> None:
-        """Cancel all transfers, because this node is not the leader."""
-        self.pacer.clear()
+        """Give up all transfers, because this node's store is faulty."""
         for transfer in self._transfers.values():
             transfer.task.cancel()
 
+    def withdraw_if_lost(self, report: StateTransferStatus) -> None:
+        """Tell a receiver if it is waiting for a checkpoint that this node no longer has, as after a restart."""
+        receiver_id = report.node_id
+        transfer = self._transfers.get(receiver_id)
+        is_awaited = report.sender_id == self._hello.from_node_id and not report.installed
+        is_sending = transfer is not None and transfer.is_running
+        if is_awaited and not is_sending and receiver_id not in self._withdrawals:
+            task = self._spawn_task(self._withdraw_checkpoint(receiver_id, report.checkpoint_id))
+            self._withdrawals[receiver_id] = task
+            task.add_done_callback(lambda _: self._withdrawals.pop(receiver_id))
+
+    def list_obstacles(self) -> dict[int, str]:
+        """Return why the transfer to each receiver keeps failing, or "" for a transfer that does not."""
+        obstacles = {}
+        for receiver_id, transfer in self._transfers.items():
+            failures = self._failures.get(receiver_id, _Failures())
+            if failures.count >= _MAX_FAILURES:
+                obstacles[receiver_id] = f"each attempt fails: {failures.last_error}"
+            elif transfer.is_running or failures.count:
+                obstacles[receiver_id] = ""
+        return obstacles
+
     async def stop(self) -> None:
-        """Cancel all tasks."""
+        """Cancel all tasks, and remove the checkpoints."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -167,236 +180,217 @@ class CheckpointSender:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _create_checkpoint(self) -> None:
-        """Create a checkpoint on a worker thread, and register it for sending.
+    def _end_transfer(self, transfer: _OutgoingTransfer) -> None:
+        transfer.executor.shutdown(wait=False)
+        receiver_id = transfer.order.receiver_id
+        if self._transfers.get(receiver_id) is transfer:
+            del self._transfers[receiver_id]
+            self._on_ended(receiver_id)
 
-        Success is reported through `on_created`, and failure through `on_removed(None)`.
-        """
-        # The newest earlier checkpoint, if any, is used to find the files that the two have in common.
-        previous = max(self._checkpoints.values(), key=lambda candidate: candidate.index, default=self._superseded)
-        started_at = self._options.monotonic()
+    async def _run_transfer_and_pause(self, transfer: _OutgoingTransfer) -> None:
+        """Run a transfer. If it fails, pause before it ends, because the leader then starts the next one at once."""
+        receiver_id = transfer.order.receiver_id
+        pause_s = PAUSE_AFTER_FAILURE_S
         try:
-            checkpoint = await asyncio.to_thread(create_outgoing_checkpoint, self._state, self._directory, previous)
-        except Exception as error:  # noqa: BLE001 - on any error of the store, the follower waits
-            if isinstance(error, DamagedStore):
-                self._options.on_fatal(error)
-            is_unexpected = not isinstance(error, QuiesceError | OSError)
-            _log.error("could not create a checkpoint for a follower", error=str(error), exc_info=is_unexpected)
-            # Pause before allowing a retry, because the follower asks again with every heartbeat.
-            await asyncio.sleep(PAUSE_AFTER_FAILURE_S)
-            self._on_removed(None)
-            return
-
-        _log.info(
-            "checkpoint created",
-            **checkpoint.log_fields,
-            milliseconds=round((self._options.monotonic() - started_at) * 1000),
-        )
-        if checkpoint.index in self._checkpoints:
-            # No entry was applied since the existing checkpoint was created, so discard the duplicate.
-            self._spawn_task(asyncio.to_thread(checkpoint.remove))
+            is_installed = await self._run_transfer(transfer)
+        except Exception as error:  # noqa: BLE001 - on any error, the receiver waits for the next transfer
+            self._record_failure(transfer, error)
+            if isinstance(error, _CheckpointRejected):
+                # Each of these transfers costs a whole store, so repeat them ever more slowly.
+                self._rejections += 1
+                self._suspects_records = True
+                pause_s = min(pause_s * 4**self._rejections, self._options.checkpoint_keep_s)
+            elif is_error(error, reasons.disk_full):
+                pause_s = PAUSE_AFTER_DISK_FULL_S
+            if isinstance(error, DamagedStore | _CheckpointRejected):
+                await self._check_own_store(transfer)
         else:
-            self._checkpoints[checkpoint.index] = checkpoint
-            # A superseded checkpoint was kept only to serve as `previous`, so it can be deleted now.
-            self._replace_superseded(None)
-            self._spawn_task(self._remove_when_unused(checkpoint))
-        self._on_created(checkpoint.metadata)
+            self._failures.pop(receiver_id, None)
+            if is_installed:
+                self._rejections = 0
+                return
+        transfer.is_running = False
+        await asyncio.sleep(pause_s)
 
-    async def _send_and_report(self, peer_id: int, index: int, message: bytes) -> None:
-        checkpoint = self._checkpoints.get(index)
-        if checkpoint is not None and await self._try_transfer(peer_id, checkpoint, message):
-            self._report_result(peer_id, asyncio.current_task(), installed=True)
-            if not checkpoint.active_transfers:
-                await self._remove_checkpoint(checkpoint)
+    async def _run_transfer(self, transfer: _OutgoingTransfer) -> bool:
+        """Create a checkpoint, and send it until it is installed. Return False if the receiver does not want it.
 
-    def _report_result(self, peer_id: int, task: asyncio.Task[None] | None, *, installed: bool) -> None:
-        """Report the end of a transfer, unless it was reported already, or a newer attempt has replaced it."""
-        if peer_id in self._transfers and self._transfers[peer_id].task is task:
-            del self._transfers[peer_id]
-            self._on_sent(peer_id, installed)
-
-    async def _try_transfer(self, peer_id: int, checkpoint: OutgoingCheckpoint, message: bytes) -> bool:
-        """Send a checkpoint, and return whether the follower has installed it."""
-        checkpoint.active_transfers += 1
-        try:
-            async with self._slots:
-                installed = await self._stream_checkpoint(peer_id, checkpoint, message)
-            if not installed:
-                await asyncio.sleep(PAUSE_AFTER_FAILURE_S)
-            return installed
-        finally:
-            checkpoint.active_transfers -= 1
-            checkpoint.used_at = self._options.monotonic()
-
-    async def _stream_checkpoint(self, peer_id: int, checkpoint: OutgoingCheckpoint, message: bytes) -> bool:
-        """Send a checkpoint (a copy of the store) to a follower. Return whether the follower installed it.
-
-        1. Offer the checkpoint. The follower replies with the parts that it has, so a failed transfer can resume.
-        2. Send `message`, Raft's snapshot message, and then the missing parts, within the bandwidth limit.
-        3. Wait for the follower to install it.
-
-        Each step is reported to `pacer`, which throttles client writes if they outpace the transfer. Errors are logged
-        instead of raised, and the checkpoint is normally kept for the next attempt.
+        Raises:
+            QuiesceError, OSError, _CheckpointRejected: another attempt with this checkpoint would be pointless.
         """
-        stall_s = self._options.checkpoint_stall_s
-        sent_bytes = 0
-        all_chunks_sent = False
-        try:
-            address = self._get_address(peer_id)
-            already_received = await call_peer(
-                peer_id,
-                address,
-                PeerHello.METHOD_OFFER_STATE,
-                self._hello,
-                checkpoint.build_offer(),
-                ReceivedState,
-                timeout_s=stall_s,
+        order = transfer.order
+        async with self._create_checkpoint(transfer) as metadata:
+            offer = StateOffer(
+                checkpoint_id=transfer.directory.name,
+                total_bytes=await transfer.run_in_thread(sum_file_sizes, transfer.directory),
+                sender_id=self._hello.from_node_id,
+                index=metadata.index,
+                replaced_checkpoint_id=order.replaced_checkpoint_id,
+                is_repair=order.is_repair,
             )
-            missing_bytes = await asyncio.to_thread(count_missing_bytes, checkpoint.directory, already_received)
-            self.pacer.begin_attempt(
-                peer_id, checkpoint.checkpoint_id, store_bytes=checkpoint.total_bytes, missing_bytes=missing_bytes
+            _log.info("checkpoint created", **_describe_offer(order.receiver_id, offer))
+            header = StateChunk.Header(
+                message=await self._build_message(order.receiver_id, metadata),
+                total_bytes=offer.total_bytes,
+                checkpoint_id=offer.checkpoint_id,
             )
-
-            async with open_peer_call(peer_id, address, PeerHello.METHOD_TRANSFER_STATE, self._hello) as call:
-                header = StateChunk.Header(
-                    message=message, total_bytes=checkpoint.total_bytes, checkpoint_id=checkpoint.checkpoint_id
-                )
-                await call.send(StateChunk(header=header), timeout_s=stall_s)
-                chunks = read_missing_chunks(
-                    checkpoint.directory, self._options.checkpoint_chunk_bytes, already_received
-                )
-                while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
-                    # Wait for earlier chunks before reserving this one, so that a transfer that is cancelled while
-                    # waiting uses none of the bandwidth limit.
-                    earlier_chunks_delay_s = self._throttle.reserve_bytes(0)
-                    await asyncio.sleep(earlier_chunks_delay_s)
-                    self._throttle.reserve_bytes(len(chunk.data))
-                    await call.send(chunk, timeout_s=stall_s)
-                    sent_bytes += len(chunk.data)
-                    self.pacer.record_sent(peer_id, len(chunk.data))
-
-                all_chunks_sent = True
-                self._on_delivered(peer_id)
-                self.pacer.begin_installation(peer_id)
+            transfer.progressed_at_s = self._options.monotonic()
+            while True:
+                # This raises once the receiver has been removed from the cluster.
+                address = self._get_address(order.receiver_id)
                 try:
-                    await call.receive_response(StateInstalled, timeout_s=self._options.checkpoint_install_s)
-                finally:
-                    self.pacer.end_installation(peer_id)
-        except (QuiesceError, OSError) as error:
-            _log.warning("checkpoint not sent", to=peer_id, **checkpoint.log_fields, sent=sent_bytes, error=str(error))
-            self.pacer.record_failure(peer_id, error)
-            if is_error(error, reasons.disk_full):
-                # While the follower has no space, the checkpoint would pin obsolete tables on this node indefinitely.
-                # A later checkpoint may also be small enough to fit, if data is dropped in the meantime.
-                await self._remove_checkpoint(checkpoint)
-                await asyncio.sleep(PAUSE_AFTER_DISK_FULL_S)
-            elif all_chunks_sent and is_error(error, reasons.node_overloaded) and checkpoint.active_transfers == 1:
-                # At this stage, the error means that the follower did not install the complete checkpoint. It may be
-                # damaged, and no other transfer is using it, so make the next attempt create a new one.
-                await self._remove_checkpoint(checkpoint)
-            return False
+                    return await self._send_missing_parts(transfer, address, offer, header)
+                except QuiesceError as error:
+                    if transfer.is_accepted and is_error(error, reasons.node_overloaded):
+                        # The connection was lost after the last chunk, and the receiver is still installing.
+                        transfer.progressed_at_s = self._options.monotonic()
+                    elif self._can_resume(transfer, error):
+                        self._record_failure(transfer, error)
+                    else:
+                        raise
+                await asyncio.sleep(PAUSE_AFTER_FAILURE_S)
 
-        leader_last_index = self._get_match_index(self._hello.from_node_id)
-        self.pacer.record_installed(peer_id, leader_last_index)
-        _log.info("checkpoint sent", to=peer_id, **checkpoint.log_fields, sent=sent_bytes)
+    def _can_resume(self, transfer: _OutgoingTransfer, error: QuiesceError) -> bool:
+        """Return whether to keep the checkpoint for another attempt. It pins obsolete tables on this node's disk."""
+        silence_s = self._options.monotonic() - transfer.progressed_at_s
+        is_final = isinstance(error, DamagedStore) or is_error(error, reasons.disk_full)
+        return transfer.is_accepted and not is_final and silence_s < self._options.checkpoint_keep_s
+
+    async def _send_missing_parts(
+        self, transfer: _OutgoingTransfer, address: str, offer: StateOffer, header: StateChunk.Header
+    ) -> bool:
+        """Make one attempt: offer the checkpoint, send what the receiver lacks, and wait for the installation.
+
+        Return False if the receiver declines the offer.
+        """
+        receiver_id = transfer.order.receiver_id
+        stall_s = self._options.checkpoint_stall_s
+        received = await self._send_offer(receiver_id, address, offer)
+        if received.is_declined:
+            _log.info("checkpoint declined", **_describe_offer(receiver_id, offer))
+            return False
+        transfer.is_accepted = True
+        if len(received.files) > transfer.received_files:
+            self._failures.pop(receiver_id, None)
+        transfer.received_files = len(received.files)
+
+        sent_bytes = 0
+        async with open_peer_call(receiver_id, address, PeerHello.METHOD_TRANSFER_STATE, self._hello) as call:
+            await call.send(StateChunk(header=header), timeout_s=stall_s)
+            chunks = read_missing_chunks(
+                transfer.directory,
+                self._options.checkpoint_chunk_bytes,
+                received,
+                lambda path: self._verify_file_once(transfer, path),
+            )
+            while (chunk := await transfer.run_in_thread(next, chunks, None)) is not None:
+                # Wait for earlier chunks before reserving this one, so that a transfer that is cancelled while
+                # waiting uses none of the bandwidth limit.
+                await asyncio.sleep(self._throttle.reserve_bytes(0))
+                self._throttle.reserve_bytes(len(chunk.data))
+                await call.send(chunk, timeout_s=stall_s)
+                sent_bytes += len(chunk.data)
+                transfer.progressed_at_s = self._options.monotonic()
+                if chunk.HasField("file_crc32") and sent_bytes > chunk.offset + len(chunk.data):
+                    # The attempt has got past its first file, which is where a repeated failure would stop it.
+                    self._failures.pop(receiver_id, None)
+
+            # The time to verify and install a checkpoint grows with its size, so only silence ends this wait.
+            await asyncio.wait([call.ended])
+            response = await call.receive_response(StateInstalled, timeout_s=stall_s)
+        if response.is_rejected:
+            raise _CheckpointRejected(f"node {receiver_id} found the checkpoint damaged, or could not install it")
+        _log.info("checkpoint sent", **_describe_offer(receiver_id, offer), sent=sent_bytes)
         return True
 
-    async def _remove_when_unused(self, checkpoint: OutgoingCheckpoint) -> None:
-        """Remove a checkpoint after no follower has used it for `checkpoint_keep_s`."""
-        checkpoint.used_at = self._options.monotonic()
-        keep_s = self._options.checkpoint_keep_s
-        remaining_s = keep_s
-        while remaining_s > 0 or checkpoint.active_transfers:
-            await asyncio.sleep(max(remaining_s, 1.0))
-            remaining_s = checkpoint.used_at + keep_s - self._options.monotonic()
-        await self._remove_checkpoint(checkpoint)
-
-    async def _remove_checkpoint(self, checkpoint: OutgoingCheckpoint) -> None:
-        if self._checkpoints.get(checkpoint.index) is checkpoint:
-            del self._checkpoints[checkpoint.index]
-            self._on_removed(checkpoint.index)
-        if self._superseded is checkpoint:
-            self._superseded = None
-        await asyncio.to_thread(checkpoint.remove)
-
-    def _replace_superseded(self, replacement: OutgoingCheckpoint | None) -> None:
-        previous = self._superseded
-        self._superseded = replacement
-        if previous is not None:
-            self._spawn_task(asyncio.to_thread(previous.remove))
-
-
-@dataclass(slots=True, eq=False)
-class OutgoingCheckpoint:
-    """A checkpoint that can be sent. `checkpoint_id` is unique, even among checkpoints of the same index."""
-
-    checkpoint_id: str
-    directory: Path
-    metadata: CheckpointMetadata
-    total_bytes: int
-    # The files that it shares with earlier checkpoints, by checkpoint id, the newest first.
-    shared_files: dict[str, frozenset[str]] = field(default_factory=dict)
-    active_transfers: int = 0
-    # The monotonic time at which the last transfer ended.
-    used_at: float = 0.0
-
-    @property
-    def index(self) -> int:
-        """The index of the last entry that the checkpoint contains."""
-        return self.metadata.index
-
-    @property
-    def log_fields(self) -> dict[str, object]:
-        """The fields that describe this checkpoint in log messages."""
-        return {"index": self.index, "checkpoint": self.checkpoint_id, "bytes": self.total_bytes}
-
-    def build_offer(self) -> StateOffer:
-        """Return the offer that is sent to a follower before any data."""
-        return StateOffer(
-            checkpoint_id=self.checkpoint_id,
-            total_bytes=self.total_bytes,
-            earlier=[
-                StateOffer.Earlier(checkpoint_id=earlier_id, same_files=sorted(names))
-                for earlier_id, names in self.shared_files.items()
-            ],
+    async def _send_offer(self, receiver_id: int, address: str, offer: StateOffer) -> ReceivedState:
+        timeout_s = self._options.checkpoint_stall_s
+        return await call_peer(
+            receiver_id, address, PeerHello.METHOD_OFFER_STATE, self._hello, offer, ReceivedState, timeout_s=timeout_s
         )
 
-    def remove(self) -> None:
-        """Remove its files. Blocking."""
-        shutil.rmtree(self.directory, ignore_errors=True)
+    async def _withdraw_checkpoint(self, receiver_id: int, checkpoint_id: str) -> None:
+        offer = StateOffer(checkpoint_id=checkpoint_id, sender_id=self._hello.from_node_id, is_withdrawn=True)
+        # The receiver repeats its report until this call succeeds.
+        with contextlib.suppress(QuiesceError, ConnectionError):
+            await self._send_offer(receiver_id, self._get_address(receiver_id), offer)
+        await asyncio.sleep(PAUSE_AFTER_FAILURE_S)
+
+    def _record_failure(self, transfer: _OutgoingTransfer, error: Exception) -> None:
+        receiver_id = transfer.order.receiver_id
+        is_unexpected = not isinstance(error, QuiesceError | OSError | _CheckpointRejected)
+        _log.warning(
+            "checkpoint not sent",
+            to=receiver_id,
+            checkpoint=transfer.directory.name,
+            error=str(error),
+            exc_info=is_unexpected,
+        )
+        failures = self._failures.setdefault(receiver_id, _Failures())
+        failures.count += 1
+        if isinstance(error, DamagedStore):
+            # Any user can read the status, so leave out the details.
+            failures.last_error = (
+                f"the store of node {self._hello.from_node_id} is damaged. See docs/runbooks/node-damaged.md"
+            )
+        else:
+            failures.last_error = str(error).rstrip(".")
+
+    # --- checkpoints and their damage
+
+    @contextlib.asynccontextmanager
+    async def _create_checkpoint(self, transfer: _OutgoingTransfer) -> AsyncIterator[CheckpointMetadata]:
+        """Create the checkpoint of a transfer, and remove it on exit. Raises DamagedStore if a suspicion holds."""
+        try:
+            metadata = await transfer.run_in_thread(self._write_checkpoint, transfer.directory)
+            # Check first, so that a damaged store is not sent again and again.
+            if self._suspect_name and (suspect := transfer.directory / self._suspect_name).exists():
+                await transfer.run_in_thread(verify_store_file, suspect)
+            self._suspect_name = ""
+            if self._suspects_records:
+                await self._options.verify_records(transfer.directory)
+            self._suspects_records = False
+            yield metadata
+        finally:
+            await transfer.run_in_thread(lambda: shutil.rmtree(transfer.directory, ignore_errors=True))
+
+    def _write_checkpoint(self, directory: Path) -> CheckpointMetadata:
+        self._directory.mkdir(parents=True, exist_ok=True)
+        try:
+            return self._state.create_checkpoint(directory)
+        except DamagedStore as error:
+            self._options.on_fatal(error)
+            raise
+
+    def _verify_file_once(self, transfer: _OutgoingTransfer, path: Path) -> None:
+        """Verify a file before its first chunk is sent. Runs on the transfer's thread."""
+        if path not in transfer.verified_files:
+            try:
+                verify_store_file(path)
+            except DamagedStore:
+                self._suspect_name = path.name
+                raise
+            transfer.verified_files.add(path)
+
+    async def _check_own_store(self, transfer: _OutgoingTransfer) -> None:
+        """After a transfer has met damage, find out from a new checkpoint whether the store has that damage too.
+
+        The old checkpoint proves nothing, because the store may no longer use its files. Neither does the receiver's
+        word, because a receiver with a bad disk could otherwise take every healthy node out of service.
+        """
+        try:
+            async with self._create_checkpoint(transfer):
+                _log.warning("a checkpoint was unusable, but the store does not have the same damage")
+        except DamagedStore as error:
+            _log.error("a state transfer found damage in this node's store", error=error.message())
+            self._options.on_damage_found()
+        except (QuiesceError, OSError) as error:
+            _log.warning("could not check the store after a failed state transfer", error=str(error))
 
 
-def create_outgoing_checkpoint(
-    state: StateMachine, directory: Path, previous: OutgoingCheckpoint | None
-) -> OutgoingCheckpoint:
-    """Create a checkpoint under `directory`, and find the files that it shares with `previous`. Blocking.
-
-    Raises:
-        Exception: any error from the state machine. No files are left behind.
-    """
-    checkpoint_id = secrets.token_hex(16)
-    path = directory / checkpoint_id
-    directory.mkdir(parents=True, exist_ok=True)
-    try:
-        checkpoint = OutgoingCheckpoint(checkpoint_id, path, state.create_checkpoint(path), sum_file_sizes(path))
-        if previous is not None:
-            checkpoint.shared_files = _collect_shared_files(find_shared_files(path, previous.directory), previous)
-    except BaseException:
-        shutil.rmtree(path, ignore_errors=True)
-        raise
-    return checkpoint
-
-
-def _collect_shared_files(shared_names: frozenset[str], previous: OutgoingCheckpoint) -> dict[str, frozenset[str]]:
-    """Map each earlier checkpoint to the files that it shares with the new one.
-
-    Sharing is transitive, so the result follows from `shared_names`, the files shared with `previous`.
-    """
-    shared_by_id = {previous.checkpoint_id: shared_names}
-    for checkpoint_id, names in previous.shared_files.items():
-        if len(shared_by_id) < _MAX_EARLIER_CHECKPOINTS:
-            shared_by_id[checkpoint_id] = names & shared_names
-    return shared_by_id
+def _describe_offer(receiver_id: int, offer: StateOffer) -> dict[str, object]:
+    """Return the fields that describe a transfer in log messages."""
+    return {"to": receiver_id, "index": offer.index, "checkpoint": offer.checkpoint_id, "bytes": offer.total_bytes}
 
 
 def list_files(directory: Path) -> list[tuple[str, Path]]:
@@ -410,17 +404,6 @@ def sum_file_sizes(directory: Path) -> int:
     return sum(path.stat().st_size for _, path in list_files(directory))
 
 
-def find_shared_files(directory: Path, other_directory: Path) -> frozenset[str]:
-    """Return the names of the tables that two checkpoints of one store share as hard links."""
-    shared_names = set()
-    for name, path in list_files(directory):
-        # The other checkpoint may be deleted concurrently.
-        with contextlib.suppress(FileNotFoundError):
-            if path.suffix in _IMMUTABLE_SUFFIXES and path.samefile(other_directory / name):
-                shared_names.add(name)
-    return frozenset(shared_names)
-
-
 def compute_file_crc(path: Path, size_bytes: int) -> int:
     """Return the CRC-32 of the first `size_bytes` bytes of a file, or of the whole file if it is shorter."""
     crc = 0
@@ -431,22 +414,19 @@ def compute_file_crc(path: Path, size_bytes: int) -> int:
     return crc
 
 
-def count_missing_bytes(directory: Path, received: ReceivedState) -> int:
-    """Return how many bytes `read_missing_chunks` yields."""
-    complete_files = frozenset(received.files)
-    size_bytes = sum(path.stat().st_size for name, path in list_files(directory) if name not in complete_files)
-    return max(0, size_bytes - received.offset)
-
-
-def read_missing_chunks(directory: Path, chunk_bytes: int, received: ReceivedState) -> Iterator[StateChunk]:
+def read_missing_chunks(
+    directory: Path, chunk_bytes: int, received: ReceivedState, verify: Callable[[Path], None]
+) -> Iterator[StateChunk]:
     """Read the checkpoint in `directory` in chunks, skipping the data that the follower has already `received`.
 
-    The last chunk of each file carries the file's checksum. A final chunk marks the end of the checkpoint.
+    Each file is first passed to `verify`. Its last chunk carries a checksum, which protects the file in transit. A
+    final chunk marks the end of the checkpoint.
     """
     complete_files = frozenset(received.files)
     for name, path in list_files(directory):
         if name in complete_files:
             continue
+        verify(path)
         size = path.stat().st_size
         offset = min(received.offset, size) if name == received.file_name else 0
         # The checksum covers the whole file, including the part that the receiver has already.

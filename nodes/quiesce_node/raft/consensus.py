@@ -43,10 +43,10 @@ from quiesce.errors import (
 )
 from quiesce.internal.v1.peer_pb2 import Command, LogEntry, Membership, Outcome
 from quiesce.limits import MEBIBYTE, MESSAGE_BYTES
-from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, NodeRole
+from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, NodeRole, StateTransferStatus
 from quiesce_core.server.shares import PRINCIPAL, SOLE_USER, CallerClass, Pool, Principal, Slot
 from quiesce_node.raft.applier import Applier, Outcomes, StateMachine
-from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver
+from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver, ReceiverPosition
 from quiesce_node.raft.checkpoint_sender import CheckpointSender
 from quiesce_node.raft.log import SECTOR_BYTES
 from quiesce_node.raft.membership import RemovalWatcher, parse_membership_change, read_logged_membership
@@ -149,6 +149,8 @@ class Consensus:
         self._leader_change_event = asyncio.Event()
         # The event loop time at which the link to each peer last failed.
         self._unreachable_at_s: dict[int, float] = {}
+        # What each peer has last reported about the state transfer that it is receiving.
+        self._transfer_reports: dict[int, StateTransferStatus] = {}
         self.peers = Peers(
             node_id=node_id,
             cluster_id=cluster_id,
@@ -157,6 +159,7 @@ class Consensus:
             on_unreachable=self._on_unreachable,
             on_refused=lambda peer: self._removal_watcher.record_refusal(peer),  # noqa: PLW0108 - it is created below
             get_first_log_index=lambda: self._node.status.first_index,
+            get_transfer_report=lambda: self.state_receiver.report,
         )
         self._removal_watcher = RemovalWatcher(
             get_other_voters=lambda: self.peers.voters - {node_id},
@@ -169,17 +172,17 @@ class Consensus:
             directory=directory / "outgoing",
             state=state,
             get_address=self.peers.get_internal_address,
-            get_match_index=lambda node: self._node.get_acknowledged_position(node)[1],
+            build_message=lambda peer, metadata: self._run_on_raft_thread(
+                partial(self._node.build_checkpoint_message, peer, metadata)
+            ),
+            on_ended=lambda peer: self._post(lambda: self._node.transfers.record_transfer_ended(peer)),
             options=self._options,
-            on_created=lambda metadata: self._post(lambda: self._node.on_checkpoint_created(metadata)),
-            on_removed=lambda index: self._post(lambda: self._node.on_checkpoint_removed(index)),
-            on_delivered=lambda _: None,
-            on_sent=lambda peer, installed: self._post(lambda: self._node.on_checkpoint_sent(peer, installed)),
         )
-        self.state_receiver = CheckpointReceiver(
+        self.state_receiver: CheckpointReceiver = CheckpointReceiver(
             node_id=node_id,
             directory=directory / "incoming",
-            leader=lambda: self._node.status.leader,
+            get_position=self._get_receiver_position,
+            send_report=self.peers.probe_all,
             install=self._install_checkpoint,
             options=self._options,
         )
@@ -191,6 +194,7 @@ class Consensus:
             thread=self._thread,
             checkpoints=self.state_receiver,
             on_replica_report=lambda peer, report: self._post(lambda: self._node.on_replica_report(peer, report)),
+            on_transfer_report=self._on_transfer_report,
             options=self._options,
             get_acknowledged_position=lambda node: self._node.get_acknowledged_position(node),  # noqa: PLW0108 - created by `start`
         )
@@ -216,6 +220,7 @@ class Consensus:
         """
         self._loop = asyncio.get_running_loop()
         await asyncio.to_thread(self._recover_node)
+        await self.state_receiver.start()
         self._applier.start()
         self._thread.start(self._node)
         self._started = True
@@ -223,7 +228,6 @@ class Consensus:
         if membership is not None:
             self._update_membership(membership)
         self.peers.start()
-        self.state_receiver.start()
         self._running = True
 
     def _recover_node(self) -> None:
@@ -255,9 +259,7 @@ class Consensus:
             applier=self._applier,
             effects=RaftEffects(
                 send=partial(self._call_on_loop, self.peers.send),
-                send_checkpoint=partial(self._call_on_loop, self.state_transfers.start_transfer),
-                create_checkpoint=partial(self._call_on_loop, self.state_transfers.start_checkpoint),
-                supersede_checkpoint=partial(self._call_on_loop, self.state_transfers.supersede_checkpoint),
+                start_transfer=partial(self._call_on_loop, self.state_transfers.start_transfer),
                 discard_checkpoint=partial(self._call_on_loop, self._discard_checkpoint),
                 refuse_proposals=partial(
                     self._call_on_loop, lambda ids: self._fail_proposals(ids, self.build_not_leader_error())
@@ -364,7 +366,6 @@ class Consensus:
             # Cap the charge for a first proposal, so that the largest write fits while another user holds a full share.
             charged_bytes = min(charged_bytes, self.proposal_bytes.capacity // _FIRST_PROPOSAL_DIVISOR)
         slot = self.proposal_bytes.acquire(principal, charged_bytes)
-        self.state_transfers.pacer.record_write(size)
 
         # This count is compared with the Raft thread's `processed_commands`, which excludes membership changes.
         if membership_event is None:
@@ -421,10 +422,6 @@ class Consensus:
             self._release_abandoned_slots()
             if not pool.has_share(PRINCIPAL.get(), self._min_command_bytes):
                 raise pool.refuse(PRINCIPAL.get())
-
-    def get_write_limit(self) -> float:
-        """Return the write rate limit, in bytes per second, that lets state transfers finish. Infinite if none."""
-        return self.state_transfers.pacer.get_write_limit()
 
     def _build_membership_event(self, proposal: Proposal, command: Command) -> Callable[[], None]:
         """Return a callback that proposes a membership change when it is run on the Raft thread."""
@@ -588,8 +585,36 @@ class Consensus:
         role = NodeRole.Name(cast("NodeRole.ValueType", status.role)).removeprefix("NODE_ROLE_").lower()
         _log.info("leader changed", leader=status.leader, term=status.term, role=role)
         self._leader_change_event.set()
-        if status.role != NODE_ROLE_LEADER:
-            self.state_transfers.cancel_transfers()
+
+    # --- state transfers
+
+    def list_state_transfers(self) -> list[StateTransferStatus]:
+        """Return the running state transfers to this node and to the members that it hears from."""
+        reports = {peer: report for peer, report in self._transfer_reports.items() if peer in self.peers.callers}
+        if self.state_receiver.report is not None:
+            reports[self.node_id] = self.state_receiver.report
+        for peer, obstacle in self.state_transfers.list_obstacles().items():
+            # The receiver reports nothing until it has accepted a checkpoint, and cannot know why a sender fails.
+            outgoing = StateTransferStatus(node_id=peer, sender_id=self.node_id, obstacle=obstacle)
+            outgoing.MergeFrom(reports.get(peer, StateTransferStatus()))
+            reports[peer] = outgoing
+        members = self.peers.members
+        return [report for peer, report in sorted(reports.items()) if peer in members and not report.installed]
+
+    def _on_transfer_report(self, peer: int, report: StateTransferStatus | None) -> None:
+        """Record what a peer's batch says about its state transfer, before the Raft thread gets its messages."""
+        if report != self._transfer_reports.get(peer):
+            self._post(lambda: self._node.transfers.record_report(peer, report))
+        if report is None:
+            self._transfer_reports.pop(peer, None)
+        else:
+            self._transfer_reports[peer] = report
+            self.state_transfers.withdraw_if_lost(report)
+
+    def _get_receiver_position(self) -> ReceiverPosition:
+        status = self._node.status
+        leader_id = status.leader if self._node.is_peer_active(status.leader) else 0
+        return ReceiverPosition(leader_id, status.first_index - 1, status.commit)
 
     # --- damage in the log
 

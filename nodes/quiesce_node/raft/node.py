@@ -35,6 +35,7 @@ from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.read_barriers import ReadBarriers
 from quiesce_node.raft.retention import LogRetention
 from quiesce_node.raft.startup import rewrite_log
+from quiesce_node.raft.transfer_planner import TransferOrder, TransferPlanner
 
 _log = structlog.get_logger(__name__)
 
@@ -73,12 +74,8 @@ class RaftEffects:
 
     # Send messages: (node, message). Any message may be lost, and others may overtake the appends.
     send: Callable[[list[tuple[int, bytes]]], None]
-    # Start a state transfer: (node, checkpoint index, snapshot message). `on_checkpoint_sent` must follow.
-    send_checkpoint: Callable[[int, int, bytes], None]
-    # Create a checkpoint. `on_checkpoint_created` or `on_checkpoint_removed` must follow.
-    create_checkpoint: Callable[[], None]
-    # Stop sending the checkpoint at an index and release it, because the log has been compacted past it.
-    supersede_checkpoint: Callable[[int], None]
+    # Start a state transfer. `TransferPlanner.record_transfer_ended` must follow.
+    start_transfer: Callable[[TransferOrder], None]
     # Remove the directory of a received checkpoint.
     discard_checkpoint: Callable[[Path], None]
     # Reject proposals that were not applied and never will be. The error redirects the callers to the leader.
@@ -187,9 +184,9 @@ class RaftNode:
         # The last index that was submitted to the applier.
         self._delivered = applier.applied
 
-        # Whether a received checkpoint is being installed, and whether one is being created for a follower.
+        # Whether a received checkpoint is being installed.
         self._installing = False
-        self._checkpointing = False
+        self.transfers = TransferPlanner(node_id, self.is_peer_active)
         self._retention = LogRetention(options)
         # Whether a log compaction is waiting for the store to be synced.
         self._sync_requested = False
@@ -206,8 +203,6 @@ class RaftNode:
         self._first_log_indexes: dict[int, int] = {}
         # The last report from each node that is waiting for a new store.
         self._repair_requests: dict[int, ReplicaReport] = {}
-        # The nodes to which a checkpoint is being sent.
-        self._checkpoint_receivers: set[int] = set()
 
         # A node that lost acknowledged entries could help elect a leader that is missing committed writes.
         self._is_vote_delayed = log.is_tail_lost()
@@ -223,8 +218,8 @@ class RaftNode:
     def process_events(self, events: Sequence[RaftEvent]) -> None:
         """Feed a batch of inbox events to the Raft core, and carry out the resulting work.
 
-        This writes and sends new entries, passes committed entries to the applier, releases readers whose barrier has
-        completed, and requests a checkpoint if a follower needs one.
+        This writes and sends new entries, passes committed entries to the applier, and releases readers whose barrier
+        has completed.
         """
         barriers: list[bytes] = []
         for event in events:
@@ -254,9 +249,6 @@ class RaftNode:
 
         if self._barriers.ready:
             self._release_readers()
-        if not self._checkpointing and self.core.snapshot_wanted() is not None:
-            self._checkpointing = True
-            self._effects.create_checkpoint()
 
     def tick(self) -> None:
         """Advance the Raft clock, which drives heartbeats and elections, and run the periodic checks."""
@@ -271,13 +263,14 @@ class RaftNode:
         self.process_events(())
 
         self._end_vote_delay_if_due()
-        self._send_requested_stores()
         self._fail_orphaned_proposals()
         if self._ticks % self._options.election_ticks == 0 or self.log.size > self._size_check_threshold:
             self._check_log_size()
         if self._ticks % self._options.election_ticks == 0:
             self._probe_if_silent()
         self.update_status()
+        for order in self.transfers.plan_transfers(self.status, self._applier.applied, self._repair_requests):
+            self._effects.start_transfer(order)
 
     # --- from a proposal to the applier
 
@@ -368,8 +361,7 @@ class RaftNode:
             self._hard_state = self._hard_state._replace(commit=light_ready.commit)
             if light_ready.commit_first:
                 self.log.append(self._hard_state, [])
-        if light_ready.messages or light_ready.snapshots:
-            self._send_messages(light_ready)
+        self._send_messages(light_ready)
         self._committed = max(self._committed, ready.committed, light_ready.committed)
         if ready.snapshot is not None:
             checkpoint_index = ready.snapshot[0]
@@ -389,13 +381,6 @@ class RaftNode:
     def _send_messages(self, ready: Ready | LightReady) -> None:
         if ready.messages:
             self._effects.send(ready.messages)
-        for peer_id, index, message in ready.snapshots:
-            self._send_checkpoint(peer_id, index, message)
-
-    def _send_checkpoint(self, peer_id: int, index: int, message: bytes) -> None:
-        self._checkpoint_receivers.add(peer_id)
-        self._retention.pin(peer_id, index)
-        self._effects.send_checkpoint(peer_id, index, message)
 
     def _deliver_committed_entries(self) -> None:
         """Pass committed entries to the applier, as far as its queue allows."""
@@ -464,36 +449,17 @@ class RaftNode:
         index, term = appended
         self._appended.add(index, term, [proposal_id])
 
-    def on_checkpoint_sent(self, peer: int, installed: bool) -> None:
-        """Report the end of a state transfer to the core, whether or not the follower installed the checkpoint."""
-        self._checkpoint_receivers.discard(peer)
-        if installed:
-            self._repair_requests.pop(peer, None)
-        else:
-            self._retention.unpin(peer)
-        self.core.report_snapshot(peer, installed)
-
-    def on_checkpoint_created(self, metadata: CheckpointMetadata) -> None:
-        """Tell the core that a checkpoint is ready to be sent, and retain the entries that follow it."""
-        self._checkpointing = False
-        self._retention.add_checkpoint(metadata.index)
+    def build_checkpoint_message(self, peer: int, metadata: CheckpointMetadata) -> bytes:
+        """Return Raft's snapshot message, which describes a checkpoint to the peer that will install it."""
         voters, learners = self._membership.get_checkpoint_configuration(metadata.membership)
-        self.core.set_snapshot(metadata.index, metadata.term, b"", voters, learners)
-
-    def on_checkpoint_removed(self, index: int | None) -> None:
-        """Forget the deleted checkpoint at `index`. None means that the requested checkpoint could not be created."""
-        if index is None:
-            self._checkpointing = False
-            return
-        self._retention.remove_checkpoint(index)
-        self.core.clear_snapshot()
+        return self.core.build_snapshot_message(peer, (metadata.index, metadata.term), b"", voters, learners)
 
     def install_checkpoint(self, directory: Path, message: bytes, index: int, on_done: Callable[[bool], None]) -> None:
         """Have the applier replace the store with a received checkpoint, then restart the log at its `index`.
 
         A crash between the two steps leaves the store ahead of the log, which `startup.align_log_with_store` handles.
 
-        `message` is the leader's Raft snapshot message, which is passed to the core after the installation.
+        `message` is the sender's Raft snapshot message, which is passed to the core after the installation.
         `on_done` is called on the Raft thread, with True if the checkpoint was installed or is no longer needed.
         """
         if self._installing or self.node_id not in snapshot_members(message):
@@ -506,8 +472,7 @@ class RaftNode:
             self._install_replacement_store(directory, index, on_done)
             return
         if index <= max(self._committed, self._applier.applied):
-            # This node has caught up in the meantime, so only the core needs the message.
-            self.core.restore(message)
+            # This node has caught up in the meantime, so it does not need the checkpoint.
             self._effects.discard_checkpoint(directory)
             on_done(True)
             return
@@ -569,26 +534,6 @@ class RaftNode:
             self._repair_requests[peer] = report
         else:
             self._repair_requests.pop(peer, None)
-
-    def _send_requested_stores(self) -> None:
-        """As the leader, send a checkpoint to each member that asks this node for one, even if its log is complete."""
-        for peer, request in self._repair_requests.items():
-            if self._can_serve_repair(peer, request):
-                snapshot = self.core.build_snapshot_message(peer, request.min_index)
-                if snapshot is not None:
-                    index, message = snapshot
-                    self._send_checkpoint(peer, index, message)
-
-    def _can_serve_repair(self, peer: int, request: ReplicaReport) -> bool:
-        """Return whether this node can start sending its store to a repairing peer now."""
-        return (
-            self.node_id in request.repair_sources
-            and self.status.role == NODE_ROLE_LEADER
-            and peer in (*self.status.voters, *self.status.learners)
-            and self._is_peer_active(peer)
-            and peer not in self._checkpoint_receivers
-            and request.min_index <= self._applier.applied
-        )
 
     def _install_replacement_store(self, directory: Path, index: int, on_done: Callable[[bool], None]) -> None:
         """Install a checkpoint on a node without a store. The log is left unchanged until the next startup."""
@@ -671,7 +616,7 @@ class RaftNode:
         """
         if self.node_id in self.status.voters:
             return
-        if not any(self._is_peer_active(node) for node in self._last_contact_ticks):
+        if not any(self.is_peer_active(node) for node in self._last_contact_ticks):
             self._effects.probe_peers()
 
     def _find_compaction_index(self, durable_index: int) -> int:
@@ -680,7 +625,8 @@ class RaftNode:
         unneeded_index = self._retention.find_unneeded_index(
             base_index=status.first_index - 1,
             match_indexes={node: match for node, match, _, _ in status.progress},
-            reachable=[node for node in self._last_contact_ticks if self._is_peer_active(node)],
+            pins=self.transfers.list_needed_indexes(status),
+            reachable=[node for node in self._last_contact_ticks if self.is_peer_active(node)],
             leader_base_index=max(0, self._first_log_indexes.get(status.leader, 0) - 1),
         )
         max_index = durable_index if unneeded_index is None else min(durable_index, unneeded_index)
@@ -698,16 +644,13 @@ class RaftNode:
         if term is not None:
             self.log.compact(LogPosition(index, term))
             self.core.compact(index)
-            for checkpoint in self._retention.find_obsolete_checkpoints(index):
-                self.on_checkpoint_removed(checkpoint)
-                self._effects.supersede_checkpoint(checkpoint)
         self._size_check_threshold = max(self._options.compact_bytes, self.log.size) + self._options.segment_bytes
 
     def _fail_proposals(self, proposal_ids: list[int], error: QuiesceError) -> None:
         if proposal_ids:
             self._effects.fail_proposals(proposal_ids, error)
 
-    def _is_peer_active(self, node: int) -> bool:
+    def is_peer_active(self, node: int) -> bool:
         """Return whether another node has sent anything within an election timeout."""
         last_contact_tick = self._last_contact_ticks.get(node)
         return last_contact_tick is not None and self._ticks - last_contact_tick <= self._options.election_ticks
@@ -727,7 +670,7 @@ class RaftNode:
         peers = {
             node: PeerProgress(
                 match=match,
-                active=node == self.node_id or self._is_peer_active(node),
+                active=node == self.node_id or self.is_peer_active(node),
                 learner=node in status.learners,
                 last_contact_tick=self._last_contact_ticks.get(node, -1),
                 repairing=node in self._repair_requests,

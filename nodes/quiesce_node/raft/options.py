@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 
 from quiesce.limits import MEBIBYTE, PEER_KEEPALIVE_S
 from quiesce_node.raft.disk import Disk, exit_with_error
@@ -21,6 +22,10 @@ SaltGenerator = Callable[[], int]
 def generate_salt() -> int:
     """Return a random salt for a new log segment."""
     return secrets.randbits(32)
+
+
+async def _trust_checkpoint(_directory: Path) -> None:
+    """Verify nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,17 +77,18 @@ class ConsensusOptions:
 
     # Bytes per second for all checkpoint transfers together. 0: no limit.
     checkpoint_rate: int = DEFAULT_CHECKPOINT_RATE
-    # Number of concurrent checkpoint transfers. Other followers wait.
-    max_state_transfers: int = 2
     # Returns the free space that an incoming checkpoint must leave, in bytes.
     get_reserve_bytes: Callable[[], int] = lambda: 0
-    # A checkpoint is deleted if no follower has used it for this long.
+    # Both sides give up a state transfer that has made no progress for this long, at the latest.
     checkpoint_keep_s: float = 600.0
     # A checkpoint is sent in messages of this size.
     checkpoint_chunk_bytes: int = MEBIBYTE // 4
-    # Timeouts for sending one chunk, and for the installation on the follower.
+    # The timeout for sending one chunk. A receiver waits at least this long for a silent sender.
     checkpoint_stall_s: float = 30.0
-    checkpoint_install_s: float = 600.0
+    # Raises DamagedStore if the records of the checkpoint in a directory do not match their rolling checksums.
+    verify_records: Callable[[Path], Awaitable[None]] = _trust_checkpoint
+    # Called on the event loop if a state transfer has found damage in this node's store.
+    on_damage_found: Callable[[], None] = lambda: None
 
     # A removed node waits at most this long until a majority of the others knows of its removal.
     removal_timeout_s: float = 30.0
@@ -133,11 +139,3 @@ class ConsensusOptions:
             hold_bytes=hold_bytes,
             memory_bytes=self.memory_bytes + max(0, hold_bytes - self.hold_bytes),
         )
-
-    @property
-    def checkpoint_hold_bytes(self) -> int:
-        """Up to this log size, entries are kept for checkpoint transfers.
-
-        The rest of `hold_bytes` is reserved for catching up after the transfer.
-        """
-        return self.hold_bytes // 4 * 3

@@ -30,6 +30,7 @@ from quiesce.internal.v1.peer_pb2 import (
     StateInstalled,
     StateOffer,
 )
+from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver
 from quiesce_node.raft.node import PeerMessages, RaftThread
 from quiesce_node.raft.options import ConsensusOptions
@@ -80,6 +81,7 @@ class Peers:
         on_unreachable: Callable[[int], None],
         on_refused: Callable[[int], None],
         get_first_log_index: Callable[[], int] = lambda: 0,
+        get_transfer_report: Callable[[], StateTransferStatus | None] = lambda: None,
     ) -> None:
         """Set up the tracking of the other nodes. `members` maps node ids to addresses, and all dicts use these ids.
 
@@ -89,6 +91,7 @@ class Peers:
         self._node_id = node_id
         self._members = dict(members)
         self._get_first_log_index = get_first_log_index
+        self._get_transfer_report = get_transfer_report
         # Identifies this node at the start of each outgoing connection.
         self.hello = PeerHello(
             cluster_id=cluster_id,
@@ -220,7 +223,7 @@ class Peers:
             link.alternative_address = address
 
     def probe_all(self) -> None:
-        """Probe every peer, to find out whether this node was removed from the cluster."""
+        """Send a batch to every peer now. It carries this node's reports, and is refused if this node was removed."""
         for link in self._links.values():
             link.send_probe()
 
@@ -297,6 +300,7 @@ class Peers:
         return RaftBatch(
             clock_ms=int(self._options.clock() * 1000),
             first_log_index=self._get_first_log_index(),
+            incoming_transfer=self._get_transfer_report(),
             **self.disk_state._asdict(),
         )
 
@@ -366,12 +370,14 @@ class PeerService:
         options: ConsensusOptions,
         get_acknowledged_position: Callable[[int], tuple[int, int]],
         on_replica_report: Callable[[int, ReplicaReport], None],
+        on_transfer_report: Callable[[int, StateTransferStatus | None], None],
     ) -> None:
         """Set up the handlers for incoming calls from other nodes.
 
-        Both callbacks take a node id. `get_acknowledged_position` returns (term, last index that it acknowledged).
+        All callbacks take a node id. `get_acknowledged_position` returns (term, last index that it acknowledged).
         """
         self._on_replica_report = on_replica_report
+        self._on_transfer_report = on_transfer_report
         self._node_id = node_id
         self._cluster_id = cluster_id
         self._cluster_name = cluster_name
@@ -421,6 +427,8 @@ class PeerService:
                 if batch.HasField("replica"):
                     self._peers.replica_reports[sender] = batch.replica
                     self._on_replica_report(sender, batch.replica)
+                transfer = batch.incoming_transfer if batch.HasField("incoming_transfer") else None
+                self._on_transfer_report(sender, transfer)
 
                 messages = list(batch.messages)
                 event = PeerMessages(sender, messages, sum(map(len, messages)), batch.first_log_index)
@@ -456,8 +464,7 @@ class PeerService:
     async def _receive_checkpoint(self, call: IncomingCall) -> StateInstalled:
         """Receive a checkpoint, and respond once it is installed."""
         self._check_caller(call.caller)
-        await self.checkpoints.receive(call.caller.from_node_id, call.read_requests(StateChunk))
-        return StateInstalled()
+        return await self.checkpoints.receive(call.caller.from_node_id, call.read_requests(StateChunk))
 
     async def _handle_bootstrap_request(self, call: IncomingCall) -> MeetResponse:
         """Tell a bootstrapping node that this node has finished bootstrapping and is running Raft.

@@ -13,40 +13,19 @@ from quiesce_node.raft.options import ConsensusOptions
 
 
 class LogRetention:
-    """Tracks which entries the other members need. Used by the Raft thread."""
+    """Computes which entries the other members need. Used by the Raft thread."""
 
     def __init__(self, options: ConsensusOptions) -> None:
         self._options = options
-        # The indexes of the checkpoints that this node can send.
-        self._checkpoints: set[int] = set()
-        # For each member that is receiving a checkpoint, the index after which it will need the log.
-        self._pins: dict[int, int] = {}
-
-    def add_checkpoint(self, index: int) -> None:
-        """Start retaining the entries that follow the checkpoint at `index`."""
-        self._checkpoints.add(index)
-
-    def remove_checkpoint(self, index: int) -> None:
-        """Stop retaining entries for the checkpoint at `index`."""
-        self._checkpoints.discard(index)
-
-    def find_obsolete_checkpoints(self, compaction_index: int) -> set[int]:
-        """Return the checkpoints that become useless if the log is compacted up to `compaction_index`."""
-        return {checkpoint_index for checkpoint_index in self._checkpoints if checkpoint_index < compaction_index}
-
-    def pin(self, member: int, index: int) -> None:
-        """Record that `member` needs the log after `index`, and no earlier entries. Replaces its previous pin.
-
-        On the leader, the pin has no effect once the member has acknowledged a later entry.
-        """
-        self._pins[member] = index
-
-    def unpin(self, member: int) -> None:
-        """Remove the pin of `member`, if it has one."""
-        self._pins.pop(member, None)
 
     def find_unneeded_index(
-        self, *, base_index: int, match_indexes: Mapping[int, int], reachable: Collection[int], leader_base_index: int
+        self,
+        *,
+        base_index: int,
+        match_indexes: Mapping[int, int],
+        pins: Mapping[int, int],
+        reachable: Collection[int],
+        leader_base_index: int,
     ) -> int | None:
         """Return the index up to which no other member needs this node's log, or None if none needs any of it.
 
@@ -54,15 +33,16 @@ class LogRetention:
             base_index: the index before the first entry of this log.
             match_indexes: on the leader, the last index that each member has acknowledged. 0 means that the member has
                 not responded to this leader yet, so it may need any entry. Empty on other nodes.
+            pins: for each member that is receiving a checkpoint, the index after which it will need the log.
             reachable: the members that this node has heard from recently.
             leader_base_index: on a follower, the index before the leader's first entry, or 0 if it is unknown.
         """
         # Nodes that are down are the first to lose their entries, because they may never return.
         keeps_for_absent = not self._options.is_space_low()
-        needed_after = list(self._checkpoints)
+        needed_after = []
 
-        for member in match_indexes or self._pins:
-            index = max(match_indexes.get(member, 0), self._pins.get(member, 0))
+        for member in match_indexes or pins:
+            index = max(match_indexes.get(member, 0), pins.get(member, 0))
             if index == 0:
                 if keeps_for_absent:
                     needed_after.append(base_index)

@@ -97,6 +97,9 @@ class ReplicaMonitor:
         if fault and not self._fault:
             _log.error("this node's store is faulty", cause=fault)
         self._fault = fault
+        if fault and not self.consensus.is_leader:
+            # The leader will send its store instead. A faulty leader continues, because its quorum may depend on it.
+            self.consensus.state_transfers.cancel_transfers()
         self._report = self._build_report()
         self.consensus.peers.report_replica(self._report)
 

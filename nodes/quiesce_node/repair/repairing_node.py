@@ -18,6 +18,7 @@ from quiesce import reasons
 from quiesce.errors import DamagedStore, QuiesceError
 from quiesce.internal.v1.peer_pb2 import ReplicaReport
 from quiesce.text import format_size
+from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_core.daemon.process import report_ready_to_systemd
 from quiesce_core.server.server import RpcServer
 from quiesce_node.data_directory import DataDirectory, NodeIdentity, write_identity
@@ -146,7 +147,7 @@ class RepairingNode:
             await asyncio.to_thread(self._watermark.measure_free_space)
             self._request_store(min_index)
             await asyncio.sleep(_POLL_INTERVAL_S)
-        # Let the leader receive the response to its state transfer before the port closes.
+        # Let the sender receive the response to its state transfer before the port closes.
         await self._consensus.state_receiver.wait_for_installation()
 
     def _request_store(self, min_index: int) -> None:
@@ -177,9 +178,11 @@ class RepairingNode:
         """Return why this node cannot receive a store yet, or an empty string."""
         if not self._sources:
             return replicas.explain_missing_sources()
-        if self._consensus.get_status().leader_id not in self._sources:
+        transfer = self._consensus.state_receiver.report or StateTransferStatus()
+        # Only a leader starts a transfer, but its sender finishes it whoever leads.
+        if self._sources.isdisjoint([self._consensus.get_status().leader_id, transfer.sender_id]):
             return "there is no leader with a verified store"
-        needed_bytes = self._consensus.state_receiver.needed_free_bytes
+        needed_bytes = transfer.needed_free_bytes
         if needed_bytes > self._watermark.free:
             return f"its disk needs {format_size(needed_bytes)} of free space for a second store"
         peers = self._consensus.peers

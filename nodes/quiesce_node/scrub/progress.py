@@ -48,6 +48,10 @@ class ScrubTask(msgspec.Struct, frozen=True):
     checkpoint: Path
     position: ScrubPosition
     duration_s: float
+    # The store is known to be damaged, so the pass is clean only if even the blocks that no scan reads are intact.
+    verifies_all_blocks: bool = False
+    # The pass ends after this stage.
+    last_stage: ScrubStage = ScrubStage.CHANGE_LOG
 
 
 class ScrubReport(msgspec.Struct, frozen=True):

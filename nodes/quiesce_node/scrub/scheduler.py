@@ -12,6 +12,7 @@ import asyncio
 import enum
 import os
 from collections.abc import Callable
+from pathlib import Path
 
 import structlog
 from msgspec.structs import replace
@@ -31,6 +32,7 @@ from quiesce_node.scrub.progress import (
     ScrubPosition,
     ScrubProgress,
     ScrubReport,
+    ScrubStage,
     ScrubTask,
 )
 from quiesce_node.state import ReplicatedState
@@ -58,6 +60,22 @@ class _Verification(enum.Enum):
     WANTED = enum.auto()
     RUNNING = enum.auto()
     FINISHED = enum.auto()
+
+
+async def verify_checkpoint_records(node_id: int, checkpoint: Path) -> None:
+    """Check the metadata and the records of a state transfer's checkpoint against its rolling checksums, at full speed.
+
+    Raises:
+        DamagedStore: the checkpoint is damaged.
+        SnapshotWorkerFailed, DiskFailed: the check could not be completed.
+    """
+    position: ScrubPosition | None = ScrubPosition()
+    while position is not None:
+        task = ScrubTask(checkpoint, position, STEP_S, last_stage=ScrubStage.RECORDS)
+        report = await run_worker(SCRUB, task, node_id=node_id, choose_order=lambda: WorkerOrder(0, has_clients=False))
+        if report.damage:
+            raise DamagedStore(path=checkpoint, detail=report.damage)
+        position = report.position
 
 
 class Scrubber:
@@ -122,6 +140,12 @@ class Scrubber:
             self._verification = _Verification.UNWANTED
         elif self._verification is _Verification.UNWANTED or has_expired:
             self._verification = _Verification.WANTED
+
+    def record_damage(self) -> None:
+        """Record damage that a state transfer has found, as if the scrub had found it."""
+        self._forget_replaced_store()
+        if not self._progress.damage:
+            self._progress = self._progress.apply_report(ScrubReport(position=None, damage=DAMAGED_FILE), clock_ms())
 
     def is_verified(self) -> bool:
         """Return whether the requested verification has finished without finding damage."""
@@ -190,7 +214,7 @@ class Scrubber:
         The progress is left unchanged if the step is aborted, or if the store is replaced while the step runs.
         """
         store_id = self._progress.store_id
-        task = ScrubTask(self._data.scrub_checkpoint, self._progress.position, STEP_S)
+        task = ScrubTask(self._data.scrub_checkpoint, self._progress.position, STEP_S, bool(self._progress.damage))
         try:
             await asyncio.to_thread(self._create_checkpoint)
             self._obstacle = ""
@@ -208,6 +232,9 @@ class Scrubber:
             report = ScrubReport(position=None, damage=DAMAGED_FILE)
         # A state transfer may have replaced the store, in which case the report describes the old one.
         if store_id != self._get_store_id():
+            return
+        if self._progress.damage and not task.verifies_all_blocks:
+            # `record_damage` was called during the step, whose result must not clear that damage.
             return
 
         is_pass_finished = report.position is None

@@ -18,6 +18,7 @@ from quiesce_node.scrub.progress import DAMAGED_FILE, ScrubPosition, ScrubReport
 from quiesce_node.store import keys
 from quiesce_node.store.engine import CHANGES, META, Engine
 from quiesce_node.store.metadata import load_state
+from quiesce_node.store.verification import verify_store_file
 from quiesce_node.worker.orders import enter_worker
 
 # The overhead charged for each row and each lookup, so that the rate limit also bounds the CPU time for small rows.
@@ -63,7 +64,11 @@ class MeteredEngine(Engine):
 
 
 def run_scrub_step(
-    engine: Engine, position: ScrubPosition, should_end: Callable[[], bool], warn: Callable[[str], None]
+    engine: Engine,
+    position: ScrubPosition,
+    should_end: Callable[[], bool],
+    warn: Callable[[str], None],
+    last_stage: ScrubStage = ScrubStage.CHANGE_LOG,
 ) -> ScrubReport:
     """Check a store, starting at `position`, until `should_end` returns True, damage is found, or the pass is complete.
 
@@ -76,7 +81,7 @@ def run_scrub_step(
     findings = Findings()
     check = ContentCheck(engine, load_state(engine), "store", findings, lambda _: None)
     stages = list(ScrubStage)
-    remaining_stages = stages[stages.index(position.stage) :]
+    remaining_stages = stages[stages.index(position.stage) : stages.index(last_stage) + 1]
     for stage in remaining_stages:
         start_key = position.key if stage is position.stage else b""
         for next_key in _check_stage(check, engine, stage, start_key):
@@ -126,7 +131,13 @@ def scrub_checkpoint(task: ScrubTask, parent: Parent[ScrubReport]) -> None:
         try:
             engine = MeteredEngine(task.checkpoint, pace_reads)
             deadline_s = time.monotonic() + task.duration_s
-            report = run_scrub_step(engine, task.position, lambda: time.monotonic() >= deadline_s, parent.warn)
+            report = run_scrub_step(
+                engine, task.position, lambda: time.monotonic() >= deadline_s, parent.warn, task.last_stage
+            )
+            if task.verifies_all_blocks and report.position is None and not report.damage:
+                for name in engine.list_table_names():
+                    verify_store_file(task.checkpoint / name)
+                    pace_reads((task.checkpoint / name).stat().st_size)
         except DamagedStore as error:
             # DiskFailed is not treated as damage, because the system may just be out of memory, disk space or file
             # descriptors. In that case the daemon retries the step.

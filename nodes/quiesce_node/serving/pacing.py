@@ -4,9 +4,6 @@ A single thread applies the commands of all users. A user who keeps it busy runs
 contention: when another user is also proposing, or the applier has fallen behind. The user pays off the debt by
 waiting. Delayed proposals queue on a per-user lock, called the user's *turn*. Commands that control the cluster are
 never paced.
-
-While a state transfer limits the cluster's write rate, proposed bytes count as debt too, and all users with such debt
-get equal shares of the limit. With a single shared queue, one user's flood would get the other users' writes rejected.
 """
 
 from __future__ import annotations
@@ -15,7 +12,6 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from operator import itemgetter
 from typing import TypeVar
 
 from prometheus_client import Metric
@@ -41,8 +37,6 @@ _CONTENTION_S = 10.0
 MAX_OUTCOME_WAIT_S = 600.0
 # The maximum total size of one user's delayed proposals, which the Raft log's limits do not cover yet.
 _MAX_WAITING_BYTES = 16 * MEBIBYTE
-# A delay is recomputed this often, because it shrinks if the write limit is lifted or another user pays off a debt.
-_MAX_SLEEP_S = 0.25
 _RETRY_MS = 500
 
 
@@ -70,15 +64,10 @@ class ProposalPacer:
 
     Args:
         apply_seconds: the total time spent applying each user's commands. The applier thread updates it.
-        get_write_limit: returns the combined limit for all users in bytes per second, or infinity if there is none.
     """
 
-    def __init__(self, apply_seconds: Mapping[str, float], get_write_limit: Callable[[], float]) -> None:
+    def __init__(self, apply_seconds: Mapping[str, float]) -> None:
         self._apply_seconds = apply_seconds
-        self._get_write_limit = get_write_limit
-        # The bytes that each user has proposed in excess of the write limit, as of `_bytes_paid_at_s`.
-        self._unpaid_bytes: dict[str, float] = {}
-        self._bytes_paid_at_s = -math.inf
         self._accounts: dict[str, _ApplyAccount] = {}
         # The user and time of the latest proposal.
         self._last_user = ""
@@ -92,7 +81,7 @@ class ProposalPacer:
         """Call `propose`, after a delay if `user` has used more than a fair share of the applier (is in debt).
 
         One thread applies the commands of all users, so a heavy user could starve the others. Each user's account is
-        therefore charged for apply time and bytes, and waiting pays off the debt. A proposal takes one of three paths:
+        therefore charged for apply time, and waiting pays off the debt. A proposal takes one of three paths:
 
         * Normally, it is proposed immediately.
         * If it only has to queue behind the user's earlier proposals, it takes and releases the `account.turn` lock.
@@ -125,7 +114,7 @@ class ProposalPacer:
 
         must_queue = alone or account.turn.locked() or self._compute_delay_s(account, now_s) > 0
         if not must_queue:
-            return await self._propose_and_charge(account, propose, size, timeout_s)
+            return await self._propose_and_charge(account, propose, timeout_s)
 
         was_in_debt = await self._wait_for_turn(account, size, min(timeout_s / 2, APPLY_DELAY_S))
         remaining_s = now_s + timeout_s - clock()
@@ -133,10 +122,10 @@ class ProposalPacer:
         must_run_alone = alone or was_in_debt
         if not must_run_alone:
             account.turn.release()
-            return await self._propose_and_charge(account, propose, size, remaining_s)
+            return await self._propose_and_charge(account, propose, remaining_s)
 
         # Hold the lock until the proposal completes, even if the caller times out or disconnects first.
-        proposal = asyncio.ensure_future(self._propose_and_charge(account, propose, size, MAX_OUTCOME_WAIT_S))
+        proposal = asyncio.ensure_future(self._propose_and_charge(account, propose, MAX_OUTCOME_WAIT_S))
         proposal.add_done_callback(lambda _: account.turn.release())
         await wait_for_proposal(proposal, remaining_s)
         return proposal.result()
@@ -162,7 +151,7 @@ class ProposalPacer:
                 try:
                     while delay_s := self._compute_delay_s(account, clock()):
                         was_in_debt = True
-                        await asyncio.sleep(min(max(delay_s, 0.001), _MAX_SLEEP_S))
+                        await asyncio.sleep(max(delay_s, 0.001))
                 except BaseException:
                     account.turn.release()
                     raise
@@ -174,14 +163,11 @@ class ProposalPacer:
         return was_in_debt
 
     async def _propose_and_charge(
-        self, account: _ApplyAccount, propose: Callable[[float], Awaitable[Result]], size: int, timeout_s: float
+        self, account: _ApplyAccount, propose: Callable[[float], Awaitable[Result]], timeout_s: float
     ) -> Result:
-        """Call `propose`, and charge the user for the proposal's bytes and apply time."""
+        """Call `propose`, and charge the user for the proposal's apply time."""
         clock = asyncio.get_running_loop().time
         started_s = clock()
-        # A proposal's bytes only delay the user's later proposals, so no proposal is too large for the write limit.
-        if self._pay_bytes(started_s) < math.inf:
-            self._unpaid_bytes[account.user] = self._unpaid_bytes.get(account.user, 0) + size
         try:
             return await propose(timeout_s)
         finally:
@@ -191,32 +177,10 @@ class ProposalPacer:
             self._charge(account, now_s)
 
     def _compute_delay_s(self, account: _ApplyAccount, now_s: float) -> float:
-        """Return how long the user's next proposal must wait, based on the larger of its time debt and byte debt."""
+        """Return how long the user's next proposal must wait."""
         # This also charges for proposals that were applied after their callers gave up.
         self._charge(account, now_s)
-        write_debt_s = 0.0
-        if account.user in self._unpaid_bytes:
-            limit = self._pay_bytes(now_s)
-            write_debt_s = self._unpaid_bytes.get(account.user, 0) * len(self._unpaid_bytes) / limit
-        return max(0.0, account.paid_at_s - _BURST_S - now_s, write_debt_s - _BURST_S)
-
-    def _pay_bytes(self, now_s: float) -> float:
-        """Reduce the users' byte debts by what the write limit has allowed since the last call. Return the limit."""
-        limit = self._get_write_limit()
-        if limit == math.inf:
-            self._unpaid_bytes.clear()
-            return limit
-        allowed_bytes = (now_s - self._bytes_paid_at_s) * limit
-        self._bytes_paid_at_s = now_s
-        # Pay the smallest debts first, so that any unused share goes to the remaining users (max-min fairness).
-        debts = sorted(self._unpaid_bytes.items(), key=itemgetter(1))
-        self._unpaid_bytes = {}
-        for number, (user, debt_bytes) in enumerate(debts):
-            paid_bytes = min(debt_bytes, allowed_bytes / (len(debts) - number))
-            allowed_bytes -= paid_bytes
-            if paid_bytes < debt_bytes:
-                self._unpaid_bytes[user] = debt_bytes - paid_bytes
-        return limit
+        return max(0.0, account.paid_at_s - _BURST_S - now_s)
 
     def _charge(self, account: _ApplyAccount, now_s: float) -> None:
         """Add the user's apply time since the last charge to the debt, but only under contention."""

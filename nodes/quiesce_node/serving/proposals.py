@@ -114,7 +114,7 @@ class Proposer:
     ) -> None:
         self.admit_command: Callable[[int, bool], AbstractContextManager[None]] = lambda _, __: nullcontext()
         self.compute_work_limit: Callable[[str], int] = lambda _: 0
-        self.pacer = ProposalPacer(apply_seconds, consensus.get_write_limit)
+        self.pacer = ProposalPacer(apply_seconds)
         self._consensus = consensus
         self.clock = clock
         self._level = level

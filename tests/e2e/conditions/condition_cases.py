@@ -27,7 +27,6 @@ from msgspec.structs import replace
 from dev.harness.archiving import find_archiver
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
-from quiesce.errors import QuiesceError
 from quiesce.limits import SNAPSHOT_PAGES
 from quiesce.records import delete
 from quiesce.text import clock_ms
@@ -233,18 +232,11 @@ def drain_node(site: Production) -> Case:
     run_command(site, (yield))
 
 
-@provokes(ConditionKind.STATE_TRANSFER_SLOW, "2")
-def write_faster_than_a_state_transfer(site: Production) -> Case:
+@provokes(ConditionKind.STATE_TRANSFER, "2")
+def start_slow_state_transfer(site: Production) -> Case:
     nodes = list_daemons(site, "node")
     late_node = get_host(site, 2).daemons["node"]
     options = ["--checkpoint-rate=256KiB", "--log-retention=1MiB"]
-    done = threading.Event()
-
-    def keep_writing() -> None:
-        while not done.wait(0.1):
-            with contextlib.suppress(QuiesceError):
-                write_blobs(client, "blobs", 1, batch_size=1)
-
     for node in nodes:
         node.stop()
         node.arguments = [*node.arguments, *options]
@@ -253,15 +245,9 @@ def write_faster_than_a_state_transfer(site: Production) -> Case:
         create_blob_database(client, "blobs")
         # At this rate, the transfer lasts longer than the test.
         write_blobs(client, "blobs", 40 << 20)
-        writer = threading.Thread(target=keep_writing)
-        writer.start()
-        try:
-            site.start(late_node)
-            condition = yield
-        finally:
-            done.set()
-            writer.join()
-        assert "raise `checkpoint_rate`" in condition.remedy
+        site.start(late_node)
+        condition = yield
+        assert "Wait for the state transfer" in condition.remedy
         for node in nodes:
             node.stop()
             node.arguments = [part for part in node.arguments if part not in options]

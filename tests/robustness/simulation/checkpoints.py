@@ -1,183 +1,192 @@
-"""Checkpoints for followers whose log is too far behind: created, sent as a whole, installed and removed."""
+"""State transfers: a leader starts one, finishes it in any role, and the receiver reports it to its peers."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from quiesce.errors import DiskFailed
-from quiesce_core._native import describe_snapshot
-from tests.robustness.simulation.engine import StoreImage
-from tests.robustness.simulation.violation import require
+from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, StateTransferStatus
+from quiesce_node.raft.transfer_planner import TransferOrder
+from tests.robustness.simulation.engine import StoreImage, Tables
 
 if TYPE_CHECKING:
     from quiesce_node.raft.applier import StateMachine
     from tests.robustness.simulation.files import SimulatedFileSystem
     from tests.robustness.simulation.node import SimulatedNode
 
-# Times in ticks: until an unused checkpoint is removed, until a transfer fails, before a retry, and for the transfer.
-_UNUSED_AFTER = 200
-_STALLED = 100
+# Times in ticks: until both sides give up a transfer, between attempts, between reports, and the longest transfer.
+_PATIENCE = 100
 _PAUSE = 20
-_TRAVELS = 10
-# Probability that a checkpoint arrives a second time, late.
+_REPORT = 10
+_TRAVELS = 30
+# Probability that a checkpoint arrives a second time, late, without an offer.
 _LEFT_BEHIND = 0.2
 
 
+@dataclass(frozen=True, eq=False)
+class _Checkpoint:
+    """A checkpoint on its way, together with its offer."""
+
+    checkpoint_id: str
+    sender_id: int
+    order: TransferOrder
+    index: int
+    message: bytes
+    tables: Tables
+
+
 class SimulatedStateTransfer:
-    """Does the work of CheckpointSender and CheckpointReceiver, but sends whole files instead of chunks."""
+    """Does the work of CheckpointSender and CheckpointReceiver, but sends whole stores instead of chunks."""
 
     def __init__(self, node: SimulatedNode, state: StateMachine, files: SimulatedFileSystem) -> None:
         self._node = node
         self._state = state
         self._files = files
         self._made = 0
-        # By index: the directory of each checkpoint, and the number of transfers that use it.
-        self._there: dict[int, Path] = {}
-        self._users: dict[int, int] = {}
-        # By peer: the index of the checkpoint that is being sent, and the function that stops the transfer.
-        self._sending: dict[int, tuple[int, Callable[[], None]]] = {}
-        self._receiving = False
+        # The running transfer to each peer.
+        self._orders: dict[int, TransferOrder] = {}
+        self._installing = False
         self._received = 0
+        self._silent_ticks = 0
+        self._after(_REPORT, self._watch_transfer)
 
-    def _later(self, ticks: int, event: Callable[[], None]) -> None:
-        self._node.later(self._node.rng.randint(0, ticks * self._node.world.plan.tick_us), event)
+    def _after(self, ticks: int, event: Callable[[], None]) -> None:
+        self._node.later(ticks * self._node.world.plan.tick_us, event)
 
-    def _attempt(self, work: Callable[[], None]) -> Callable[[], None]:
-        def attempted() -> None:
-            self._node.attempt(work)
+    def send(self, to: int, arrive: Callable[[SimulatedNode], None], ticks: int = 0) -> None:
+        """Call `arrive` with node `to` after `ticks`, unless the network loses the message."""
+        node = self._node
+        world = node.world
+        peer = world.nodes.get(to)
 
-        return attempted
+        def arrive_if_admitted() -> None:
+            if peer is not None and peer.up and node.id not in peer.peers.removed:
+                arrive(peer)
 
-    # --- making and removing
+        if peer is not None:
+            world.network.send(node.id, to, world.scheduler.now + ticks * world.plan.tick_us, arrive_if_admitted, _drop)
 
-    def start_checkpoint(self) -> None:
-        """Create a checkpoint of the current state."""
-        self._later(1, self._attempt(self._make))
+    # --- sending
 
-    def _make(self) -> None:
+    def start_transfer(self, order: TransferOrder) -> None:
+        """Create a checkpoint and send it. An earlier transfer to the same peer stops."""
+        node = self._node
+        self._orders[order.receiver_id] = order
+        node.later(node.rng.randint(0, node.world.plan.tick_us), lambda: node.attempt(lambda: self._create(order)))
+        self._after(_PATIENCE, lambda: self._end(order))
+
+    def _is_running(self, order: TransferOrder) -> bool:
+        return self._orders.get(order.receiver_id) is order
+
+    def _end(self, order: TransferOrder) -> None:
+        node = self._node
+        if self._is_running(order):
+            del self._orders[order.receiver_id]
+            node.post(lambda: node.replica.transfers.record_transfer_ended(order.receiver_id))
+
+    def _create(self, order: TransferOrder) -> None:
         self._made += 1
         node = self._node
         node.world.faults.tempt(node)
         directory = node.root / "raft" / "outgoing" / str(self._made)
         try:
             self._files.make_directory(directory.parent)
-            made = self._state.create_checkpoint(directory)
+            metadata = self._state.create_checkpoint(directory)
         except DiskFailed:
             self._files.remove_tree(directory)
-            self._later(_PAUSE, lambda: node.post(lambda: node.replica.on_checkpoint_removed(None)))
+            self._after(_PAUSE, lambda: self._end(order))
             return
-        node.world.trace(node.id, f"checkpoint of {made.index} made")
-        node.world.counts["checkpoints"] += 1
-        if made.index in self._there:
-            self._files.remove_tree(directory)
-        else:
-            self._there[made.index] = directory
-            self._expire(made.index, directory)
-        node.post(lambda: node.replica.on_checkpoint_created(made))
-
-    def _expire(self, index: int, directory: Path) -> None:
-        def expired() -> None:
-            if self._there.get(index) == directory:
-                if self._users.get(index):
-                    self._expire(index, directory)
-                else:
-                    self._attempt(lambda: self._forget(index))()
-
-        self._later(_UNUSED_AFTER, expired)
-
-    def _forget(self, index: int) -> None:
-        if index in self._there:
-            directory = self._there.pop(index)
-            self._node.post(lambda: self._node.replica.on_checkpoint_removed(index))
-            self._files.remove_tree(directory)
-
-    def supersede_checkpoint(self, index: int) -> None:
-        """Stop sending a checkpoint that is older than the beginning of the log, and remove it."""
-        directory = self._there.pop(index, None)
-        if directory is not None:
-            for checkpoint, end in list(self._sending.values()):
-                if checkpoint == index:
-                    end()
-            self._node.later(0, self._attempt(lambda: self._files.remove_tree(directory)))
-
-    # --- sending
-
-    def start_transfer(self, to: int, index: int, message: bytes) -> None:
-        """Send the checkpoint of an index with its Raft message. An earlier transfer to the same peer is stopped."""
-        node = self._node
-        world = self._node.world
-        # Stop the earlier transfer without a report to the replica.
-        before = self._sending.pop(to, None)
-        if before is not None:
-            before[1]()
-        if index not in self._there or to not in world.nodes:
-            self._report(to, arrived=False)
-            return
-        image = node.disk.names[self._there[index]]
+        image = node.disk.names[directory]
         assert isinstance(image, StoreImage)
-        peer = world.nodes[to]
-        life = node.life
-        tables = image.newest
-        self._users[index] = self._users.get(index, 0) + 1
-        over = False
+        message = node.replica.build_checkpoint_message(order.receiver_id, metadata)
+        checkpoint_id = f"{node.id}.{node.life}.{self._made}"
+        checkpoint = _Checkpoint(checkpoint_id, node.id, order, metadata.index, message, image.newest)
+        self._files.remove_tree(directory)
+        node.world.trace(node.id, f"checkpoint of {metadata.index} made for {order.receiver_id}")
+        node.world.counts["checkpoints"] += 1
+        self._attempt_transfer(checkpoint)
+        if not node.world.healed and node.rng.random() < _LEFT_BEHIND:
+            # The real receiver would refuse this checkpoint, but safety must not depend on that.
+            delay = node.rng.randint(0, 2 * _PATIENCE)
+            self.send(order.receiver_id, lambda peer: peer.checkpoints.install(checkpoint, _drop), delay)
 
-        def ended(arrived: bool) -> None:
-            nonlocal over
-            if over or node.life != life:
-                return
-            over = True
-            self._users[index] -= 1
-            if self._sending.get(to, (0, None))[1] is end:
-                del self._sending[to]
-                self._report(to, arrived=arrived)
-            if arrived and not self._users[index]:
-                node.attempt(lambda: self._forget(index))
-
-        def end() -> None:
-            ended(False)
-
-        def answer(taken: bool) -> None:
-            world.network.send(to, node.id, world.scheduler.now, lambda: ended(taken), lambda: None)
-
-        def arrive() -> None:
-            if peer.up and node.id not in peer.peers.removed:
-                peer.checkpoints.receive(StoreImage(tables, synced=False), message, index, answer)
-
-        self._sending[to] = index, end
-        world.trace(node.id, f"-> {to} checkpoint of {index}")
-        travels = node.rng.randint(0, _TRAVELS * world.plan.tick_us)
-        world.network.send(node.id, to, world.scheduler.now + travels, arrive, lambda: None)
-        if not world.healed and node.rng.random() < _LEFT_BEHIND:
-            # A deposed leader can continue to send. Its checkpoint then arrives after those of newer leaders.
-            node.world.scheduler.after(node.rng.randint(0, 2 * _STALLED * world.plan.tick_us), arrive)
-        node.later(_STALLED * world.plan.tick_us, end)
-
-    def cancel_transfers(self) -> None:
-        """Stop all transfers, because this node is not the leader."""
-        for _, end in list(self._sending.values()):
-            end()
-
-    def _report(self, to: int, *, arrived: bool) -> None:
+    def _attempt_transfer(self, checkpoint: _Checkpoint) -> None:
+        """Offer a checkpoint and send it. Repeat this until the transfer ends, whether or not this node still leads."""
         node = self._node
-        self._later(0 if arrived else _PAUSE, lambda: node.post(lambda: node.replica.on_checkpoint_sent(to, arrived)))
+        order = checkpoint.order
+        if not self._is_running(order):
+            return
+        travels = node.rng.randint(0, _TRAVELS)
+
+        def answer(peer: SimulatedNode, event: Callable[[], None]) -> None:
+            peer.checkpoints.send(node.id, lambda sender: event() if sender.checkpoints is self else None)
+
+        def offer(peer: SimulatedNode) -> None:
+            if peer.checkpoints.accept_offer(checkpoint):
+                answer(peer, lambda: self._after(travels, send_last_chunk))
+            else:
+                answer(peer, lambda: self._after(_PAUSE, lambda: self._end(order)))
+
+        def send_last_chunk() -> None:
+            if self._is_running(order):
+                node.world.counts["transfers by former leaders"] += node.replica.status.role != NODE_ROLE_LEADER
+                self.send(order.receiver_id, receive)
+
+        def receive(peer: SimulatedNode) -> None:
+            if peer.incoming_transfer is not None and peer.incoming_transfer.checkpoint_id == checkpoint.checkpoint_id:
+                peer.checkpoints.install(checkpoint, lambda: answer(peer, lambda: self._end(order)))
+
+        self.send(order.receiver_id, offer)
+        self._after(travels + _PAUSE, lambda: self._attempt_transfer(checkpoint))
 
     # --- receiving
 
-    def receive(self, image: StoreImage, message: bytes, index: int, done: Callable[[bool], None]) -> None:
-        """Write a checkpoint to the disk, and install it."""
-        if self._receiving:
-            done(False)
+    def accept_offer(self, checkpoint: _Checkpoint) -> bool:
+        """Return whether this node wants a checkpoint. If so, it reports the transfer from now on."""
+        node = self._node
+        status = node.replica.status
+        current = node.incoming_transfer
+        if node.has_store and (checkpoint.order.is_repair or checkpoint.index <= status.commit):
+            return False
+        if current is None or current.checkpoint_id != checkpoint.checkpoint_id:
+            may_replace = current is None or current.checkpoint_id == checkpoint.order.replaced_checkpoint_id
+            if not may_replace or status.leader not in (0, checkpoint.sender_id):
+                return False
+            node.incoming_transfer = StateTransferStatus(
+                sender_id=checkpoint.sender_id,
+                checkpoint_id=checkpoint.checkpoint_id,
+                checkpoint_index=checkpoint.index,
+            )
+        self._silent_ticks = 0
+        return True
+
+    def _watch_transfer(self) -> None:
+        node = self._node
+        self._after(_REPORT, self._watch_transfer)
+        if (transfer := node.incoming_transfer) is None:
             return
-        self._receiving = True
+        self._silent_ticks += _REPORT
+        has_caught_up = node.has_store and node.replica.status.commit > transfer.checkpoint_index
+        if has_caught_up or self._silent_ticks > _PATIENCE // 2:
+            node.incoming_transfer = None
+        node.peers.probe()
+
+    def install(self, checkpoint: _Checkpoint, on_done: Callable[[], None]) -> None:
+        """Write a checkpoint to the disk, and install it."""
+        if self._installing:
+            return
+        self._installing = True
         self._received += 1
         node = self._node
         directory = node.root / "raft" / "incoming" / str(self._received)
 
-        def ended(taken: bool) -> None:
-            self._receiving = False
-            done(taken)
+        def finish(is_installed: bool) -> None:
+            self._installing = False
+            if not is_installed:
+                node.incoming_transfer = None
+            on_done()
 
         node.world.faults.tempt(node)
 
@@ -185,12 +194,15 @@ class SimulatedStateTransfer:
             self._files.remove_tree(directory)
             self._files.make_directory(directory.parent)
             node.disk.operation("create", directory)
-            node.disk.change(image, target=directory)
+            node.disk.change(StoreImage(checkpoint.tables, synced=False), target=directory)
             self._files.sync_tree(directory)
             self._files.sync_directory(directory.parent)
-            require(describe_snapshot(message)[1] == index, "the message is of another snapshot")
             node.world.counts["installs"] += 1
-            node.world.trace(node.id, f"checkpoint of {index} received")
-            node.post(lambda: node.replica.install_checkpoint(directory, message, index, ended))
+            node.world.trace(node.id, f"checkpoint of {checkpoint.index} received")
+            node.post(lambda: node.replica.install_checkpoint(directory, checkpoint.message, checkpoint.index, finish))
 
         node.attempt(write)
+
+
+def _drop() -> None:
+    """Ignore the loss of a message, or an answer that nobody awaits."""

@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, cast
 
 from quiesce.errors import NoLeader, NotLeader, QuiesceError, Unavailable
 from quiesce.internal.v1.peer_pb2 import Command, LogEntry, Membership, MembershipChange, Outcome
-from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
+from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, StateTransferStatus
 from quiesce_node.raft.applier import Outcomes
 from quiesce_node.raft.membership import parse_membership_change
 from quiesce_node.raft.node import PeerMessages, Proposal, WaitingReader
 from quiesce_node.raft.peer_link import needs_append_connection
+from quiesce_node.raft.transfer_planner import TransferOrder
 from quiesce_node.store import StoreView
 from tests.robustness.simulation.messages import read_message
 from tests.robustness.simulation.violation import require
@@ -44,6 +45,7 @@ class NodeEffects:
         self._node = node
         self._world = node.world
         self._waiting: dict[int, Callable[[Answer], None]] = {}
+        self._transfer_reports: dict[int, StateTransferStatus | None] = {}
         self._ids = itertools.count(node.rng.getrandbits(63))
 
     # --- messages to peers
@@ -94,21 +96,21 @@ class NodeEffects:
                 lambda: world.nodes[sender].peers.record_refusal(node.id),
                 _nothing,
             )
-        elif is_append:
+            return
+        if is_append:
             node.post(PeerMessages(sender, group, sum(map(len, group))))
-        elif group:
-            peer = world.nodes[sender]
+            return
+        peer = world.nodes[sender]
+        report = peer.incoming_transfer
+        if report is not self._transfer_reports.get(sender):
+            self._transfer_reports[sender] = report
+            node.post(lambda: node.replica.transfers.record_report(sender, report))
+        if group:
             first_log_index = peer.replica.status.first_index if peer.up else 0
             node.post(PeerMessages(sender, group, sum(map(len, group)), first_log_index))
 
-    def send_checkpoint(self, to: int, index: int, message: bytes) -> None:
-        self._node.checkpoints.start_transfer(to, index, message)
-
-    def create_checkpoint(self) -> None:
-        self._node.checkpoints.start_checkpoint()
-
-    def supersede_checkpoint(self, index: int) -> None:
-        self._node.checkpoints.supersede_checkpoint(index)
+    def start_transfer(self, order: TransferOrder) -> None:
+        self._node.checkpoints.start_transfer(order)
 
     def probe_peers(self) -> None:
         self._hop(self._node.peers.probe)
@@ -180,8 +182,6 @@ class NodeEffects:
         node = self._node
         status = self._node.replica.status
         self._world.trace(node.id, f"role {status.role} in term {status.term}, leader {status.leader}")
-        if status.role != NODE_ROLE_LEADER:
-            node.checkpoints.cancel_transfers()
 
     def _hop(self, call: Callable[[], None]) -> None:
         self._node.later(self._node.disk.elapsed + _HOP_US, call)

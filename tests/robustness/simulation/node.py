@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from quiesce.errors import DiskFailed
+from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_node.data_directory import DataDirectory
 from quiesce_node.raft.applier import Applier, StateMachine
 from quiesce_node.raft.log import initialise_log
@@ -83,6 +84,8 @@ class SimulatedNode:
         self.gone = False
         # False from the damage of its store to the end of its repair.
         self.has_store = True
+        # The state transfer that this node has accepted, and reports to its peers. It survives a restart.
+        self.incoming_transfer: StateTransferStatus | None = None
         self.paused_until = 0
         # The disk has too little free space for appends.
         self.low = False

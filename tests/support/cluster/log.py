@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from types import SimpleNamespace
 from typing import Any
 
 from quiesce.errors import NotLeader
@@ -73,7 +71,7 @@ class InstantConsensus:
         self.node_id = node_id
         self._on_applied = on_applied
         self.peers = InstantPeers(log)
-        self.state_transfers = SimpleNamespace(pacer=SimpleNamespace(list_transfers=list))
+        self.list_state_transfers = list
 
     @property
     def is_leader(self) -> bool:
@@ -126,9 +124,6 @@ class InstantConsensus:
             voters=list(peers),
             peers=peers if self.is_leader else {},
         )
-
-    def get_write_limit(self) -> float:
-        return math.inf
 
     def set_priority(self, priority: int) -> None:
         """Do nothing, because there are no elections."""

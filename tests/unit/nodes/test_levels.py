@@ -1,6 +1,5 @@
 """The level of the cluster: when it rises, what it allows, and which nodes it refuses."""
 
-import math
 import re
 import tomllib
 from pathlib import Path
@@ -109,9 +108,6 @@ class FakeConsensus:
     def check_can_propose(self) -> None:
         if not self.is_leader:
             raise NotLeader(node_id=4, leader_address="node-1:7101")
-
-    def get_write_limit(self) -> float:
-        return math.inf
 
     async def propose(self, command: Command, *, timeout_s: float) -> Outcome:
         self.proposed.append(command)

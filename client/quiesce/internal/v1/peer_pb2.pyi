@@ -173,6 +173,7 @@ class RaftBatch(_message.Message):
     FSYNC_MS_FIELD_NUMBER: _builtins.int
     DISK_SLOW_FIELD_NUMBER: _builtins.int
     REPLICA_FIELD_NUMBER: _builtins.int
+    INCOMING_TRANSFER_FIELD_NUMBER: _builtins.int
     clock_ms: _builtins.int
     """The sender's clock in Unix milliseconds. Log time follows the clocks of a majority. 0 if not reported."""
     disk_full: _builtins.bool
@@ -203,6 +204,10 @@ class RaftBatch(_message.Message):
     def replica(self) -> Global___ReplicaReport:
         """Set in the first batch of a connection, and after each change."""
 
+    @_builtins.property
+    def incoming_transfer(self) -> _node_pb2.StateTransferStatus:
+        """Set in every batch while the sender is receiving a state transfer, or lacks the disk space for one."""
+
     def __init__(
         self,
         *,
@@ -217,10 +222,11 @@ class RaftBatch(_message.Message):
         fsync_ms: _builtins.int = ...,
         disk_slow: _builtins.bool = ...,
         replica: Global___ReplicaReport | None = ...,
+        incoming_transfer: _node_pb2.StateTransferStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["replica", b"replica"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["incoming_transfer", b"incoming_transfer", "replica", b"replica"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_log_limit", b"change_log_limit", "clock_ms", b"clock_ms", "disk_full", b"disk_full", "disk_slow", b"disk_slow", "dropped_databases", b"dropped_databases", "first_log_index", b"first_log_index", "fsync_ms", b"fsync_ms", "messages", b"messages", "refuses_writes", b"refuses_writes", "replica", b"replica", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_log_limit", b"change_log_limit", "clock_ms", b"clock_ms", "disk_full", b"disk_full", "disk_slow", b"disk_slow", "dropped_databases", b"dropped_databases", "first_log_index", b"first_log_index", "fsync_ms", b"fsync_ms", "incoming_transfer", b"incoming_transfer", "messages", b"messages", "refuses_writes", b"refuses_writes", "replica", b"replica", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -320,50 +326,42 @@ Global___ReplicaReport: _TypeAlias = ReplicaReport  # noqa: Y015
 
 @_typing.final
 class StateOffer(_message.Message):
+    """Begins, resumes or withdraws a state transfer. See docs/formats/state-transfer.md."""
+
     DESCRIPTOR: _descriptor.Descriptor
-
-    @_typing.final
-    class Earlier(_message.Message):
-        """An earlier checkpoint that shares some files with this one."""
-
-        DESCRIPTOR: _descriptor.Descriptor
-
-        CHECKPOINT_ID_FIELD_NUMBER: _builtins.int
-        SAME_FILES_FIELD_NUMBER: _builtins.int
-        checkpoint_id: _builtins.str
-        @_builtins.property
-        def same_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-        def __init__(
-            self,
-            *,
-            checkpoint_id: _builtins.str = ...,
-            same_files: _abc.Iterable[_builtins.str] | None = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_id", b"checkpoint_id", "same_files", b"same_files"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     CHECKPOINT_ID_FIELD_NUMBER: _builtins.int
     TOTAL_BYTES_FIELD_NUMBER: _builtins.int
-    EARLIER_FIELD_NUMBER: _builtins.int
+    SENDER_ID_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    REPLACED_CHECKPOINT_ID_FIELD_NUMBER: _builtins.int
+    IS_REPAIR_FIELD_NUMBER: _builtins.int
+    IS_WITHDRAWN_FIELD_NUMBER: _builtins.int
     checkpoint_id: _builtins.str
     total_bytes: _builtins.int
-    @_builtins.property
-    def earlier(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateOffer.Earlier]:
-        """If the follower has parts of one of these, it keeps the shared files. It removes everything else."""
-
+    sender_id: _builtins.int
+    index: _builtins.int
+    """The last log entry that the checkpoint contains."""
+    replaced_checkpoint_id: _builtins.str
+    """The checkpoint that the receiver has reported, if the leader cannot use it. The receiver gives up no other one."""
+    is_repair: _builtins.bool
+    """The receiver has asked for the checkpoint to repair its store."""
+    is_withdrawn: _builtins.bool
+    """The sender no longer has this checkpoint, so the receiver should stop waiting for it."""
     def __init__(
         self,
         *,
         checkpoint_id: _builtins.str = ...,
         total_bytes: _builtins.int = ...,
-        earlier: _abc.Iterable[Global___StateOffer.Earlier] | None = ...,
+        sender_id: _builtins.int = ...,
+        index: _builtins.int = ...,
+        replaced_checkpoint_id: _builtins.str = ...,
+        is_repair: _builtins.bool = ...,
+        is_withdrawn: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_id", b"checkpoint_id", "earlier", b"earlier", "total_bytes", b"total_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_id", b"checkpoint_id", "index", b"index", "is_repair", b"is_repair", "is_withdrawn", b"is_withdrawn", "replaced_checkpoint_id", b"replaced_checkpoint_id", "sender_id", b"sender_id", "total_bytes", b"total_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -376,9 +374,12 @@ class ReceivedState(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     FILE_NAME_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
+    IS_DECLINED_FIELD_NUMBER: _builtins.int
     file_name: _builtins.str
     """A partially received file, if any, and the number of bytes received."""
     offset: _builtins.int
+    is_declined: _builtins.bool
+    """The receiver does not need the checkpoint, or is receiving another one."""
     @_builtins.property
     def files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Files that are complete and synced."""
@@ -389,10 +390,11 @@ class ReceivedState(_message.Message):
         files: _abc.Iterable[_builtins.str] | None = ...,
         file_name: _builtins.str = ...,
         offset: _builtins.int = ...,
+        is_declined: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_name", b"file_name", "files", b"files", "offset", b"offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_name", b"file_name", "files", b"files", "is_declined", b"is_declined", "offset", b"offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -465,12 +467,17 @@ Global___StateChunk: _TypeAlias = StateChunk  # noqa: Y015
 class StateInstalled(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    IS_REJECTED_FIELD_NUMBER: _builtins.int
+    is_rejected: _builtins.bool
+    """All files have arrived, but they do not form an intact store. The receiver has deleted them."""
     def __init__(
         self,
+        *,
+        is_rejected: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_rejected", b"is_rejected"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

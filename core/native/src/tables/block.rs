@@ -55,8 +55,8 @@ impl<'a> Input<'a> {
     }
 }
 
-/// Verifies a stored block, and appends its entries to `buffer`, which may grow to `max_bytes`.
-pub fn unpack_block(stored: &[u8], buffer: &mut Vec<u8>, max_bytes: usize) -> Result<()> {
+/// Verifies the checksum of a stored block. Returns its data and its compression type.
+pub fn verify_block(stored: &[u8]) -> Result<(&[u8], u8)> {
     let (data, [compression, checksum @ ..]) = stored
         .split_last_chunk::<TRAILER_BYTES>()
         .ok_or(TRUNCATED)?;
@@ -65,16 +65,21 @@ pub fn unpack_block(stored: &[u8], buffer: &mut Vec<u8>, max_bytes: usize) -> Re
     // A fuzzer cannot guess checksums, and would never reach the decoders.
     let is_intact = u32::from_le_bytes(*checksum) == expected || cfg!(fuzzing);
     require(is_intact, "a block does not match its checksum")?;
+    Ok((data, *compression))
+}
 
+/// Verifies a stored block, and appends its entries to `buffer`, which may grow to `max_bytes`.
+pub fn unpack_block(stored: &[u8], buffer: &mut Vec<u8>, max_bytes: usize) -> Result<()> {
+    let (data, compression) = verify_block(stored)?;
     let start = buffer.len();
     let mut input = Input(data);
-    let length = match *compression {
+    let length = match compression {
         NO_COMPRESSION => data.len(),
         LZ4_COMPRESSION => input.take_varint()?,
         _ => return Err(Unsupported("a block has an unknown compression")),
     };
     require(start + length <= max_bytes, "the blocks are too large")?;
-    if *compression == NO_COMPRESSION {
+    if compression == NO_COMPRESSION {
         buffer.extend_from_slice(data);
     } else {
         buffer.resize(start + length, 0);

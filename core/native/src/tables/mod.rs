@@ -3,9 +3,11 @@
 //!
 //! This is only a shortcut. It gives up on damage and on everything that it does not understand,
 //! and the caller then asks RocksDB. It must never panic, whatever the files contain.
+//! `verify` uses the same decoders to check a whole table for a state transfer.
 
 mod block;
 mod table;
+mod verify;
 mod wal;
 
 use std::ops::Range;
@@ -19,6 +21,7 @@ use crate::rows::{decode_big_endian, KEY_BYTES};
 use crate::segment::{build_record, Columns, PAGE_POSITIONS};
 
 pub use table::TableFile;
+pub use verify::find_table_damage;
 pub use wal::UnflushedWrites;
 
 pyo3::create_exception!(

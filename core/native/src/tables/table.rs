@@ -13,11 +13,11 @@ use pyo3::prelude::*;
 use super::block::{unpack_block, visit_entries, Input};
 use super::{require, Entry, Page, Result, Unsupported};
 
-const FOOTER_BYTES: usize = 53;
+pub(super) const FOOTER_BYTES: usize = 53;
 const XXH3_CHECKSUM: u8 = 4;
 /// The format version and the magic number, both little-endian.
 const FOOTER_END: &[u8] = b"\x05\0\0\0\xf7\xcf\xf4\x85\xb7\x41\xe2\x88";
-const TWO_LEVEL_INDEX: &[u8] = &[2, 0, 0, 0];
+pub(super) const TWO_LEVEL_INDEX: &[u8] = &[2, 0, 0, 0];
 /// A key in a table ends with its entry's type and seven bytes of its sequence number.
 const KEY_SUFFIX_BYTES: usize = 8;
 const TYPE_DELETION: u8 = 0;
@@ -27,10 +27,10 @@ const TYPICAL_BLOCK_BYTES: usize = 17 << 10;
 /// The limit for each metadata block, and for all partitions of the index together.
 const MAX_METADATA_BYTES: usize = 4 << 20;
 
-struct IndexEntry {
+pub(super) struct IndexEntry {
     /// At least the last key of the block, and at most the first key of the next block.
     separator: Box<[u8]>,
-    block: Range<usize>,
+    pub(super) block: Range<usize>,
 }
 
 /// A table that is open for reading, with its index in memory.
@@ -55,10 +55,8 @@ impl TableFile {
         let file = File::open(path)?;
         let size = file.metadata()?.len() as usize;
         let footer = read_range(&file, size.saturating_sub(FOOTER_BYTES)..size, FOOTER_BYTES)?;
-        let mut input = Input(&footer);
-        let is_known = input.take(1)? == [XXH3_CHECKSUM] && footer.ends_with(FOOTER_END);
-        require(is_known, "the table has an unknown format")?;
-        let metadata_handles = read_map(&file, input.take_handle()?)?;
+        let (metadata_block, index_block) = decode_footer(&footer)?;
+        let metadata_handles = read_map(&file, metadata_block)?;
         let read_metadata = |name: &str| match metadata_handles.get(name.as_bytes()) {
             Some(handle) => read_map(&file, Input(handle).take_handle()?),
             None => Ok(HashMap::new()),
@@ -77,7 +75,7 @@ impl TableFile {
         let has_suffixes = !has_property("rocksdb.index.key.is.user.key", &[1]);
 
         let mut partitions = Vec::new();
-        for entry in decode_index(&read_block(&file, input.take_handle()?)?, has_suffixes)? {
+        for entry in decode_index(&read_block(&file, index_block)?, has_suffixes)? {
             let stored = read_range(&file, entry.block, MAX_METADATA_BYTES)?;
             unpack_block(&stored, &mut partitions, MAX_METADATA_BYTES)?;
         }
@@ -145,6 +143,14 @@ impl TableFile {
     }
 }
 
+/// Returns the ranges of the block that lists the metadata blocks, and of the top-level index.
+pub(super) fn decode_footer(footer: &[u8]) -> Result<(Range<usize>, Range<usize>)> {
+    let mut input = Input(footer);
+    let is_known = input.take(1)? == [XXH3_CHECKSUM] && footer.ends_with(FOOTER_END);
+    require(is_known, "the table has an unknown format")?;
+    Ok((input.take_handle()?, input.take_handle()?))
+}
+
 /// Returns a stored key without its suffix, and the type of its entry.
 fn split_key(key: &[u8]) -> Result<(&[u8], u8)> {
     let (key, suffix) = key
@@ -180,7 +186,7 @@ fn read_map(file: &File, range: Range<usize>) -> Result<HashMap<Vec<u8>, Vec<u8>
     Ok(map)
 }
 
-fn decode_index(block: &[u8], has_suffixes: bool) -> Result<Vec<IndexEntry>> {
+pub(super) fn decode_index(block: &[u8], has_suffixes: bool) -> Result<Vec<IndexEntry>> {
     let mut input = Input(block);
     let mut entries = Vec::new();
     while !input.0.is_empty() {

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import math
 import os
 import threading
 from collections.abc import AsyncIterator, Iterator
@@ -14,11 +13,8 @@ import structlog
 
 from dev.harness.waiting import async_until
 from quiesce import reasons
-from quiesce.errors import DamagedStore, is_error, suppress_errors
-from quiesce.internal.v1.peer_pb2 import StateChunk
+from quiesce.errors import DamagedStore, is_error
 from quiesce_node.raft.applier import CheckpointMetadata
-from quiesce_node.raft.checkpoint_receiver import CheckpointWriter
-from quiesce_node.serving.pacing import ProposalPacer
 from tests.support.nodes.raft_group import DictStateMachine, RaftGroup, command
 
 pytestmark = pytest.mark.extended
@@ -51,7 +47,7 @@ class TableStateMachine(DictStateMachine):
 
     def fill(self) -> None:
         for number in range(TABLES):
-            (self.directory / "tables" / f"{number:06d}.sst").write_bytes(os.urandom(TABLE))
+            (self.directory / "tables" / f"{number:06d}.dat").write_bytes(os.urandom(TABLE))
 
     def tables(self) -> dict[str, bytes]:
         return {path.name: path.read_bytes() for path in (self.directory / "tables").iterdir()}
@@ -64,7 +60,7 @@ class TableStateMachine(DictStateMachine):
 
     def install_checkpoint(self, directory: Path) -> None:
         super().install_checkpoint(directory)
-        for path in directory.glob("*.sst"):
+        for path in directory.glob("*.dat"):
             path.rename(self.directory / "tables" / path.name)
 
 
@@ -94,7 +90,7 @@ def logged() -> Iterator[LogCapture]:
 
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quiesce_node.raft.checkpoint_sender.PAUSE_AFTER_DISK_FULL_S", 0)
+    monkeypatch.setattr("quiesce_node.raft.checkpoint_sender.PAUSE_AFTER_DISK_FULL_S", 0.1)
     monkeypatch.setattr("quiesce_node.raft.checkpoint_sender.PAUSE_AFTER_FAILURE_S", 0.1)
 
 
@@ -105,15 +101,9 @@ async def write_continuously(group: RaftGroup, pause_s: float, padding: int) -> 
     ended = asyncio.Event()
     leader = await group.leader()
 
-    pacer = ProposalPacer({}, leader.consensus.get_write_limit)
-
-    async def propose(_: float) -> None:
-        await group.nodes[leader.id].consensus.propose(command(f"k{len(sizes) % 20}", padding), timeout_s=20)
-
     async def write() -> None:
         while not ended.is_set():
-            with suppress_errors(reasons.user_throttled):
-                await pacer.propose("", propose, size=padding, timeout_s=30, alone=False)
+            await leader.consensus.propose(command(f"k{len(sizes) % 20}", padding), timeout_s=20)
             sizes.append(leader.consensus.get_status().log_bytes)
             await asyncio.sleep(pause_s)
 
@@ -133,7 +123,7 @@ async def fill_and_compact_leader(group: RaftGroup) -> int:
 
 
 def count_complete_tables(group: RaftGroup, node: int) -> int:
-    return len(list((group.root / str(node) / "raft" / "incoming").glob("*/*.sst")))
+    return len(list((group.root / str(node) / "raft" / "incoming").glob("*/*.dat")))
 
 
 async def test_transfer_resumes_after_receiver_restart_and_disconnect(tmp_path, logged):
@@ -162,91 +152,44 @@ async def test_transfer_resumes_after_receiver_restart_and_disconnect(tmp_path, 
         await async_until(lambda: not [*tmp_path.glob("*/raft/incoming/*"), *tmp_path.glob("*/raft/outgoing/*")])
 
 
-class StallingThrottle:
-    """Stalls each of the first two transfers after five tables' worth of bytes, so that the log overtakes it."""
-
-    def __init__(self, logged: LogCapture) -> None:
-        self.logged = logged
-        self.left = 0
-        self.rounds = 0
-
-    def reserve_bytes(self, size_bytes: int) -> float:
-        rounds = len(self.logged.of("checkpoint superseded")) + 1
-        if rounds > self.rounds:
-            self.rounds = rounds
-            self.left = 5 * TABLE
-        self.left -= size_bytes
-        return 0.0 if self.left > 0 or rounds > 2 else 60.0
-
-
-@pytest.fixture
-def stalling_throttle(logged: LogCapture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quiesce_node.raft.checkpoint_sender.Throttle", lambda *_: StallingThrottle(logged))
-
-
-@pytest.mark.usefixtures("stalling_throttle")
-async def test_follower_catches_up_during_writes_despite_superseded_checkpoints(tmp_path, logged):
-    options = {**OPTIONS, "hold_bytes": 192 * KIB, "memory_bytes": 1024 * KIB}
+async def test_former_leader_finishes_its_transfer_while_the_new_leader_restarts(tmp_path, logged):
+    options = {**OPTIONS, "checkpoint_rate": 400 * KIB}
     async with RaftGroup(tmp_path, state=TableStateMachine, late=[LATE], **options) as group:
-        leader = await fill_and_compact_leader(group)
-        async with write_continuously(group, 0.002, 3000) as sizes:
-            node = await group.start(LATE)
-            await async_until(lambda: logged.of("checkpoint sent"))
-            await async_until(lambda: node.state.applied[0] + 50 > group.nodes[leader].state.applied[0])
-            assert max(sizes) < options["memory_bytes"]
+        sender = group.nodes[await fill_and_compact_leader(group)]
+        [successor] = {1, 2} - {sender.id}
+        node = await group.start(LATE)
+        await async_until(lambda: count_complete_tables(group, LATE) >= 1)
+        await group.stop(successor)
+        await group.start(successor)
+        await group.write("k0")
+        await sender.consensus.transfer_leadership(successor, timeout_s=20)
+        # The new leader would compact its log many times over, if the receiver did not need it.
+        for number in range(30):
+            await group.write(f"k{number}", padding=2 * KIB)
         await group.wait_until_settled()
-        assert node.state.tables() == group.nodes[leader].state.tables()
-        # Each attempt reused the tables that were already received.
-        offers = logged.of("checkpoint offered")
-        assert [offer["files"] >= minimum for offer, minimum in zip(offers, (0, 4, 9), strict=False)] == [True] * 3
+        assert node.state.tables() == sender.state.tables()
+        assert len(logged.of("checkpoint created")) == 1
 
 
-class RewritingStateMachine(TableStateMachine):
-    """The worst case for a transfer: consecutive checkpoints share no tables."""
-
-    def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
-        made = DictStateMachine.create_checkpoint(self, directory)
-        for name, data in self.tables().items():
-            (directory / name).write_bytes(data)
-        return made
-
-
-async def test_outpaced_transfer_is_reported_and_finishes_when_writes_stop(tmp_path):
+async def test_transfer_that_the_log_outruns_is_reported_and_finishes_when_writes_stop(tmp_path):
     options = {**OPTIONS, "hold_bytes": 192 * KIB, "memory_bytes": 1024 * KIB, "checkpoint_chunk_bytes": 50 * KIB}
-    async with RaftGroup(tmp_path, state=RewritingStateMachine, late=[LATE], **options) as group:
+    async with RaftGroup(tmp_path, state=TableStateMachine, late=[LATE], **options) as group:
         leader = group.nodes[await fill_and_compact_leader(group)]
         # Four writes fill the log. So they are faster than the transfer even if each fsync takes 0.3 s.
-        async with write_continuously(group, 0.01, 48 * KIB) as sizes:
+        async with write_continuously(group, 0.05, 48 * KIB) as sizes:
             node = await group.start(LATE)
-            list_transfers = leader.consensus.state_transfers.pacer.list_transfers
+            list_transfers = leader.consensus.list_state_transfers
             await async_until(
-                lambda: node.state.applied[0] or any("outpace" in transfer.obstacle for transfer in list_transfers()),
-                120,
+                lambda: (
+                    node.state.applied[0] or any("no longer reached" in known.obstacle for known in list_transfers())
+                )
             )
             assert max(sizes) < options["memory_bytes"]
         await group.wait_until_settled()
         assert node.state.values == leader.state.values
 
 
-@pytest.mark.long
-async def test_follower_whose_disk_fills_in_each_attempt_slows_no_write(tmp_path, logged, monkeypatch):
-    write_chunk = CheckpointWriter.write
-
-    def refuse_last_chunk(writer: CheckpointWriter, chunk: StateChunk) -> None:
-        if chunk.last:
-            raise reasons.disk_full(node_id=LATE, path="p", free=1, reserve=2)
-        write_chunk(writer, chunk)
-
-    monkeypatch.setattr(CheckpointWriter, "write", refuse_last_chunk)
-    async with RaftGroup(tmp_path, state=TableStateMachine, late=[LATE], **OPTIONS) as group:
-        leader = group.nodes[await fill_and_compact_leader(group)]
-        await group.start(LATE)
-        await async_until(lambda: len(logged.of("checkpoint not sent")) >= 3)
-        assert leader.consensus.get_write_limit() == math.inf
-
-
-@pytest.mark.long
-async def test_leader_names_the_obstacle_of_a_transfer_until_it_ends(tmp_path):
+async def test_leader_shows_the_missing_disk_space_until_the_transfer_ends(tmp_path):
     reserve_bytes = [1 << 60]
     options = {**OPTIONS, "get_reserve_bytes": lambda: reserve_bytes[0]}
     async with RaftGroup(tmp_path, late=[LATE], **options) as group:
@@ -254,29 +197,42 @@ async def test_leader_names_the_obstacle_of_a_transfer_until_it_ends(tmp_path):
         while leader.consensus.get_status().first_index < 40:
             await group.write("k0", padding=500)
         await group.start(LATE)
-        await async_until(
-            lambda: any(transfer.obstacle for transfer in leader.consensus.state_transfers.pacer.list_transfers())
-        )
-        [transfer] = leader.consensus.state_transfers.pacer.list_transfers()
-        assert (transfer.node_id, transfer.write_limit, "free" in transfer.obstacle) == (LATE, 0, True)
+        list_transfers = leader.consensus.list_state_transfers
+        await async_until(lambda: any(transfer.needed_free_bytes > 1 << 60 for transfer in list_transfers()))
         reserve_bytes[0] = 0
         await group.wait_until_settled()
-        await async_until(lambda: not leader.consensus.state_transfers.pacer.list_transfers())
+        await async_until(lambda: not list_transfers())
 
 
-@pytest.mark.usefixtures("stalling_throttle")
-async def test_released_checkpoint_is_replaced_and_follower_keeps_its_files(tmp_path, logged):
-    async with RaftGroup(tmp_path, state=TableStateMachine, late=[LATE], **OPTIONS) as group:
+async def test_released_checkpoint_is_removed_and_the_transfer_restarts(tmp_path, logged):
+    # The receiver must not have to wait for a timeout.
+    options = {**OPTIONS, "checkpoint_stall_s": 600.0}
+    async with RaftGroup(tmp_path, state=TableStateMachine, late=[LATE], **options) as group:
         leader = group.nodes[await fill_and_compact_leader(group)]
         node = await group.start(LATE)
-        for number, tables in enumerate((4, 9)):
-            await async_until(lambda tables=tables: count_complete_tables(group, LATE) >= tables)
-            checkpoint_id = logged.of("checkpoint created")[number]["checkpoint"]
-            assert await leader.consensus.state_transfers.release_checkpoint(checkpoint_id)
-            await async_until(lambda name=checkpoint_id: not list(tmp_path.glob(f"*/raft/outgoing/{name}")))
+        await async_until(lambda: count_complete_tables(group, LATE) >= 1)
+        checkpoint_id = logged.of("checkpoint created")[0]["checkpoint"]
+        assert await leader.consensus.state_transfers.release_checkpoint(checkpoint_id)
+        assert not list(tmp_path.glob(f"*/raft/outgoing/{checkpoint_id}"))
         await group.wait_until_settled()
         assert node.state.tables() == leader.state.tables()
-        assert logged.of("checkpoint offered")[-1]["files"] >= 9
+
+
+async def test_damaged_store_is_not_sent_again_and_again(tmp_path, logged):
+    findings = []
+    options = {**OPTIONS, "checkpoint_rate": 0, "on_damage_found": lambda: findings.append(True)}
+    async with RaftGroup(tmp_path, state=TableStateMachine, late=[LATE], **options) as group:
+        leader = group.nodes[await fill_and_compact_leader(group)]
+        # This table is sent after all others.
+        table = leader.state.directory / "tables" / "999999.sst"
+        table.write_bytes(b"damaged")
+        await group.start(LATE)
+        await async_until(lambda: len(findings) >= 3)
+        assert len(logged.of("checkpoint offered")) == 1
+        [transfer] = leader.consensus.list_state_transfers()
+        assert f"the store of node {leader.id} is damaged" in transfer.obstacle
+        table.unlink()
+        await group.wait_until_settled()
 
 
 async def test_absent_node_catches_up_from_the_log_of_a_restarted_new_leader(tmp_path, logged):
@@ -339,8 +295,7 @@ async def test_log_is_retained_for_slow_follower_up_to_limit(tmp_path):
 
 
 async def test_leader_with_stalled_store_respects_log_limit(tmp_path):
-    # On a busy machine, a follower may need a checkpoint. It pins the log, so let it expire quickly.
-    options = {**OPTIONS, "memory_bytes": 96 * KIB, "apply_bytes": 8 * KIB, "checkpoint_keep_s": 3.0}
+    options = {**OPTIONS, "memory_bytes": 96 * KIB, "apply_bytes": 8 * KIB}
     async with RaftGroup(tmp_path, state=TableStateMachine, **options) as group:
         await group.wait_until_settled()
         leader = await group.leader()
@@ -378,9 +333,13 @@ async def test_damaged_checkpoint_is_rejected_and_a_new_one_is_made(tmp_path, lo
             assert directory not in rejected_directories
             super().install_checkpoint(directory)
 
-    async with RaftGroup(tmp_path, state=RejectingStateMachine, late=[LATE], **OPTIONS) as group:
+    findings = []
+    options = {**OPTIONS, "on_damage_found": lambda: findings.append(True)}
+    async with RaftGroup(tmp_path, state=RejectingStateMachine, late=[LATE], **options) as group:
         leader = await fill_and_compact_leader(group)
         node = await group.start(LATE)
         await async_until(lambda: logged.of("checkpoint sent"))
         await group.wait_until_settled()
         assert node.state.tables() == group.nodes[leader].state.tables()
+        # The sender has checked its own store, instead of taking the receiver's word.
+        assert not findings

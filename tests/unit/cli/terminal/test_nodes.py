@@ -3,33 +3,61 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from quiesce import reasons
 from quiesce.rpc.conversion import to_model
-from quiesce.v1.node_pb2 import MemberList
+from quiesce.v1.node_pb2 import MemberList, NodeStatus
 from quiesce_cli.terminal.commands.cluster import nodes
 from quiesce_cli.terminal.main import run
+
+ADD_NODE = ["nodes", "add", "4=10.0.0.4:7101", "--promote"]
+
+
+def script_cluster(monkeypatch: pytest.MonkeyPatch, steps: list[tuple[int, dict[str, Any]]]) -> None:
+    """Refuse to promote node 4 once a second. Each step is its match index, and the fields of its state transfer."""
+    now = [0.0]
+    monkeypatch.setattr(nodes.time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(nodes.time, "sleep", lambda _: now.__setitem__(0, now[0] + 1))
+    members = to_model(MemberList(members=[{"node_id": 1, "address": "a:1"}], leader_id=1))
+
+    def promote(_node: int) -> object:
+        if now[0] < len(steps):
+            match, _ = steps[int(now[0])]
+            raise reasons.membership_change_refused(detail="node 4 does not answer", match_index=match, last_index=30)
+        return members
+
+    def get_status(_node: int) -> object:
+        _, transfer = steps[int(now[0])]
+        return to_model(NodeStatus(state_transfers=[{"node_id": 4, **transfer}] if transfer else []))
+
+    admin = SimpleNamespace(
+        add_node=lambda *_: members, members=lambda: members, promote_node=promote, status=get_status
+    )
+    monkeypatch.setattr(nodes, "connect_cluster", lambda *_: SimpleNamespace(admin=admin))
 
 
 def test_stalled_promotion_reports_its_reason(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    now = [0.0]
-    monkeypatch.setattr(nodes.time, "monotonic", lambda: now[0])
-    monkeypatch.setattr(nodes.time, "sleep", lambda _: now.__setitem__(0, now[0] + 1))
     # The node gets entries for 20 s, then it is silent for 25 s.
-    matches = iter([*range(20), *[20] * 25])
-
-    def promote(_node: int) -> object:
-        if (match := next(matches, None)) is not None:
-            raise reasons.membership_change_refused(detail="node 4 does not answer", match_index=match, last_index=30)
-        return to_model(MemberList())
-
-    admin = SimpleNamespace(
-        add_node=lambda *_: to_model(MemberList(members=[{"node_id": 1, "address": "a:1"}])), promote_node=promote
-    )
-    monkeypatch.setattr(nodes, "connect_cluster", lambda *_: SimpleNamespace(admin=admin))
-    assert run(["nodes", "add", "4=10.0.0.4:7101", "--promote"]) == 0
+    script_cluster(monkeypatch, [(match, {}) for match in [*range(20), *[20] * 25]])
+    assert run(ADD_NODE) == 0
     assert capsys.readouterr().err.count("Still waiting: node 4 does not answer.") == 2
+
+
+def test_wait_does_not_expire_while_the_store_arrives_or_is_installed(monkeypatch: pytest.MonkeyPatch) -> None:
+    receiving = [(0, {"total_bytes": 60, "received_bytes": size}) for size in range(60)]
+    installing = [(0, {"total_bytes": 60, "received_bytes": 60, "installing": True})] * 60
+    script_cluster(monkeypatch, receiving + installing)
+    assert run([*ADD_NODE, "--wait", "20s"]) == 0
+
+
+def test_wait_expires_if_the_node_lacks_disk_space(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    script_cluster(monkeypatch, [(0, {"needed_free_bytes": 5 << 30, "free_bytes": 2 << 30})] * 60)
+    assert run([*ADD_NODE, "--wait", "20s"]) != 0
+    assert "node 4 needs 5.0 GiB of free disk space, but has 2.0 GiB" in capsys.readouterr().err

@@ -227,15 +227,29 @@ def test_closed_internal_port_is_named() -> None:
 
 
 @pytest.mark.parametrize(
-    ("transfer", "expected"),
-    [({}, []), ({"write_limit": 5}, [Severity.WARNING]), ({"obstacle": "x"}, [Severity.ERROR])],
+    ("transfer", "severity", "detail"),
+    [
+        ({}, Severity.WARNING, "No data has arrived yet"),
+        (
+            {"total_bytes": 100 << 30, "received_bytes": 40 << 30, "bytes_per_second": 32 << 20},
+            Severity.WARNING,
+            "40.0 GiB of 100.0 GiB have arrived, at 32.0 MiB/s, about 32 min left",
+        ),
+        ({"obstacle": "each attempt fails"}, Severity.ERROR, "Cause: each attempt fails"),
+        (
+            {"needed_free_bytes": 5 << 30, "free_bytes": 2 << 30},
+            Severity.ERROR,
+            "2.0 GiB of free space, and needs 3.0 GiB",
+        ),
+    ],
 )
-def test_state_transfer_that_slows_writes_or_does_not_end(transfer: dict[str, Any], expected: list[Severity]) -> None:
+def test_state_transfer_is_shown_with_its_numbers(transfer: dict[str, Any], severity: Severity, detail: str) -> None:
     serving: dict[str, Any] = {"leader_id": 1, "serving": SERVING_STATE_SERVING}
     leader = NodeStatus(node_id=1, state_transfers=[{"node_id": 2, **transfer}], **serving)
     nodes = [(Member(node_id=1), leader), (Member(node_id=2), NodeStatus(node_id=2, **serving))]
-    conditions = [(condition.key, condition.severity) for condition in find_problems(nodes=nodes).values()]
-    assert conditions == [((ConditionKind.STATE_TRANSFER_SLOW, "2"), severity) for severity in expected]
+    condition = find_problems(nodes=nodes)[ConditionKind.STATE_TRANSFER]
+    assert (condition.subject, condition.severity) == ("2", severity)
+    assert detail in condition.detail
 
 
 def test_slow_response_is_not_reported_as_clock_skew() -> None:

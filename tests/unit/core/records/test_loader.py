@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from random import Random
 from typing import cast
 
@@ -26,7 +25,7 @@ class SlowCluster:
     def __init__(self, apply_s: float) -> None:
         self._apply_s = apply_s
         self._apply_seconds = {"": 0.0}
-        self._pacer = ProposalPacer(self._apply_seconds, lambda: math.inf)
+        self._pacer = ProposalPacer(self._apply_seconds)
         self._applier = asyncio.Lock()
         self._random = Random(1)
 

@@ -16,7 +16,7 @@ from quiesce import reasons
 from quiesce.errors import DeadlineExceeded, InvalidConfiguration, NotApplied, NotLeader, is_error
 from quiesce.internal.v1.peer_pb2 import Outcome
 from quiesce.records import create_blob
-from quiesce.v1.node_pb2 import ClusterLevel
+from quiesce.v1.node_pb2 import ClusterLevel, StateTransferStatus
 from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_node.api.writes import may_use_reserve
@@ -25,9 +25,7 @@ from quiesce_node.disk.ballast import wait_for_free_space
 from quiesce_node.disk.free_space import FreeSpaceMonitor
 from quiesce_node.disk.watermark import SMALL_APPEND_BYTES, Watermark
 from quiesce_node.raft import PeerProgress
-from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.peers import DiskState
-from quiesce_node.raft.transfer_pacing import StateTransferPacer
 from quiesce_node.serving.proposals import Proposer
 from tests.support.errors import raises_error
 from tests.support.nodes.scripted_consensus import ScriptedConsensus
@@ -44,7 +42,7 @@ class FakeNode(ScriptedConsensus):
         super().__init__(voters)
         self.progress |= dict.fromkeys(down, PeerProgress(0, active=False))
         self.state_transfers = self
-        self.pacer = StateTransferPacer(ConsensusOptions(), get_match_index=lambda _: 0)
+        self.receivers: list[int] = []
         self.behind = False
         self.fallen: list[str] = []
         self.proposed: list[str] = []
@@ -66,12 +64,12 @@ class FakeNode(ScriptedConsensus):
         self.proposed.append(command.WhichOneof("command"))
         return Outcome()
 
+    def list_state_transfers(self) -> list[StateTransferStatus]:
+        return [StateTransferStatus(node_id=node) for node in self.receivers]
+
     async def release_checkpoint(self, checkpoint_id: str) -> bool:
         self.transfers.remove(checkpoint_id)
         return True
-
-    def get_write_limit(self) -> float:
-        return float("inf")
 
     async def propose_writes(self, writes, **_: object) -> list[Outcome]:
         self.proposed.append("write")
@@ -208,7 +206,7 @@ def test_leader_refuses_writes_that_no_majority_can_store(
 
 def test_follower_that_awaits_a_state_transfer_does_not_replace_a_full_one() -> None:
     node, _, watch = make_monitor(5000)
-    node.pacer.record_failure(2, reasons.disk_full(node_id=2, path="/data", free=1, reserve=2))
+    node.receivers = [2]
     assert find_refusal(watch) is None
     node.report_disks(FULL, 3)
     assert "node 3, which is needed for a quorum during the state transfer to node 2" in str(find_refusal(watch))

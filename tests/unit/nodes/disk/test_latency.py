@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -27,8 +26,6 @@ class MonitoredNode(ScriptedConsensus):
             self.report_disks(DiskState(fsync_ms=latency_ms), node)
         self.fsync_ms = fsync_ms
         self.fsync_timer = OperationTimer(asyncio.get_running_loop().time)
-        self.transfers: list[object] = []
-        self.state_transfers = SimpleNamespace(pacer=SimpleNamespace(list_transfers=lambda: self.transfers))
         self.leases = Leases()
         self.obstacle = ""
         stand_in: Any = self
@@ -91,14 +88,6 @@ async def test_single_stall_is_a_hang_but_no_slow_disk() -> None:
     assert node.obstacle == "its disk is not responding"
     await node.run_for(60)
     assert (node.leader_id, node.obstacle) == (1, "")
-
-
-@in_virtual_time
-async def test_slow_leader_finishes_its_state_transfer() -> None:
-    node = MonitoredNode(700, 1, 1)
-    node.transfers.append(object())
-    await node.run_for(60)
-    assert (node.leader_id, node.obstacle, node.monitor.get_status().slow) == (1, "", True)
 
 
 @in_virtual_time

@@ -1,31 +1,37 @@
-"""The follower's side of a state transfer, with interruptions, rival leaders and disk faults."""
+"""The receiving side of a state transfer, with interruptions, rival senders and disk faults."""
 
 import asyncio
 import contextlib
-import os
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from dev.harness.waiting import async_until
 from quiesce import reasons
-from quiesce.errors import DiskFailed, InvalidRequest, NotLeader, suppress_errors
-from quiesce.internal.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
-from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver, CheckpointStagingArea
-from quiesce_node.raft.checkpoint_sender import find_shared_files, list_files, read_missing_chunks, sum_file_sizes
+from quiesce.errors import DamagedStore, DiskFailed, InvalidRequest, suppress_errors
+from quiesce.internal.v1.peer_pb2 import ReceivedState, StateChunk, StateInstalled, StateOffer
+from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver, ReceiverPosition
+from quiesce_node.raft.checkpoint_sender import list_files, read_missing_chunks, sum_file_sizes
+from quiesce_node.raft.checkpoint_staging import CheckpointStagingArea
 from quiesce_node.raft.disk import Disk
 from quiesce_node.raft.options import ConsensusOptions
 from tests.support.errors import raises_error
 
-ID = "a" * 32
+# The index of every checkpoint.
+INDEX = 9
 
 
 def snapshot_message(sender: int) -> bytes:
     """Return an eraftpb.Message of type MsgSnapshot: term 1, index 9, the voters 1 and 2."""
     return b"\x08\x07\x18" + bytes([sender]) + b"\x20\x01\x4a\x0c\x12\x0a\x0a\x04\x0a\x02\x01\x02\x10\x09\x18\x01"
+
+
+def skip_verification(path: Path) -> None:
+    pass
 
 
 class FakeSender:
@@ -34,16 +40,22 @@ class FakeSender:
     def __init__(self, directory: Path, node_id: int = 2) -> None:
         self.directory = directory
         self.node_id = node_id
+        self.checkpoint_id = str(node_id) * 32
         self.queue: asyncio.Queue[StateChunk] = asyncio.Queue()
 
-    def offer(self) -> StateOffer:
-        return StateOffer(checkpoint_id=ID, total_bytes=sum_file_sizes(self.directory))
+    def offer(self, **fields: Any) -> StateOffer:
+        size = sum_file_sizes(self.directory)
+        return StateOffer(
+            checkpoint_id=self.checkpoint_id, total_bytes=size, sender_id=self.node_id, index=INDEX, **fields
+        )
 
     def send(self, there: ReceivedState, maximum: int = 1000) -> None:
         size = sum_file_sizes(self.directory)
-        header = StateChunk.Header(message=snapshot_message(self.node_id), checkpoint_id=ID, total_bytes=size)
+        header = StateChunk.Header(
+            message=snapshot_message(self.node_id), checkpoint_id=self.checkpoint_id, total_bytes=size
+        )
         self.queue.put_nowait(StateChunk(header=header))
-        for number, chunk in enumerate(read_missing_chunks(self.directory, 1000, there)):
+        for number, chunk in enumerate(read_missing_chunks(self.directory, 1000, there, skip_verification)):
             if number < maximum:
                 self.queue.put_nowait(chunk)
 
@@ -60,25 +72,37 @@ class ReceiverHarness:
         """
         self.root = root
         self.leader = 2
+        self.commit_index = 0
         self.installed: list[Path] = []
         self.install_result: asyncio.Future[bool] | None = None
         (root / "raft").mkdir()
         (root / "source").mkdir()
         for number in range(5):
-            (root / "source" / f"{number}.sst").write_bytes(bytes([number]) * 2500)
+            (root / "source" / f"{number}.dat").write_bytes(bytes([number]) * 2500)
         self.options = ConsensusOptions(**options)
-        self.receiver = self.start()
+        self.receiver: CheckpointReceiver
 
-    def start(self) -> CheckpointReceiver:
-        receiver = CheckpointReceiver(
+    async def start(self) -> None:
+        self.receiver = CheckpointReceiver(
             node_id=1,
             directory=self.root / "raft" / "incoming",
-            leader=lambda: self.leader,
+            get_position=lambda: ReceiverPosition(self.leader, 0, self.commit_index),
             install=self.install,
+            send_report=lambda: None,
             options=self.options,
         )
-        receiver.start()
-        return receiver
+        await self.receiver.start()
+
+    async def restart(self) -> None:
+        await self.receiver.stop()
+        await self.start()
+
+    async def interrupt_transfer(self, sender: FakeSender) -> None:
+        """Receive 3,500 bytes from a sender, whose connection is then lost."""
+        sender.send(await self.send_offer(sender), maximum=4)
+        receiving = self.receive(sender)
+        await self.wait_for_bytes(3500)
+        receiving.cancel()
 
     async def install(self, directory: Path, message: bytes, index: int) -> bool:
         self.installed.append(directory)
@@ -88,11 +112,11 @@ class ReceiverHarness:
     def sender(self, node_id: int = 2) -> FakeSender:
         return FakeSender(self.root / "source", node_id)
 
-    def receive(self, sender: FakeSender) -> asyncio.Task[None]:
+    def receive(self, sender: FakeSender) -> asyncio.Task[StateInstalled]:
         return asyncio.create_task(self.receiver.receive(sender.node_id, sender.chunks()))
 
-    async def send_offer(self, sender: FakeSender) -> ReceivedState:
-        return await self.receiver.accept_offer(sender.node_id, sender.offer())
+    async def send_offer(self, sender: FakeSender, **fields: Any) -> ReceivedState:
+        return await self.receiver.accept_offer(sender.node_id, sender.offer(**fields))
 
     def count_received_bytes(self) -> int:
         while True:
@@ -106,31 +130,36 @@ class ReceiverHarness:
         await async_until(lambda: self.count_received_bytes() >= size)
 
 
+async def start_receiver(root: Path, **options: object) -> ReceiverHarness:
+    harness = ReceiverHarness(root, **options)
+    await harness.start()
+    return harness
+
+
 async def test_complete_checkpoint_is_installed_and_cleaned_up(tmp_path):
-    world = ReceiverHarness(tmp_path)
+    world = await start_receiver(tmp_path)
     sender = world.sender()
     sender.send(await world.send_offer(sender))
     await world.receive(sender)
-    assert [path.name for path in world.installed] == [ID]
+    assert [path.name for path in world.installed] == [sender.checkpoint_id]
     assert world.count_received_bytes() == 0
 
 
-async def test_transfer_from_non_leader_is_refused(tmp_path):
-    world = ReceiverHarness(tmp_path)
+async def test_only_the_leader_may_begin_a_transfer(tmp_path):
+    world = await start_receiver(tmp_path)
     sender = world.sender(3)
-    with pytest.raises(NotLeader):
-        await world.send_offer(sender)
+    assert (await world.send_offer(sender)).is_declined
     sender.send(ReceivedState())
-    with pytest.raises(NotLeader):
+    with pytest.raises(InvalidRequest, match="has not accepted"):
         await world.receive(sender)
     assert world.count_received_bytes() == 0
     # If no leader is known, any sender is accepted as the leader.
     world.leader = 0
-    await world.send_offer(sender)
+    assert not (await world.send_offer(sender)).is_declined
 
 
 async def test_leader_retry_preempts_hanging_transfer(tmp_path):
-    world = ReceiverHarness(tmp_path)
+    world = await start_receiver(tmp_path)
     first = world.sender()
     second = world.sender()
     first.send(await world.send_offer(first), maximum=7)
@@ -139,39 +168,103 @@ async def test_leader_retry_preempts_hanging_transfer(tmp_path):
     there = await world.send_offer(second)
     with raises_error(reasons.node_overloaded):
         await hanging
-    assert (list(there.files), there.file_name, there.offset) == (["0.sst", "1.sst"], "2.sst", 1000)
+    assert (list(there.files), there.file_name, there.offset) == (["0.dat", "1.dat"], "2.dat", 1000)
     second.send(there)
     await world.receive(second)
     assert len(world.installed) == 1
 
 
-async def test_new_leader_preempts_transfer_of_old_leader(tmp_path):
-    world = ReceiverHarness(tmp_path)
+async def test_receiver_keeps_its_sender_across_an_election_and_a_restart(tmp_path):
+    world = await start_receiver(tmp_path)
+    await world.interrupt_transfer(world.sender(2))
+    world.leader = 3
+    await world.restart()
+    report = world.receiver.report
+    assert (report.sender_id, report.checkpoint_index, report.received_bytes) == (2, INDEX, 3500)
+    assert (await world.send_offer(world.sender(3))).is_declined
+
+    sender = world.sender(2)
+    received = await world.send_offer(sender)
+    assert list(received.files) == ["0.dat"]
+    sender.send(received)
+    await world.receive(sender)
+    assert len(world.installed) == 1
+
+
+async def test_leader_replaces_a_checkpoint_that_it_names(tmp_path):
+    world = await start_receiver(tmp_path)
     old = world.sender(2)
     new = world.sender(3)
     old.send(await world.send_offer(old), maximum=7)
     hanging = world.receive(old)
     await world.wait_for_bytes(5500)
     world.leader = 3
-    new.send(await world.send_offer(new))
+    new.send(await world.send_offer(new, replaced_checkpoint_id=old.checkpoint_id))
     await world.receive(new)
     with raises_error(reasons.node_overloaded):
         await hanging
-    with pytest.raises(NotLeader):
-        await world.send_offer(old)
+    assert (await world.send_offer(old)).is_declined
 
 
-async def test_stalled_sender_times_out_and_received_data_stays(tmp_path):
-    world = ReceiverHarness(tmp_path, checkpoint_stall_s=0.1)
+async def test_report_outlasts_the_installation_until_replication_resumes(tmp_path):
+    world = await start_receiver(tmp_path, checkpoint_stall_s=0.2)
+    sender = world.sender()
+    sender.send(await world.send_offer(sender))
+    await world.receive(sender)
+    world.commit_index = INDEX
+    await world.restart()
+    assert world.receiver.report.installed
+    world.commit_index = INDEX + 1
+    await async_until(lambda: world.receiver.report is None)
+    assert (await world.send_offer(sender)).is_declined
+
+
+async def test_only_a_node_under_repair_accepts_a_checkpoint_below_its_commit_index(tmp_path):
+    world = await start_receiver(tmp_path)
+    assert (await world.send_offer(world.sender(), is_repair=True)).is_declined
+    world.commit_index = INDEX + 100
+    assert (await world.send_offer(world.sender())).is_declined
+    world.options = ConsensusOptions(has_store=False)
+    await world.restart()
+    assert not (await world.send_offer(world.sender(), is_repair=True)).is_declined
+
+
+async def test_withdrawn_checkpoints_are_given_up_and_repeated_restarts_are_reported(tmp_path):
+    world = await start_receiver(tmp_path)
+    for _ in range(2):
+        await world.interrupt_transfer(world.sender())
+        await world.send_offer(world.sender(), is_withdrawn=True)
+        assert world.receiver.report is None
+    assert not (await world.send_offer(world.sender())).files
+    assert "restarted 2 times" in world.receiver.report.obstacle
+
+
+async def test_silent_sender_is_given_up_only_while_there_is_a_leader(tmp_path):
+    world = await start_receiver(tmp_path, checkpoint_stall_s=0.1)
+    world.leader = 0
     sender = world.sender()
     sender.send(await world.send_offer(sender), maximum=4)
     with pytest.raises(InvalidRequest, match="too early"):
         await world.receive(sender)
+    await asyncio.sleep(0.2)
     assert world.count_received_bytes() == 3500
+    world.leader = 3
+    await async_until(lambda: world.receiver.report is None and not world.count_received_bytes())
+
+
+async def test_checkpoint_with_wrong_records_is_not_installed(tmp_path):
+    async def find_damage(directory: Path) -> None:
+        raise DamagedStore(path=directory, detail="its records do not match their checksums")
+
+    world = await start_receiver(tmp_path, verify_records=find_damage)
+    sender = world.sender()
+    sender.send(await world.send_offer(sender))
+    assert (await world.receive(sender)).is_rejected
+    assert not world.installed
 
 
 async def test_checkpoint_respects_disk_reserve(tmp_path, monkeypatch):
-    world = ReceiverHarness(tmp_path, get_reserve_bytes=lambda: 2048)
+    world = await start_receiver(tmp_path, get_reserve_bytes=lambda: 2048)
     sender = world.sender()
     with monkeypatch.context() as patch, raises_error(reasons.disk_full) as caught:
         patch.setattr("os.statvfs", lambda _: SimpleNamespace(f_bavail=1, f_frsize=4096))
@@ -179,9 +272,9 @@ async def test_checkpoint_respects_disk_reserve(tmp_path, monkeypatch):
     assert caught.value.fields["free"] == "4.0 KiB"
     # The reserve plus the checkpoint's 12,500 bytes.
     assert caught.value.fields["reserve"] == "14.2 KiB"
-    world.options = ConsensusOptions()
-    world.receiver = world.start()
+    assert (world.receiver.report.free_bytes, world.receiver.report.needed_free_bytes) == (4096, 14_548)
     await world.send_offer(sender)
+    assert not world.receiver.report.needed_free_bytes
 
 
 class FaultyDisk(Disk):
@@ -197,13 +290,13 @@ class FaultyDisk(Disk):
 async def test_a_full_disk_ends_the_transfer_and_a_failing_disk_ends_the_node(tmp_path, error):
     disk = FaultyDisk()
     fatal = []
-    world = ReceiverHarness(tmp_path, disk=disk, on_fatal=fatal.append)
+    world = await start_receiver(tmp_path, disk=disk, on_fatal=fatal.append)
     sender = world.sender()
     sender.send(await world.send_offer(sender), maximum=4)
     receiving = world.receive(sender)
     await world.wait_for_bytes(3500)
     disk.error = error
-    sender.queue.put_nowait(StateChunk(file_name="1.sst", offset=1000, data=b"x"))
+    sender.queue.put_nowait(StateChunk(file_name="1.dat", offset=1000, data=b"x"))
     with raises_error(error):
         await receiving
     assert world.count_received_bytes() == 0
@@ -216,7 +309,7 @@ async def test_a_full_disk_ends_the_transfer_and_a_failing_disk_ends_the_node(tm
 
 
 async def test_installation_continues_after_caller_is_cancelled(tmp_path):
-    world = ReceiverHarness(tmp_path)
+    world = await start_receiver(tmp_path)
     world.install_result = asyncio.get_running_loop().create_future()
     sender = world.sender()
     sender.send(await world.send_offer(sender))
@@ -240,25 +333,11 @@ async def test_installation_continues_after_caller_is_cancelled(tmp_path):
     assert len(world.installed) == 1
 
 
-async def test_abandoned_files_survive_restart_until_expiry(tmp_path):
-    world = ReceiverHarness(tmp_path, checkpoint_stall_s=0.05)
-    sender = world.sender()
-    sender.send(await world.send_offer(sender), maximum=4)
-    with pytest.raises(InvalidRequest):
-        await world.receive(sender)
-    await world.receiver.stop()
-    world.options = ConsensusOptions(checkpoint_keep_s=0.05)
-    assert world.count_received_bytes() == 3500
-    world.start()
-    await async_until(lambda: not world.count_received_bytes())
-
-
 ONE = "1" * 32
 TWO = "2" * 32
-THREE = "3" * 32
 CHUNK = 1000
 # File sizes in bytes. The first 7 chunks carry 6,500 bytes: all of the first table, and 2,000 bytes of the second.
-FILES = {"000007.sst": 4500, "000009.sst": 3000, "CURRENT": 16, "deep/empty": 0, "deep/full": 2001}
+FILES = {"000007.dat": 4500, "000009.dat": 3000, "CURRENT": 16, "deep/empty": 0, "deep/full": 2001}
 
 
 class PowerLossDisk(Disk):
@@ -308,9 +387,8 @@ def receiver(tmp_path: Path, disk: Disk | None = None) -> CheckpointStagingArea:
     return CheckpointStagingArea(tmp_path / "incoming", disk or Disk(), ignore_free_space)
 
 
-def offer(source: Path, checkpoint_id: str = ONE, earlier: dict[str, list[str]] | None = None) -> StateOffer:
-    known = [StateOffer.Earlier(checkpoint_id=one, same_files=names) for one, names in (earlier or {}).items()]
-    return StateOffer(checkpoint_id=checkpoint_id, total_bytes=sum_file_sizes(source), earlier=known)
+def offer(source: Path, checkpoint_id: str = ONE) -> StateOffer:
+    return StateOffer(checkpoint_id=checkpoint_id, total_bytes=sum_file_sizes(source))
 
 
 def content(directory: Path) -> dict[str, bytes]:
@@ -321,10 +399,10 @@ def send(
     incoming: CheckpointStagingArea, source: Path, *, maximum: int | None = None, checkpoint_id: str = ONE
 ) -> tuple[int, bool]:
     """Send up to `maximum` missing chunks, as if both nodes had restarted. Return (bytes sent, complete)."""
-    there = incoming.prepare_for_offer(offer(source, checkpoint_id))
+    there, _ = incoming.prepare_for_offer(offer(source, checkpoint_id))
     writer = incoming.open_writer(checkpoint_id, sum_file_sizes(source))
     sent = 0
-    for number, chunk in enumerate(read_missing_chunks(source, CHUNK, there)):
+    for number, chunk in enumerate(read_missing_chunks(source, CHUNK, there, skip_verification)):
         if number == maximum:
             break
         writer.write(StateChunk.FromString(chunk.SerializeToString()))
@@ -334,7 +412,7 @@ def send(
 
 
 def test_transfer_resumes_from_any_chunk(tmp_path, source):
-    chunks = len(list(read_missing_chunks(source, CHUNK, ReceivedState())))
+    chunks = len(list(read_missing_chunks(source, CHUNK, ReceivedState(), skip_verification)))
     for cut in range(chunks):
         incoming = receiver(tmp_path)
         before, complete = send(incoming, source, maximum=cut)
@@ -347,7 +425,7 @@ def test_transfer_resumes_from_any_chunk(tmp_path, source):
 
 
 def test_a_checkpoint_survives_the_loss_of_power_at_any_chunk(tmp_path, source):
-    chunks = len(list(read_missing_chunks(source, CHUNK, ReceivedState())))
+    chunks = len(list(read_missing_chunks(source, CHUNK, ReceivedState(), skip_verification)))
     for cut in range(chunks):
         disk = PowerLossDisk()
         send(receiver(tmp_path, disk), source, maximum=cut)
@@ -364,10 +442,10 @@ def test_a_checkpoint_survives_the_loss_of_power_at_any_chunk(tmp_path, source):
 
 def test_only_damaged_file_is_resent(tmp_path, source):
     send(receiver(tmp_path), source, maximum=7)
-    part = tmp_path / "incoming" / ONE / "000009.sst.part"
+    part = tmp_path / "incoming" / ONE / "000009.dat.part"
     assert part.stat().st_size == 2000
     part.write_bytes(b"x" + part.read_bytes()[1:])
-    with pytest.raises(InvalidRequest, match=r"000009.sst was damaged"):
+    with pytest.raises(InvalidRequest, match=r"000009.dat was damaged"):
         send(receiver(tmp_path), source)
     sent, complete = send(receiver(tmp_path), source)
     assert complete
@@ -377,44 +455,16 @@ def test_only_damaged_file_is_resent(tmp_path, source):
 
 def test_files_of_another_checkpoint_are_removed(tmp_path, source):
     send(receiver(tmp_path), source, maximum=7)
-    there = receiver(tmp_path).prepare_for_offer(offer(source, TWO))
+    there, _ = receiver(tmp_path).prepare_for_offer(offer(source, TWO))
     assert (list(there.files), there.file_name) == ([], "")
     assert not list((tmp_path / "incoming").iterdir())
 
 
-def test_shared_tables_are_not_resent(tmp_path, source):
-    following = tmp_path / "following"
-    following.mkdir()
-    for name in ("000007.sst", "000009.sst"):
-        os.link(source / name, following / name)
-    (following / "CURRENT").write_bytes(b"another")
-    (following / "000011.sst").write_bytes(b"new")
-    same = find_shared_files(following, source)
-    assert same == {"000007.sst", "000009.sst"}
-
-    send(receiver(tmp_path), source, maximum=7)
-    known = offer(following, THREE, {TWO: ["000007.sst"], ONE: sorted(same)})
-    there = receiver(tmp_path).prepare_for_offer(known)
-    assert (list(there.files), there.file_name, there.offset) == (["000007.sst"], "000009.sst", 2000)
-    sent, complete = send(receiver(tmp_path), following, checkpoint_id=THREE)
-    assert complete
-    assert sent == sum_file_sizes(following) - 4500 - 2000
-    assert content(tmp_path / "incoming" / THREE) == content(following)
-    assert [entry.name for entry in (tmp_path / "incoming").iterdir()] == [THREE]
-
-
-def test_changed_file_is_resent(tmp_path, source):
-    send(receiver(tmp_path), source, maximum=9)
-    assert (tmp_path / "incoming" / ONE / "CURRENT").exists()
-    there = receiver(tmp_path).prepare_for_offer(offer(source, TWO, {ONE: ["000007.sst"]}))
-    assert (list(there.files), there.file_name) == (["000007.sst"], "")
-
-
-def test_rewritten_table_with_same_name_is_not_shared(tmp_path, source):
-    following = tmp_path / "following"
-    following.mkdir()
-    (following / "000007.sst").write_bytes((source / "000007.sst").read_bytes())
-    assert find_shared_files(following, source) == frozenset()
+def test_table_with_a_bad_block_is_refused_although_it_matches_the_senders_checksum(tmp_path, source):
+    (source / "000011.sst").write_bytes(b"this is no table")
+    with pytest.raises(InvalidRequest, match=r"000011.sst was damaged"):
+        send(receiver(tmp_path), source)
+    assert sorted(content(tmp_path / "incoming" / ONE)) == ["000007.dat", "000009.dat"]
 
 
 @pytest.mark.parametrize("name", ["", "/etc/passwd", "../1", "deep/../../x", "x.part"])
@@ -436,16 +486,16 @@ def test_out_of_order_chunks_are_refused_and_earlier_data_stays(tmp_path, source
     send(receiver(tmp_path), source, maximum=2)
     writer = receiver(tmp_path).open_writer(ONE, sum_file_sizes(source))
     with pytest.raises(InvalidRequest, match="out of order"):
-        writer.write(StateChunk(file_name="000007.sst", offset=3000, data=b"x"))
+        writer.write(StateChunk(file_name="000007.dat", offset=3000, data=b"x"))
     with pytest.raises(InvalidRequest, match="the checkpoint is incomplete"):
         receiver(tmp_path).open_writer(ONE, sum_file_sizes(source)).write(StateChunk(last=True))
-    assert receiver(tmp_path).prepare_for_offer(offer(source)).offset == 2000
+    assert receiver(tmp_path).prepare_for_offer(offer(source))[0].offset == 2000
 
 
 def test_unsynced_file_never_gets_final_name(tmp_path, source):
     with pytest.raises(DiskFailed):
         send(receiver(tmp_path, FailingSyncDisk()), source)
-    assert [name for name, _ in list_files(tmp_path / "incoming")] == [f"{ONE}/000007.sst.part"]
+    assert [name for name, _ in list_files(tmp_path / "incoming")] == [f"{ONE}/000007.dat.part"]
 
 
 def test_free_space_check_covers_only_missing_bytes(tmp_path, source):

@@ -39,7 +39,6 @@ def matches(leader: RaftCore) -> dict[int, int]:
 
 def exchange(
     cores: dict[int, RaftCore],
-    snapshots: list[tuple[int, int, bytes]] | None = None,
     *,
     lose: tuple[int, int] | None = None,
 ) -> None:
@@ -54,8 +53,6 @@ def exchange(
                 for to, message in [*ready.messages, *ready.persisted_messages, *light.messages]:
                     if to in cores and (node, to) != lose:
                         cores[to].step(node, [message])
-                if snapshots is not None:
-                    snapshots += [*ready.snapshots, *light.snapshots]
 
 
 def create_elected_cluster() -> dict[int, RaftCore]:
@@ -132,22 +129,26 @@ def test_entries_returns_only_committed_and_at_least_one():
     assert len(cores[1].entries(7, 9, 1 << 20)) == 2
 
 
-def test_installed_checkpoint_counts_after_sender_loses_leadership():
+def create_cluster_with_follower_behind_the_log() -> tuple[dict[int, RaftCore], bytes]:
+    """Return cores of which node 3 needs compacted entries, and the message of node 1's checkpoint at index 22."""
     cores = create_elected_cluster()
-    cores[1].propose([b"x"] * 20)
-    exchange({1: cores[1], 2: cores[2]})
-    cores[1].advance_apply_to(26)
-    cores[1].compact(20)
-    cores[1].set_snapshot(22, cores[1].term_at(22) or 0, b"", [1, 2, 3], [])
+    cores[1].propose([b"a"] * 20)
+    connected = {1: cores[1], 2: cores[2]}
+    settle(connected)
+    for one in connected.values():
+        one.compact(20)
     cores[1].report_unreachable(3)
-    snapshots: list[tuple[int, int, bytes]] = []
-    while not snapshots:
-        cores[1].tick()
-        exchange(cores, snapshots)
+    return cores, cores[1].build_snapshot_message(3, (22, cores[1].term_at(22) or 0), b"", [1, 2, 3], [])
+
+
+def test_checkpoint_is_installed_in_any_term_and_role():
+    cores, message = create_cluster_with_follower_behind_the_log()
+    assert describe_snapshot(message) == (1, 22, cores[1].term_at(22))
+    assert snapshot_members(message) == [1, 2, 3]
     late = core(3, term=9)
-    assert late.step(1, [snapshots[0][2]]) == 1
+    assert late.step(1, [message]) == 1
     late.campaign()
-    late.restore(snapshots[0][2])
+    late.restore(message)
     ready = late.ready()
     assert ready is not None
     assert ready.snapshot is not None
@@ -157,50 +158,19 @@ def test_installed_checkpoint_counts_after_sender_loses_leadership():
     assert (status.first_index, status.commit, status.term, status.role) == (23, 22, 9, FOLLOWER)
 
 
-def test_follower_behind_compacted_log_needs_state_transfer():
-    cores = create_elected_cluster()
-    cut = cores.pop(3)
-    cores[1].propose([b"a"] * 20)
-    exchange(cores)
-    cores[1].advance_apply_to(26)
-    cores[1].compact(20)
-    assert cores[1].status().first_index == 21
-    cores[3] = cut
-    snapshots: list[tuple[int, int, bytes]] = []
-    cores[1].report_unreachable(3)
-    for _ in range(3):
-        cores[1].tick()
-        exchange(cores, snapshots)
-    assert snapshots == []
-    assert cores[1].snapshot_wanted() == (3, 20)
-    assert cores[1].snapshot_wanted() is None
-    # A follower cannot use a snapshot that was taken before it became a member.
-    cores[1].set_snapshot(22, cores[1].term_at(22) or 0, b"", [1, 2], [])
-    cores[1].tick()
-    exchange(cores, snapshots)
-    assert snapshots == []
-    assert cores[1].snapshot_wanted() == (3, 20)
-    cores[1].set_snapshot(22, cores[1].term_at(22) or 0, b"", [1, 2], [3])
-    cores[1].tick()
-    exchange(cores, snapshots)
-    ((to, index, message),) = snapshots
-    assert (to, index) == (3, 22)
-    assert describe_snapshot(message) == (1, 22, cores[1].term_at(22))
-    assert snapshot_members(message) == [1, 2, 3]
+@pytest.mark.parametrize("leader", [1, 2])
+def test_any_leader_resumes_replication_after_a_state_transfer(leader):
+    cores, message = create_cluster_with_follower_behind_the_log()
+    cores[1].transfer_leader(leader)
+    settle(cores)
+    assert cores[3].status().last_index == 6
 
     cores[3].restore(message)
-    ready = cores[3].ready()
-    assert ready is not None
-    assert ready.snapshot is not None
-    assert ready.snapshot[:2] == (22, cores[1].term_at(22))
-    assert (sorted(ready.snapshot[3]), ready.snapshot[4]) == ([1, 2], [3])
-    light = cores[3].advance()
-    for to, answer in [*ready.persisted_messages, *light.messages]:
-        cores[to].step(3, [answer])
-    cores[1].report_snapshot(3, True)
-    cores[1].tick()
-    exchange(cores)
-    assert cores[3].status().commit == 26
+    # Whatever the follower sends after the installation is lost.
+    step_ready(cores[3])
+    assert cores[3].status().leader == leader
+    settle(cores)
+    assert cores[3].status().commit == cores[leader].status().commit
     assert cores[3].status().first_index == 23
 
 
@@ -401,7 +371,7 @@ def test_delayed_rejection_causes_no_state_transfer():
 
     leader.report_unreachable(3)
     leader.step(3, [rejection])
-    assert leader.snapshot_wanted() is None
+    assert all(next_index > 7 for _, _, next_index, _ in leader.status().progress)
     leader.propose([b"b"])
     exchange(cores)
     assert matches(leader)[3] == 8

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quiesce import reasons
-from quiesce_core._native import RaftCore
 from quiesce_node.raft.log import HardState, StoredEntry, initialise_log
 from quiesce_node.raft.node import PeerMessages, Proposal, RaftNode, pack_proposals
 from quiesce_node.raft.options import ConsensusOptions
@@ -16,7 +15,6 @@ from tests.robustness.simulation.messages import (
     APPEND,
     APPEND_RESPONSE,
     HEARTBEAT,
-    HEARTBEAT_RESPONSE,
     PRE_VOTE,
     PRE_VOTE_RESPONSE,
     TIMEOUT_NOW,
@@ -57,7 +55,7 @@ class RecordingEffects:
     def can_accept_entries(self):
         return False
 
-    def create_checkpoint(self):
+    def start_transfer(self, order):
         pass
 
 
@@ -243,26 +241,10 @@ def commits(sender: int, term: int, index: int) -> bytes:
 
 
 def test_checkpoint_without_this_member_is_not_installed():
-    leader = RaftCore(
-        node_id=1, applied=5, hard_state=(1, 0, 5), voters=[1], learners=[], base=(5, 1), entries=[], election_tick=10,
-        heartbeat_tick=1, max_size_per_msg=1 << 20, max_inflight_msgs=16,
-    )  # fmt: skip
-    leader.campaign()
-    while leader.ready() is not None:
-        leader.advance()
-    leader.advance_apply_to(6)
-    leader.compact(6)
-    leader.set_snapshot(6, leader.status().term, b"", [1], [2])
-    leader.configure([1], [2])
-    leader.step(2, [bytes([0x08, HEARTBEAT_RESPONSE, 0x10, 1, 0x18, 2, 0x20, leader.status().term])])
-    ready = leader.ready()
-    assert ready is not None
-    ((to, index, message),) = ready.snapshots
-    assert (to, index) == (2, 6)
-
     made, sent = replica(3, [], [])
+    message = made.core.build_snapshot_message(2, (6, 2), b"", [1], [2])
     answers = []
-    made.install_checkpoint(Path("arrived"), message, index, answers.append)
+    made.install_checkpoint(Path("arrived"), message, 6, answers.append)
     assert (answers, sent.discarded) == ([False], [Path("arrived")])
 
 

@@ -7,15 +7,20 @@ BASE_INDEX = 20
 LOW_SPACE = ConsensusOptions(is_space_low=lambda: True)
 
 
-def ask_leader(retention: LogRetention, match_indexes: dict[int, int], reachable: tuple[int, ...] = ()) -> int | None:
+def ask_leader(
+    retention: LogRetention,
+    match_indexes: dict[int, int],
+    reachable: tuple[int, ...] = (),
+    pins: dict[int, int] | None = None,
+) -> int | None:
     return retention.find_unneeded_index(
-        base_index=BASE_INDEX, match_indexes=match_indexes, reachable=reachable, leader_base_index=0
+        base_index=BASE_INDEX, match_indexes=match_indexes, pins=pins or {}, reachable=reachable, leader_base_index=0
     )
 
 
-def ask_follower(retention: LogRetention, leader_base_index: int) -> int | None:
+def ask_follower(retention: LogRetention, leader_base_index: int, pins: dict[int, int] | None = None) -> int | None:
     return retention.find_unneeded_index(
-        base_index=BASE_INDEX, match_indexes={}, reachable=(), leader_base_index=leader_base_index
+        base_index=BASE_INDEX, match_indexes={}, pins=pins or {}, reachable=(), leader_base_index=leader_base_index
     )
 
 
@@ -32,26 +37,15 @@ def test_member_that_never_responded_may_need_any_entry():
 
 def test_pin_counts_until_the_member_acknowledges_a_later_entry():
     retention = LogRetention(ConsensusOptions())
-    retention.pin(2, 40)
-    assert ask_leader(retention, {2: 0, 3: 80}) == 40
-    assert ask_leader(retention, {2: 45, 3: 80}) == 45
+    assert ask_leader(retention, {2: 0, 3: 80}, pins={2: 40}) == 40
+    assert ask_leader(retention, {2: 45, 3: 80}, pins={2: 40}) == 45
 
 
 def test_follower_keeps_what_the_leader_keeps_and_what_is_pinned():
     retention = LogRetention(ConsensusOptions())
-    retention.pin(2, 40)
-    assert ask_follower(retention, leader_base_index=30) == 30
-    assert ask_follower(retention, leader_base_index=60) == 40
-    retention.unpin(2)
+    assert ask_follower(retention, leader_base_index=30, pins={2: 40}) == 30
+    assert ask_follower(retention, leader_base_index=60, pins={2: 40}) == 40
     assert ask_follower(retention, leader_base_index=60) == 60
-
-
-def test_checkpoint_keeps_the_entries_after_it():
-    retention = LogRetention(ConsensusOptions())
-    retention.add_checkpoint(30)
-    assert ask_leader(retention, {2: 80}) == 30
-    retention.remove_checkpoint(30)
-    assert ask_leader(retention, {2: 80}) == 80
 
 
 def test_absent_members_lose_their_entries_first_when_space_is_low():

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 from collections import defaultdict
 from types import SimpleNamespace
 from typing import Any
@@ -12,11 +11,10 @@ from typing import Any
 import pytest
 
 from quiesce import reasons
-from quiesce.errors import DeadlineExceeded, ServerOverloaded, is_error, suppress_errors
+from quiesce.errors import DeadlineExceeded, suppress_errors
 from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.limits import APPLY_DELAY_S, APPLY_STALL_S, MEBIBYTE
 from quiesce.v1.node_pb2 import ClusterLevel
-from quiesce_core.server.access import CALLER
 from quiesce_node.serving.gate import ApplyStallDetector
 from quiesce_node.serving.pacing import ProposalPacer
 from quiesce_node.serving.proposals import Proposer
@@ -29,7 +27,7 @@ class SlowApply:
 
     def __init__(self) -> None:
         self.seconds: defaultdict[str, float] = defaultdict(float)
-        self.pacer = ProposalPacer(self.seconds, lambda: math.inf)
+        self.pacer = ProposalPacer(self.seconds)
         self.proposed = 0
         self._thread = asyncio.Lock()
 
@@ -153,9 +151,6 @@ async def test_control_commands_and_coordinators_never_wait() -> None:
             await apply.apply("", 60 if command.HasField("alter_schema") else 0)
             return Outcome()
 
-        def get_write_limit(self) -> float:
-            return math.inf
-
         async def propose_writes(self, _: object, header: Command, **__: object) -> list[Outcome]:
             headers.append(header)
             return [Outcome()]
@@ -190,84 +185,11 @@ async def test_commands_without_a_budget_go_one_at_a_time(kind: str) -> None:
         await asyncio.sleep(1)
         return Outcome()
 
-    log: Any = SimpleNamespace(propose=propose, now_ms=lambda: 1, get_write_limit=lambda: math.inf)
+    log: Any = SimpleNamespace(propose=propose, now_ms=lambda: 1)
     proposals = Proposer(log, log, ClusterLevel)
     command = dict[str, Any]({kind: {}})
     await asyncio.gather(*(proposals.propose(timeout_s=10, **command) for _ in range(3)))
     assert started_s == [0, 1, 2]
-
-
-class SlowedLog:
-    """The log of a leader whose state transfer limits the writes. It counts the bytes of each user."""
-
-    def __init__(self) -> None:
-        self.write_limit = 100_000.0
-        self.written: defaultdict[str, int] = defaultdict(int)
-        log: Any = self
-        self.proposals = Proposer(log, log, ClusterLevel)
-
-    def now_ms(self) -> int:
-        return 1
-
-    def get_write_limit(self) -> float:
-        return self.write_limit
-
-    async def propose_writes(self, writes: list[bytes], header: Command, **_: object) -> list[Outcome]:
-        self.written[header.user] += sum(map(len, writes))
-        await asyncio.sleep(0.01)
-        return [Outcome()]
-
-    async def write(self, user: str, size: int, *, is_control: bool = False) -> float:
-        """Make one write, and return its duration."""
-        caller: Any = SimpleNamespace(name=user, on_behalf_of="")
-        CALLER.set(caller)
-        started_s = asyncio.get_running_loop().time()
-        await self.proposals.propose_writes([bytes(size)], timeout_s=10, is_control=is_control)
-        return asyncio.get_running_loop().time() - started_s
-
-    async def flood(self, user: str, size: int, callers: int, duration_s: float) -> None:
-        async def write_forever() -> None:
-            while True:
-                try:
-                    await self.write(user, size)
-                except ServerOverloaded as error:
-                    if not is_error(error, reasons.user_throttled):
-                        raise
-                    await asyncio.sleep(0.5)
-
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(duration_s):
-                await asyncio.gather(*(write_forever() for _ in range(callers)))
-
-
-@pytest.mark.parametrize("size", [50_000, 4 * MEBIBYTE])
-@in_virtual_time
-async def test_flood_during_a_slowed_transfer_delays_only_its_user(size: int) -> None:
-    log = SlowedLog()
-    flood = asyncio.create_task(log.flood("flooder", size, callers=20 if size < MEBIBYTE else 3, duration_s=10))
-    while not flood.done():
-        await asyncio.sleep(0.5)
-        assert await log.write("other", 1_000) < 0.02
-        assert await log.write("", 200_000, is_control=True) < 0.02
-    assert 9 * log.write_limit < log.written["flooder"] < 11 * log.write_limit + size
-
-
-@in_virtual_time
-async def test_users_get_equal_parts_of_the_write_limit() -> None:
-    log = SlowedLog()
-    await asyncio.gather(log.flood("a", 50_000, 20, 30), log.flood("b", 10_000, 1, 30), log.flood("c", 20_000, 3, 30))
-    # Each user gets a third of the limit for 30 s.
-    assert log.written == pytest.approx(dict.fromkeys("abc", 10 * log.write_limit), rel=0.1)
-
-
-@in_virtual_time
-async def test_waiting_write_continues_when_the_write_limit_ends() -> None:
-    log = SlowedLog()
-    await log.write("user", 4 * MEBIBYTE)
-    with raises_error(reasons.user_throttled):
-        await log.write("user", 1)
-    asyncio.get_running_loop().call_later(1, setattr, log, "write_limit", math.inf)
-    assert 1 <= await log.write("user", 1) < 1.5
 
 
 def test_apply_is_stalled_only_while_entries_wait_at_one_index() -> None:

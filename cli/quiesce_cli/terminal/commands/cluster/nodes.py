@@ -6,6 +6,8 @@ import shlex
 import socket
 import time
 from collections.abc import Iterator, Sequence
+from itertools import groupby
+from typing import NamedTuple
 
 import click
 
@@ -15,7 +17,7 @@ from quiesce.client import Client
 from quiesce.client.admin import to_status_protos
 from quiesce.errors import InvalidConfiguration, InvalidRequest, QuiesceError, is_error
 from quiesce.text import escape_to_single_line, format_amount, format_exact_duration, format_rfc3339, format_size
-from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease
+from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease, StateTransferStatus
 from quiesce_cli.node_report import NodeReport, build_node_reports
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.commands.cluster.check import check_node
@@ -278,7 +280,7 @@ _node_address_argument = click.argument(
     type=DURATION,
     default="1h",
     show_default=True,
-    help="How long --promote waits for the node to catch up.",
+    help="How long --promote waits while the node makes no progress.",
 )
 @cluster_option
 @pass_output
@@ -307,7 +309,7 @@ def add_node(output: Output, node: tuple[int, str], promote: bool, wait_ms: int,
         )
         return
     output.print_message(added_text, **json_form)
-    _promote_when_caught_up(output, client, node_id, time.monotonic() + wait_ms / 1000)
+    _promote_when_caught_up(output, client, node_id, wait_ms / 1000)
     output.print_result({**json_form, "learner": False}, f"Node {node_id} has caught up, and is now a voter.")
 
 
@@ -318,35 +320,92 @@ def _build_node_start_command(node_id: int, address: str, members: MemberList) -
     return shlex.join(["quiesce", "node", *arguments])
 
 
-def _promote_when_caught_up(output: Output, client: Client, node_id: int, deadline_s: float) -> None:
+class _CatchUpProgress(NamedTuple):
+    """How far a learner has come: in bytes while it receives the store, and otherwise in log entries."""
+
+    title: str
+    unit: str
+    done: int
+    total: int
+    # Why the learner cannot vote yet.
+    detail: str
+    # Each checkpoint gets a progress display of its own.
+    checkpoint_id: str = ""
+    # The learner is verifying the store, which no number shows.
+    is_installing: bool = False
+
+
+def _promote_when_caught_up(output: Output, client: Client, node_id: int, patience_s: float) -> None:
     """Retry promoting a learner until it has caught up with the leader's log, and show its progress.
 
-    Raises the cluster's refusal if waiting cannot help, or after `deadline_s`, a `time.monotonic()` value.
+    Raises the cluster's refusal if waiting cannot help, or if the learner has made no progress for `patience_s`.
     """
-    # The last log index that the learner has replicated, or -1 before the first response.
-    match_index = -1
-    last_progress_s = time.monotonic()
-    with output.show_progress(f"Node {node_id} catching up", unit="entries") as progress:
-        while True:
-            try:
-                client.admin.promote_node(node_id)
-            except QuiesceError as error:
-                # The error contains the node's progress only if waiting helps.
-                is_behind = is_error(error, reasons.membership_change_refused) and "match_index" in error.fields
-                if not is_behind or time.monotonic() >= deadline_s:
-                    raise
-                previous_match_index = match_index
-                match_index = int(error.fields["match_index"])
-                progress.update(match_index, int(error.fields["last_index"]))
-                if match_index != previous_match_index:
-                    last_progress_s = time.monotonic()
-                elif time.monotonic() - last_progress_s >= _STALLED_S:
-                    # The node may be down or unreachable.
-                    output.print_message(f"Still waiting: {error.fields['detail']}.")
-                    last_progress_s = time.monotonic()
-            else:
-                return
-            time.sleep(_POLL_INTERVAL_S)
+    steps = _iter_promotion_attempts(output, client, node_id, patience_s)
+    for (title, unit, _), phase in groupby(steps, key=lambda step: (step.title, step.unit, step.checkpoint_id)):
+        with output.show_progress(title, unit=unit) as display:
+            for step in phase:
+                display.update(step.done, step.total)
+
+
+def _iter_promotion_attempts(
+    output: Output, client: Client, node_id: int, patience_s: float
+) -> Iterator[_CatchUpProgress]:
+    """Try to promote a learner until that succeeds, and yield its progress after each refusal."""
+    previous_done = 0
+    progressed_at_s = time.monotonic()
+    explained_at_s = progressed_at_s
+    while True:
+        try:
+            client.admin.promote_node(node_id)
+        except QuiesceError as error:
+            # The error contains the node's progress only if waiting helps.
+            if not (is_error(error, reasons.membership_change_refused) and "match_index" in error.fields):
+                raise
+            step = _measure_catch_up(client, node_id, error)
+            now_s = time.monotonic()
+            if step.is_installing or step.done > previous_done:
+                progressed_at_s = now_s
+            previous_done = step.done
+            if now_s - progressed_at_s >= patience_s:
+                raise
+            if now_s - max(progressed_at_s, explained_at_s) >= _STALLED_S:
+                output.print_message(f"Still waiting: {step.detail}.")
+                explained_at_s = now_s
+        else:
+            return
+        yield step
+        time.sleep(_POLL_INTERVAL_S)
+
+
+def _measure_catch_up(client: Client, node_id: int, refusal: QuiesceError) -> _CatchUpProgress:
+    """Return the progress of a learner whose promotion was refused because it is behind."""
+    transfer = _fetch_state_transfer(client, node_id)
+    detail = transfer.obstacle or refusal.fields["detail"]
+    if transfer.needed_free_bytes:
+        needed = format_size(transfer.needed_free_bytes)
+        detail = f"node {node_id} needs {needed} of free disk space, but has {format_size(transfer.free_bytes)}"
+    if transfer.total_bytes:
+        return _CatchUpProgress(
+            f"Node {node_id} receiving the store from node {transfer.sender_id}",
+            "bytes",
+            transfer.received_bytes,
+            transfer.total_bytes,
+            detail,
+            transfer.checkpoint_id,
+            transfer.installing,
+        )
+    match_index = int(refusal.fields["match_index"])
+    last_index = int(refusal.fields["last_index"])
+    return _CatchUpProgress(f"Node {node_id} catching up", "entries", match_index, last_index, detail)
+
+
+def _fetch_state_transfer(client: Client, node_id: int) -> StateTransferStatus:
+    """Return the leader's account of the state transfer to a node. It is empty if there is none, or no leader."""
+    try:
+        status = client.admin.status(client.admin.members().leader_id).proto
+    except QuiesceError:
+        return StateTransferStatus()
+    return next((transfer for transfer in status.state_transfers if transfer.node_id == node_id), StateTransferStatus())
 
 
 @nodes_group.command("replace", cls=MutatingCommand)
@@ -358,7 +417,7 @@ def _promote_when_caught_up(output: Output, client: Client, node_id: int, deadli
     type=DURATION,
     default="1h",
     show_default=True,
-    help="How long to wait for the new node to catch up and become a voter.",
+    help="How long to wait while the new node makes no progress.",
 )
 @add_yes_option
 @cluster_option
@@ -381,7 +440,7 @@ def replace_node(output: Output, node_id: int, address: str, wait_ms: int, clust
             "Start its daemon if it is not running yet."
         )
         try:
-            _promote_when_caught_up(output, client, successor.node_id, time.monotonic() + wait_ms / 1000)
+            _promote_when_caught_up(output, client, successor.node_id, wait_ms / 1000)
         except QuiesceError:
             output.print_message(
                 f"Node {node_id} was removed, but node {successor.node_id} has not been promoted yet. "
