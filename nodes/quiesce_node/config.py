@@ -262,8 +262,8 @@ KEYS = (
     ),
     ConfigKey(
         "log_retention", _parse_log_retention, "",
-        "Amount of Raft log to keep, on disk and in memory, so that lagging or offline nodes can catch up.  "
-        "[default: 256MiB, or less on a small disk]",
+        "Maximum disk space for the Raft log that is kept so that lagging or offline nodes can catch up.  "
+        "[default: a quarter of the file system]",
         SIZE, rare=True,
     ),
     ConfigKey("cache_size", _parse_memory_size, "64MiB", "Size of the store's block cache.", SIZE, rare=True),

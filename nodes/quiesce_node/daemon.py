@@ -334,13 +334,17 @@ def _build_consensus_options(config: NodeConfig, data: DataDirectory, watermark:
     options = ConsensusOptions(
         accepts_append=watermark.admit_append,
         is_space_low=watermark.is_space_low,
+        get_spare_bytes=watermark.get_spare_log_bytes,
         get_reserve_bytes=watermark.get_state_transfer_threshold,
         checkpoint_rate=config.checkpoint_rate,
         level=LEVEL,
         on_fatal=partial(mark_rollback_and_exit, data.path, before_exit=restart),
     )
-    log_bytes = config.log_retention or HOLD_BYTES * _compute_workspace_bytes(config) // FULL_WORKSPACE_BYTES
-    return options.with_election_timeout(config.election_timeout).resize_log(log_bytes)
+    options = options.with_election_timeout(config.election_timeout)
+    if config.log_retention:
+        return options.resize_log(config.log_retention)
+    options = options.resize_log(HOLD_BYTES * _compute_workspace_bytes(config) // FULL_WORKSPACE_BYTES)
+    return replace(options, hold_bytes=max(options.hold_bytes, shutil.disk_usage(config.data).total // 4))
 
 
 async def _wait_for_disk_reserve(config: NodeConfig, data: DataDirectory, stop: asyncio.Event) -> bool:

@@ -33,9 +33,9 @@ from quiesce_core.snapshot.manifest import Ancestor
 IDENTITY_FILE = "identity.json"
 # Exists while the node is still bootstrapping a new cluster with the other initial members.
 BOOTSTRAP_FILE = "meeting"
-_FORMAT = 3
+_FORMAT = 4
 # The identity file's format versions the entire directory, because RocksDB cannot open a store without modifying it.
-_OLDER_FORMATS = (1, 2)
+_OLDER_FORMATS = (1, 2, 3)
 _LOCK_FILE = "lock"
 _UNFINISHED_MARKER = "bootstrap.unfinished"
 # Contains the state that is kept from one restore attempt to the next.

@@ -3,7 +3,7 @@
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList};
-use raft::eraftpb::{Entry, Message, MessageType};
+use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::StateRole;
 
 use crate::admission::is_valid_snapshot;
@@ -22,6 +22,33 @@ pub fn encode<'py, M: prost::Message>(
 
 pub fn decode<M: prost::Message + Default>(bytes: &[u8]) -> PyResult<M> {
     M::decode(bytes).map_err(|error| PyValueError::new_err(error.to_string()))
+}
+
+pub fn decode_all(entries: &[Bound<'_, PyBytes>]) -> PyResult<Vec<Entry>> {
+    let decoded = entries.iter().map(|bytes| decode(bytes.as_bytes()));
+    decoded.collect()
+}
+
+/// Returns `[(index, term, data, is a membership change)]`, as the state machine needs entries.
+pub fn unpack_entries(py: Python<'_>, entries: &[Entry]) -> PyResult<Py<PyList>> {
+    let list = PyList::empty(py);
+    for entry in entries {
+        let is_conf_change = entry.get_entry_type() != EntryType::EntryNormal;
+        let data = if is_conf_change {
+            entry.get_context()
+        } else {
+            entry.get_data()
+        };
+        let data = PyBytes::new(py, data);
+        list.append((entry.index, entry.term, data, is_conf_change))?;
+    }
+    Ok(list.unbind())
+}
+
+/// Converts encoded entries to the form that `RaftCore::entries` returns.
+#[pyfunction]
+pub fn decode_entries(py: Python<'_>, entries: Vec<Bound<'_, PyBytes>>) -> PyResult<Py<PyList>> {
+    unpack_entries(py, &decode_all(&entries)?)
 }
 
 /// Returns `[(to, message)]`.

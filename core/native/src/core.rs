@@ -7,7 +7,7 @@
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList};
-use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType};
+use raft::eraftpb::{ConfState, Entry, HardState, Message, MessageType};
 use raft::{Config, RawNode, ReadOnlyOption, StateRole};
 
 use crate::admission::{admit, is_plausible_term, Admission};
@@ -17,10 +17,7 @@ use crate::elections::{tick_without_campaign, VoteDelay};
 use crate::flow_control::{step_without_resending, FlowControl, StallDetector, RAFT_WINDOW};
 use crate::ready::{LightReady, Ready};
 use crate::status::Status;
-use crate::view::LogView;
-
-/// The maximum size in bytes of the committed entries that raft-rs copies into one ready.
-const MAX_COMMITTED_BYTES: u64 = 16 << 20;
+use crate::view::{LogView, OlderEntries};
 
 #[pyclass(module = "quiesce_core._native")]
 pub struct RaftCore {
@@ -46,10 +43,13 @@ impl RaftCore {
     /// Creates the core from the Raft state that the caller loaded from disk.
     ///
     /// `hard_state` is (term, vote, commit). `base` is (index, term) of the last compacted entry, and
-    /// `entries` are the encoded entries after it. See `raft::Config` for the tuning arguments.
+    /// `entries` are the encoded entries at the end of the log. If they do not follow the base, `older`
+    /// is (last index, [(index, term) at which a term begins]) of the entries in between, which must
+    /// be committed. See `raft::Config` for the tuning arguments.
     #[new]
     #[pyo3(signature = (*, node_id, applied, hard_state, voters, learners, base, entries, election_tick, heartbeat_tick,
-        max_size_per_msg, max_inflight_msgs, max_inflight_bytes=usize::MAX, pre_vote=true, check_quorum=true, priority=0))]
+        max_size_per_msg, max_inflight_msgs, max_inflight_bytes=usize::MAX, pre_vote=true, check_quorum=true, priority=0,
+        older=None))]
     #[allow(clippy::too_many_arguments)]
     fn new(
         node_id: u64,
@@ -67,6 +67,7 @@ impl RaftCore {
         pre_vote: bool,
         check_quorum: bool,
         priority: i64,
+        older: Option<(u64, Vec<(u64, u64)>)>,
     ) -> PyResult<Self> {
         let config = Config {
             id: node_id,
@@ -81,17 +82,19 @@ impl RaftCore {
             // Merged appends have no size limit, but each message must fit the transport.
             batch_append: false,
             priority,
-            max_committed_size_per_ready: MAX_COMMITTED_BYTES,
+            // `LogView::entries` recognizes the reads for a `Ready` by this value.
+            max_committed_size_per_ready: raft::NO_LIMIT,
             ..Config::default()
         };
         let mut state = HardState::default();
         (state.term, state.vote, state.commit) = hard_state;
         let conf: ConfState = (voters, learners).into();
-        let entries: Vec<Entry> = entries
-            .iter()
-            .map(|bytes| convert::decode(bytes.as_bytes()))
-            .collect::<PyResult<_>>()?;
-        let view = LogView::new(state, conf, base, entries);
+        let (last_index, term_starts) = older.unwrap_or((base.0, Vec::new()));
+        let older = OlderEntries {
+            last_index,
+            term_starts,
+        };
+        let view = LogView::new(state, conf, base, older, convert::decode_all(&entries)?);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&config, view, &logger).map_err(to_py_error)?;
         Ok(RaftCore {
@@ -274,8 +277,9 @@ impl RaftCore {
 
     /// Returns [(index, term, data, is a membership change)] for committed entries in [low, high).
     ///
-    /// The result is limited to `max_bytes`, but always includes the first entry of the range. For a
-    /// membership change, `data` is the value that was passed to `propose_membership`.
+    /// The result is limited to `max_bytes`, but includes the first entry of the range unless that
+    /// entry is only on disk. For a membership change, `data` is the value that was passed to
+    /// `propose_membership`.
     fn entries(&self, py: Python<'_>, low: u64, high: u64, max_bytes: u64) -> PyResult<Py<PyList>> {
         let view = self.node.store();
         if low < view.first()
@@ -289,25 +293,81 @@ impl RaftCore {
                 view.last()
             )));
         }
-        let list = PyList::empty(py);
-        for entry in view.slice(low, high, Some(max_bytes)) {
-            let is_conf_change = entry.get_entry_type() != EntryType::EntryNormal;
-            let data = if is_conf_change {
-                entry.get_context()
-            } else {
-                entry.get_data()
-            };
-            list.append((
-                entry.index,
-                entry.term,
-                PyBytes::new(py, data),
-                is_conf_change,
-            ))?;
-        }
-        Ok(list.unbind())
+        convert::unpack_entries(py, &view.slice(low, high, Some(max_bytes)))
     }
 
-    /// Returns [(index, term, encoded entry)] for the end of the log: all entries after `index`, and
+    /// Returns the index of an entry that must be read from disk and passed to `add_fetched`, or None.
+    ///
+    /// The entry is the next one for a follower, or the one at `apply_index`, which the caller wants to
+    /// apply (0: none). Fetched entries that none of them needs next are freed.
+    fn plan_fetch(&mut self, apply_index: u64) -> Option<u64> {
+        let raft = &self.node.raft;
+        let mut next_indexes = vec![apply_index];
+        let mut awaited_indexes = vec![apply_index];
+        if raft.state == StateRole::Leader {
+            for (_, peer) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
+                next_indexes.push(peer.next_idx);
+                if !peer.is_paused() {
+                    awaited_indexes.push(peer.next_idx);
+                }
+            }
+        }
+        let view = self.node.mut_store();
+        view.retain_fetched(&next_indexes);
+        awaited_indexes
+            .into_iter()
+            .filter(|index| view.is_only_on_disk(*index))
+            .min()
+    }
+
+    /// Takes encoded entries that were read from disk, and resumes the followers that wait for them.
+    /// Returns false if they are not consecutive entries of this log.
+    fn add_fetched(&mut self, entries: Vec<Bound<'_, PyBytes>>) -> bool {
+        let Ok(entries) = convert::decode_all(&entries) else {
+            return false;
+        };
+        let first_index = entries.first().map_or(0, |entry| entry.index);
+        let indexes = first_index..first_index + entries.len() as u64;
+        if !self.node.mut_store().add_fetched(entries) {
+            return false;
+        }
+        let raft = &mut self.node.raft;
+        if raft.state == StateRole::Leader {
+            let mut waiting: Vec<u64> = raft
+                .prs()
+                .iter()
+                .filter(|(id, peer)| **id != raft.id && indexes.contains(&peer.next_idx))
+                .map(|(id, _)| *id)
+                .collect();
+            waiting.sort_unstable();
+            for follower in waiting {
+                raft.send_append(follower);
+            }
+        }
+        true
+    }
+
+    /// Removes the oldest committed entries up to `max_index` from the cache, until it occupies at
+    /// most `keep_bytes`. They stay in the log.
+    fn evict(&mut self, max_index: u64, keep_bytes: u64) {
+        let log = &self.node.raft.raft_log;
+        let evictable = max_index.min(log.committed).min(log.persisted);
+        self.node.mut_store().evict(evictable, keep_bytes);
+    }
+
+    /// The memory that the cached entries occupy, in bytes.
+    #[getter]
+    fn cached_bytes(&self) -> u64 {
+        self.node.store().bytes()
+    }
+
+    /// The index from which all entries are in memory.
+    #[getter]
+    fn first_cached_index(&self) -> u64 {
+        self.node.store().first_cached()
+    }
+
+    /// Returns [(index, term, encoded entry)] for the end of the cache: all entries after `index`, and
     /// up to `earlier_bytes` of the entries before them.
     fn encode_tail(&self, py: Python<'_>, index: u64, earlier_bytes: u64) -> PyResult<Py<PyList>> {
         convert::encode_entries(py, &self.node.store().tail(index, earlier_bytes))
@@ -321,7 +381,7 @@ impl RaftCore {
         }
     }
 
-    /// Removes the entries up to `index` from memory, but only applied ones.
+    /// Removes the entries up to `index` from the log, but only applied ones.
     fn compact(&mut self, index: u64) -> PyResult<()> {
         let applied = self.node.raft.raft_log.applied;
         self.node

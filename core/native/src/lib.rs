@@ -67,7 +67,7 @@ mod _native {
     #[pymodule_export]
     use super::columns::{split_scan, ColumnBuilder};
     #[pymodule_export]
-    use super::convert::{describe_snapshot, snapshot_members};
+    use super::convert::{decode_entries, describe_snapshot, snapshot_members};
     #[pymodule_export]
     use super::core::RaftCore;
     #[pymodule_export]

@@ -19,8 +19,6 @@ pub struct Status {
     role: u8,
     /// The target of the current leadership transfer, or 0.
     transferee: u64,
-    /// The size of the entries in memory, in bytes.
-    bytes: u64,
     /// On the leader: [(node, match index, next index, whether it is being sent a state transfer)].
     progress: Vec<(u64, u64, u64, bool)>,
     voters: Vec<u64>,
@@ -54,7 +52,6 @@ impl Status {
             leader: status.ss.leader_id,
             role: convert::role_number(status.ss.raft_state),
             transferee: node.raft.lead_transferee.unwrap_or(0),
-            bytes: node.store().bytes(),
             progress,
             voters: conf.voters,
             learners: conf.learners,

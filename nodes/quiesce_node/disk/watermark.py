@@ -11,7 +11,10 @@ size of the largest possible compaction.
 | R/8               | the coordinator's writes and backups, after the ballast file has been used          |
 | R/16              | all appends. Until then, a new leader can begin its term, which keeps reads working |
 
-This guarantees that a running compaction can always finish. A reserve of 0 disables all thresholds.
+Before any write stops, the node gives back the Raft log that it retains for other nodes: below twice the first
+threshold for nodes that are down, and below 1.5 times that threshold for nodes that are catching up.
+
+The thresholds guarantee that a running compaction can always finish. A reserve of 0 disables all thresholds.
 
 A large append may not fit even though the free space is above every threshold. The disk is then treated as full.
 Otherwise the leader would keep accepting writes, no follower would use its reserve, and the log would stall before
@@ -20,6 +23,7 @@ reaching a drop that frees space.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 # The size of a message with an entry that begins a term or advances log time, including the fields that raft-rs adds.
@@ -28,6 +32,8 @@ SMALL_APPEND_BYTES = 512
 _WRITE_AMPLIFICATION = 3
 # A full disk stays marked as full until the free space exceeds the threshold by this factor.
 _HYSTERESIS_FACTOR = 1.1
+# The retained Raft log leaves this multiple of the write threshold free, because giving space back takes a moment.
+_LOG_MARGIN_FACTOR = 1.5
 
 
 def compute_floor_bytes(reserve_bytes: int) -> int:
@@ -104,6 +110,10 @@ class Watermark:
     def is_space_low(self) -> bool:
         """Return whether the disk is too close to full to retain the Raft log for nodes that are down."""
         return self.free < 2 * self.write_threshold
+
+    def get_spare_log_bytes(self) -> float:
+        """Return by how much the Raft log may grow for nodes that are catching up. If negative, it must shrink."""
+        return self.free - _LOG_MARGIN_FACTOR * self.write_threshold if self.reserve else math.inf
 
     def measure_free_space(self) -> None:
         """Measure the free space, and update `full`. Blocking."""

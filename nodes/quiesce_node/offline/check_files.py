@@ -19,12 +19,13 @@ from google.protobuf.message import DecodeError
 from quiesce import reasons
 from quiesce.errors import DamagedStore, DiskFailed, QuiesceError, is_error
 from quiesce.internal.v1.peer_pb2 import LogEntry
-from quiesce_core._native import RaftCore
+from quiesce_core._native import decode_entries
 from quiesce_node.raft import CommittedEntry
 from quiesce_node.raft.disk import Disk
 from quiesce_node.raft.log import APPEND_RECORD, STATE_RECORD, LogState, decode_append
+from quiesce_node.raft.log_cache import read_segment_entries
 from quiesce_node.raft.segment_parser import ParsedSegment, SegmentCorruption, parse_segment
-from quiesce_node.raft.startup import RecoveredLog, recover_log
+from quiesce_node.raft.startup import RecoveredLog, build_damaged_log_error, recover_log
 from quiesce_node.store.engine import Engine
 from quiesce_node.store.rocksdb_files import check_manifest, validate_log
 
@@ -34,7 +35,6 @@ MAX_FINDINGS = 100
 NON_DATA_FILES = re.compile(r"LOG(\.old.*)?|LOCK|IDENTITY|OPTIONS-[0-9]+(\.dbtmp)?|rocksdict-config\.json")
 _MIRROR_PATH_PATTERN = re.compile(r"\S*/quiesce-check-[^/\s]*/?")
 _FILE_OFFSET_PATTERN = re.compile(r"(\S+\.(?:sst|log)|\S*MANIFEST-[0-9]+)(?: offset ([0-9]+))?")
-_UNLIMITED_BYTES = 1 << 62
 
 
 @dataclass(frozen=True, slots=True)
@@ -316,24 +316,24 @@ def _recover_and_check_log(directory: Path, disk: Disk, result: LogCheckResult, 
     return recovered
 
 
-def read_entries_after(recovered: RecoveredLog, index: int) -> list[CommittedEntry]:
-    """Decode and return the log entries after `index`, including uncommitted ones."""
-    state = recovered.log.state
-    last = recovered.last_position
-    if index == last.index:
-        return []
-    # This throwaway Raft instance only decodes entries. It never joins a cluster, so its settings are placeholders.
-    core = RaftCore(
-        node_id=1,
-        applied=index,
-        hard_state=(max(state.hard_state.term, last.term), 0, last.index),
-        voters=[1],
-        learners=[],
-        base=(state.base.index, state.base.term),
-        entries=[entry.data for entry in recovered.entries],
-        election_tick=10,
-        heartbeat_tick=1,
-        max_size_per_msg=1,
-        max_inflight_msgs=1,
-    )
-    return [CommittedEntry(*entry) for entry in core.entries(index + 1, last.index + 1, _UNLIMITED_BYTES)]
+def read_entries_after(recovered: RecoveredLog, index: int) -> Iterator[CommittedEntry]:
+    """Decode the log entries after `index`, including uncommitted ones. Reads one segment at a time.
+
+    Raises:
+        DamagedLog, DiskFailed: an entry cannot be read.
+    """
+    log = recovered.log
+    first_replayed_index = log.last_index - len(recovered.entries) + 1
+    while index < log.last_index:
+        segment = log.find_segment(index + 1)
+        entries = recovered.entries
+        if index + 1 < first_replayed_index:
+            entries = read_segment_entries(segment, index + 1, ReadOnlyDisk())
+        if not entries:
+            raise build_damaged_log_error(segment.path, 0, f"entry {index + 1} is damaged or missing")
+        try:
+            decoded = decode_entries([entry.data for entry in entries if entry.index > index])
+        except ValueError as error:
+            raise build_damaged_log_error(segment.path, 0, f"an entry after {index} is invalid: {error}") from error
+        yield from (CommittedEntry(*entry) for entry in decoded)
+        index = entries[-1].index

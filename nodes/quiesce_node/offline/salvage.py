@@ -224,7 +224,7 @@ def read_survivor(directory: Path) -> Survivor:
 
 def _read_unapplied_entries(recovered: RecoveredLog, applied_index: int, raft_directory: Path) -> list[CommittedEntry]:
     """Return the entries that the state machine has not applied, committed or not."""
-    entries = read_entries_after(recovered, applied_index)
+    entries = list(read_entries_after(recovered, applied_index))
     for entry in entries:
         try:
             LogEntry.FromString(entry.data)

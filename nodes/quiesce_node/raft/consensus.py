@@ -35,6 +35,7 @@ from quiesce import reasons
 from quiesce.errors import (
     BatchTooLarge,
     DeadlineExceeded,
+    DiskFailed,
     NoLeader,
     NotLeader,
     OutcomeUnknown,
@@ -49,6 +50,7 @@ from quiesce_node.raft.applier import Applier, Outcomes, StateMachine
 from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver, ReceiverPosition
 from quiesce_node.raft.checkpoint_sender import CheckpointSender
 from quiesce_node.raft.log import SECTOR_BYTES
+from quiesce_node.raft.log_cache import is_segment_intact
 from quiesce_node.raft.membership import RemovalWatcher, parse_membership_change, read_logged_membership
 from quiesce_node.raft.node import (
     ConsensusStatus,
@@ -78,6 +80,9 @@ _READ_CONTEXT = struct.Struct("<QQQ")
 _MAX_BARRIERS = 2
 # A caller's first pending proposal is charged at most the pool's capacity divided by this number: 4 MiB by default.
 _FIRST_PROPOSAL_DIVISOR = 16
+# Each log scrub verifies this many of the newest segments, which a restart may need, and this many older ones.
+_SCRUBBED_NEWEST_SEGMENTS = 8
+_SCRUBBED_OLDER_SEGMENTS = 32
 # Without certificates, all callers are the same user. Commands other than writes use this separate principal, so that
 # heavy writes cannot starve a backup.
 _SOLE_ADMINISTRATOR = Principal(CallerClass.ADMINISTRATOR, SOLE_USER.name)
@@ -199,6 +204,8 @@ class Consensus:
             get_acknowledged_position=lambda node: self._node.get_acknowledged_position(node),  # noqa: PLW0108 - created by `start`
         )
 
+        # The number of the last older segment that `scrub_log` has verified.
+        self._scrubbed_segment = 0
         self._started = False
         self._running = False
         # Whether the Raft thread is stuck in a write. Set by `DiskLatencyMonitor`.
@@ -269,6 +276,7 @@ class Consensus:
                 on_leader_changed=partial(self._call_on_loop, self._on_leader_changed),
                 probe_peers=partial(self._call_on_loop, self.peers.probe_all),
                 query_acknowledged_index=partial(self._call_on_loop, self._query_acknowledged_index),
+                run_in_background=partial(self._call_on_loop, self._run_in_background),
             ),
             post=self._post,
             options=self._options,
@@ -619,17 +627,29 @@ class Consensus:
     # --- damage in the log
 
     async def scrub_log(self, *, only_last_segment: bool = False, is_store_damaged: bool = False) -> None:
-        """Verify the log segments on disk. If one is damaged, rewrite the log from memory."""
+        """Verify the newest log segments on disk, and the next of the older ones. Remove damaged ones from the log.
+
+        The work of one call is bounded, so a long log is verified in the course of many calls.
+        """
         segments = await self._run_on_raft_thread(self._node.log.list_segments)
-        for segment in segments[-1:] if only_last_segment else segments:
-            if not await asyncio.to_thread(segment.is_intact, self._options.disk):
-                # A damaged store may have stopped the applier, so do not wait for it. The log must keep all its
-                # entries in that case anyway.
-                durable_index = 0 if is_store_damaged else await self.await_progress()
+        newest_count = 1 if only_last_segment else _SCRUBBED_NEWEST_SEGMENTS
+        older = [] if only_last_segment else segments[:-newest_count]
+        remaining = [segment for segment in older if segment.number > self._scrubbed_segment] or older
+        for segment in [*reversed(segments[-newest_count:]), *remaining[:_SCRUBBED_OLDER_SEGMENTS]]:
+            try:
+                is_intact = await asyncio.to_thread(is_segment_intact, segment, self._options.disk)
+            except DiskFailed as error:
+                _log.warning("could not verify a Raft log file", error=str(error))
+                continue
+            if not is_intact:
+                # A damaged store may have stopped the applier, so do not wait for it.
+                durable_index = None if is_store_damaged else await self.await_progress()
                 await self._run_on_raft_thread(partial(self._node.repair_log, segment.path, durable_index))
+        if remaining:
+            self._scrubbed_segment = remaining[:_SCRUBBED_OLDER_SEGMENTS][-1].number
 
     def take_log_repair(self) -> bool:
-        """Return whether the log was rewritten (at startup or by `scrub_log`) since the last call."""
+        """Return whether the log lost a damaged segment (at startup, in a read or in a scrub) since the last call."""
         was_repaired = self._node.log.was_repaired
         self._node.log.was_repaired = False
         return was_repaired
@@ -678,6 +698,16 @@ class Consensus:
         """Schedule a call on the event loop, unless the loop is closed. Any thread may call it."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(callback, *args)
+
+    def _run_in_background(self, work: Callable[[], None]) -> None:
+        def run_work() -> None:
+            try:
+                work()
+            except BaseException as error:  # noqa: BLE001 - the Raft thread would wait for the result forever
+                self._options.on_fatal(error)
+
+        if self._running:
+            self._loop.run_in_executor(None, run_work)
 
     async def _run_on_raft_thread(self, function: Callable[[], Result]) -> Result:
         result: asyncio.Future[Result] = self._loop.create_future()

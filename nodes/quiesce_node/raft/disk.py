@@ -80,6 +80,13 @@ class Disk:
         """
         return call_with_disk_errors("read", path, _read_uncached, path)
 
+    def measure_size(self, path: Path) -> int:
+        """Return the size of a file in bytes, or 0 if it cannot be determined. Reading the file reports the cause."""
+        try:
+            return path.stat().st_size
+        except OSError:
+            return 0
+
     def write(self, descriptor: int, data: bytes, path: Path) -> None:
         """Append all of `data`. A failure may leave a partial write, which recovery truncates."""
         remaining = memoryview(data)

@@ -2,6 +2,7 @@
 
 The log is a sequence of segment files that contain checksummed records. An APPEND record stores entries, and a STATE
 record stores the log's metadata. Compaction drops old entries; the "base" is the position of the last dropped entry.
+Each segment holds consecutive entries, and its name contains the first index, so the log needs no index of its entries.
 Once startup.py has recovered the log, only the Raft thread writes to it.
 
 Each append is one record and one fdatasync, so the entries and the hard state become durable atomically.
@@ -9,11 +10,16 @@ Each append is one record and one fdatasync, so the entries and the hard state b
 
 from __future__ import annotations
 
+import bisect
 import copy
+import itertools
+import re
 import struct
 import zlib
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,16 +27,17 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from quiesce import reasons
-from quiesce.errors import DiskFailed
 from quiesce_node.raft.disk import Disk
 from quiesce_node.raft.options import SEGMENT_BYTES, SaltGenerator, generate_salt
 from quiesce_node.raft.timing import OperationTimer
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
 SECTOR_BYTES = 512
 _LOST_TAIL_SUFFIX = ".lost"
 LOST_TAIL_FILE = f"tail{_LOST_TAIL_SUFFIX}"
 
+# segment number, first index
+_SEGMENT_NAME = re.compile(r"([0-9]{20})-([0-9]{20})")
 _SEGMENT_MAGIC = b"QSCRAFT\n"
 # magic, format version, segment number, sequence of the first record, salt. A CRC-32 of these fields follows.
 _SEGMENT = struct.Struct("<8sIQQI")
@@ -52,8 +59,12 @@ _APPEND = struct.Struct("<QQQI")
 # index, term, data length
 _ENTRY = struct.Struct("<QQI")
 _LAST_INDEX = struct.Struct("<Q")
+_TERM_COUNT = struct.Struct("<I")
+# index, term
+_TERM_START = struct.Struct("<QQ")
 _DISCARD_FLAG = 1
 _LAST_INDEX_FLAG = 2
+_TERMS_FLAG = 4
 
 
 class HardState(NamedTuple):
@@ -72,8 +83,8 @@ class LogPosition:
     term: int
 
 
-# Never modified, but not frozen: a frozen instance takes three times as long to create, and a log can contain a
-# million entries.
+# Never modified, but not frozen: a frozen instance takes three times as long to create, and a segment can contain
+# 100,000 entries.
 @dataclass(slots=True, unsafe_hash=True)
 class StoredEntry:
     """An entry of the log. `data` is the encoded eraftpb.Entry."""
@@ -99,6 +110,8 @@ class LogState(Struct, frozen=True):
     membership: bytes = b""
     # The index of the last entry, in case the record that contains it gets damaged. Only set on disk; 0 if absent.
     last_index: int = 0
+    # The entries after the base with which a term begins. Only set on disk, in the first record of a segment.
+    term_starts: tuple[LogPosition, ...] = ()
 
     def encode(self) -> bytes:
         """Return the payload of a STATE record."""
@@ -109,14 +122,19 @@ class LogState(Struct, frozen=True):
         if self.last_index:
             flags |= _LAST_INDEX_FLAG
             last_index = _LAST_INDEX.pack(self.last_index)
+        terms = b""
+        if self.term_starts:
+            flags |= _TERMS_FLAG
+            starts = [_TERM_START.pack(start.index, start.term) for start in self.term_starts]
+            terms = _TERM_COUNT.pack(len(starts)) + b"".join(starts)
         fixed = _STATE.pack(*self.hard_state, base.index, base.term, flags, len(self.voters), len(self.learners))
-        return fixed + struct.pack(f"<{len(nodes)}Q", *nodes) + last_index + self.membership
+        return fixed + struct.pack(f"<{len(nodes)}Q", *nodes) + last_index + terms + self.membership
 
     @classmethod
     def decode(cls, payload: bytes) -> LogState:
         """Decode the payload of a STATE record. Raises ValueError if it is malformed.
 
-        The fixed fields are followed by the voter and learner ids, an optional last index, and the membership.
+        The fixed fields are followed by the voter and learner ids, the optional fields, and the membership.
         """
         try:
             term, vote, commit, base_index, base_term, flags, voter_count, learner_count = _STATE.unpack_from(payload)
@@ -127,6 +145,13 @@ class LogState(Struct, frozen=True):
             if flags & _LAST_INDEX_FLAG:
                 (last_index,) = _LAST_INDEX.unpack_from(rest)
                 rest = rest[_LAST_INDEX.size :]
+            term_starts = []
+            if flags & _TERMS_FLAG:
+                (term_count,) = _TERM_COUNT.unpack_from(rest)
+                end = _TERM_COUNT.size + term_count * _TERM_START.size
+                offsets = range(_TERM_COUNT.size, end, _TERM_START.size)
+                term_starts = [LogPosition(*_TERM_START.unpack_from(rest, offset)) for offset in offsets]
+                rest = rest[end:]
         except struct.error as error:
             raise ValueError(str(error)) from error
         return cls(
@@ -137,6 +162,7 @@ class LogState(Struct, frozen=True):
             discard=bool(flags & _DISCARD_FLAG),
             membership=rest,
             last_index=last_index,
+            term_starts=tuple(term_starts),
         )
 
 
@@ -240,43 +266,41 @@ INDEX_STEP = 1_000_000_000
 
 @dataclass(slots=True)
 class SegmentFile:
-    """A segment on disk. Any entries in it above `last_index` have been replaced, and are no longer valid."""
+    """A segment on disk, which provides the entries from `first_index` to `last_index`.
+
+    Any later entries in the file have been replaced. If all of them have, `last_index` is below `first_index`.
+    """
 
     number: int
     path: Path
-    size: int
+    first_index: int
     last_index: int
-    # The CRC-32 of the first `size` bytes, as they were written or recovered.
-    crc: int
-
-    def is_intact(self, disk: Disk) -> bool:
-        """Return whether the file on disk still matches `crc`. Data that was appended after `size` is ignored."""
-        try:
-            return zlib.crc32(memoryview(disk.read(self.path))[: self.size]) == self.crc
-        except DiskFailed:
-            return False
+    size: int = 0
+    # The CRC-32 of the first `size` bytes, as they were written or recovered. None if this process has done neither.
+    crc: int | None = None
+    # The total size of the segments before this one, including those that this process has compacted.
+    bytes_before: int = 0
 
 
-def get_segment_path(directory: Path, number: int) -> Path:
-    """Return the path of a segment. While the segment is being created, the suffix is `.new`."""
-    return directory / f"{number:020d}.log"
+# The last indexes of consecutive segments never decrease, so a binary search can use them.
+_LAST_INDEX_OF = attrgetter("last_index")
 
 
-def invalidate_entries_from(index: int, segments: Sequence[SegmentFile]) -> bool:
-    """Mark the entries at or after `index` as replaced in `segments`. Return whether there were any."""
-    any_replaced = False
-    for segment in segments:
-        if segment.last_index >= index:
-            segment.last_index = index - 1
-            any_replaced = True
-    return any_replaced
+def parse_segment_name(path: Path) -> SegmentFile | None:
+    """Return an empty segment with the number and the first index in a file's name, or None if the name is invalid."""
+    match = _SEGMENT_NAME.fullmatch(path.stem)
+    if match is None:
+        return None
+    first_index = int(match[2])
+    return SegmentFile(int(match[1]), path, first_index, last_index=first_index - 1)
 
 
 def write_segment(
     directory: Path, header: SegmentHeader, state: LogState, disk: Disk, entries: Sequence[StoredEntry] = ()
 ) -> SegmentFile:
-    """Create a segment that starts with `state` and `entries`. After a crash it is complete or absent."""
-    path = get_segment_path(directory, header.number)
+    """Create a segment that continues the log after `state.last_index`. After a crash it is complete or absent."""
+    first_index = state.last_index + 1
+    path = directory / f"{header.number:020d}-{first_index:020d}.log"
     temporary_path = path.with_suffix(".new")
     disk.remove(temporary_path)
     data = header.encode() + encode_record(STATE_RECORD, header.first_sequence, state.encode(), header.salt)
@@ -290,8 +314,17 @@ def write_segment(
     finally:
         disk.close(descriptor)
     disk.rename(temporary_path, path)
-    last_index = entries[-1].index if entries else 0
-    return SegmentFile(header.number, path, size=len(data), last_index=last_index, crc=zlib.crc32(data))
+    last_index = entries[-1].index if entries else state.last_index
+    return SegmentFile(header.number, path, first_index, last_index, size=len(data), crc=zlib.crc32(data))
+
+
+def extend_term_starts(term_starts: list[LogPosition], base: LogPosition, entries: Sequence[StoredEntry]) -> None:
+    """Add the terms that begin in `entries`, which continue a log that has this `base` and these `term_starts`."""
+    term = term_starts[-1].term if term_starts else base.term
+    for entry in entries:
+        if entry.term != term:
+            term = entry.term
+            term_starts.append(LogPosition(entry.index, term))
 
 
 def mark_tail_lost(directory: Path, disk: Disk) -> None:
@@ -324,7 +357,7 @@ def initialise_log(
     if disk.list(directory, ".log"):
         raise reasons.directory_not_empty(path=directory)
     hard_state = HardState(term=term, vote=0, commit=index)
-    state = LogState(hard_state, LogPosition(index, term), tuple(voters), tuple(learners))
+    state = LogState(hard_state, LogPosition(index, term), tuple(voters), tuple(learners), last_index=index)
     write_segment(directory, SegmentHeader(number=1, first_sequence=1, salt=new_salt()), state, disk)
     disk.sync_directory(directory.parent)
 
@@ -338,6 +371,7 @@ class DurableLog:
         *,
         state: LogState,
         segments: list[SegmentFile],
+        term_starts: list[LogPosition],
         next_sequence: int,
         salt: int,
         disk: Disk,
@@ -348,9 +382,15 @@ class DurableLog:
 
         `next_sequence` is the sequence number of the next record, and `salt` seeds that segment's record checksums.
         """
-        self._directory = directory
+        self.directory = directory
         self.state = state
         self._segments = segments
+        for previous, segment in itertools.pairwise(segments):
+            segment.bytes_before = previous.bytes_before + previous.size
+        # The entries after the base with which a term begins.
+        self.term_starts = term_starts
+        # The segments that are no longer part of the log, oldest first. `LogCache` deletes their files.
+        self.obsolete_segments: deque[SegmentFile] = deque()
         self._sequence = next_sequence
         self._salt = salt
         self._disk = disk
@@ -358,31 +398,65 @@ class DurableLog:
         self._new_salt = new_salt
         self._descriptor = disk.open(segments[-1].path)
         self.timer = OperationTimer()
-        # Total size of all segments in bytes.
+        # Total size of all segments in bytes, without the obsolete ones.
         self.size = sum(segment.size for segment in segments)
         # Set when damage caused the log to be rewritten, and cleared once the repair has been reported.
         self.was_repaired = False
+        self._retire_compacted_segments()
 
     @property
     def active_path(self) -> Path:
         """The path of the segment that is being written."""
         return self._segments[-1].path
 
+    @property
+    def last_index(self) -> int:
+        """The index of the last entry, or of the base if there are no entries."""
+        return self._segments[-1].last_index
+
+    @property
+    def obsolete_bytes(self) -> int:
+        """The size of the segments that are waiting for their deletion."""
+        obsolete = self.obsolete_segments
+        return self._segments[0].bytes_before - obsolete[0].bytes_before if obsolete else 0
+
+    def get_term_at(self, index: int) -> int | None:
+        """Return the term of an entry or of the base, or None if the index is outside the log."""
+        if not self.state.base.index <= index <= self.last_index:
+            return None
+        count = self._count_term_starts(index)
+        return self.term_starts[count - 1].term if count else self.state.base.term
+
+    def find_segment(self, index: int) -> SegmentFile:
+        """Return the segment that provides the entry at `index`, which must be in the log."""
+        return self._segments[bisect.bisect_left(self._segments, index, key=_LAST_INDEX_OF)]
+
     def append(self, hard_state: HardState, entries: Sequence[StoredEntry]) -> None:
         """Write entries and hard state as one record, and return after it is on disk.
 
         If the log already has an entry with the first new index, that entry and all later ones are replaced.
         """
-        if self._segments[-1].size >= self._segment_bytes:
-            self._start_new_segment(self.state)
+        active = self._segments[-1]
+        if entries and entries[0].index <= active.last_index:
+            self.state = replace(self.state, hard_state=hard_state)
+            self._replace_entries(entries)
+            return
+        if active.size >= self._segment_bytes:
+            self._start_new_segment(self.state, active.last_index)
         self.state = replace(self.state, hard_state=hard_state)
         if not entries:
             self._write_state()
             return
         self._write_record(APPEND_RECORD, encode_append(hard_state, entries))
-        if invalidate_entries_from(entries[0].index, self._segments):
-            self.remove_compacted_segments()
         self._segments[-1].last_index = entries[-1].index
+        extend_term_starts(self.term_starts, self.state.base, entries)
+
+    def _replace_entries(self, entries: Sequence[StoredEntry]) -> None:
+        """Replace the end of the log. This starts a segment, whose name then tells readers which entries are stale."""
+        kept_index = entries[0].index - 1
+        del self.term_starts[self._count_term_starts(kept_index) :]
+        self._start_new_segment(self.state, kept_index, entries)
+        self._retire_compacted_segments()
 
     def record_membership(self, hard_state: HardState, membership: bytes) -> None:
         """Write an encoded Membership that the store has applied, together with the hard state."""
@@ -395,62 +469,53 @@ class DurableLog:
 
     def reset(self, state: LogState, entries: Sequence[StoredEntry] = ()) -> None:
         """Atomically replace the whole log with a new, self-contained segment that holds `state` and `entries`."""
-        self._start_new_segment(replace(state, discard=True), entries)
+        self.term_starts.clear()
+        self._start_new_segment(replace(state, discard=True), state.base.index, entries)
         self.state = replace(state, discard=False)
-        self._remove_oldest_segments(len(self._segments) - 1)
+        self._retire_compacted_segments()
 
     def find_compaction_index(self, max_index: int, keep_bytes: int) -> int:
         """Return the index up to which whole segments can be removed, or 0.
 
         The index is at most `max_index`, and at least `keep_bytes` of log remain.
         """
-        remaining_bytes = self.size
-        compaction_index = 0
-        for segment in self._segments[:-1]:
-            remaining_bytes -= segment.size
-            if segment.last_index > max_index or remaining_bytes < keep_bytes:
-                break
-            compaction_index = max(compaction_index, segment.last_index)
+        segments = self._segments
+        end_bytes = segments[0].bytes_before + self.size
+        count_by_index = bisect.bisect_right(segments, max_index, key=_LAST_INDEX_OF)
+        count_by_size = bisect.bisect_right(segments, end_bytes - keep_bytes, key=attrgetter("bytes_before")) - 1
+        count = min(count_by_index, count_by_size)
+        compaction_index = segments[count - 1].last_index if count > 0 else 0
         return compaction_index if compaction_index > self.state.base.index else 0
 
     def compact(self, base: LogPosition) -> None:
-        """Drop the entries up to `base`, and remove the segments that hold no later entries."""
+        """Drop the entries up to `base`, and make the segments that hold no later entries obsolete."""
         hard_state = self.state.hard_state
         # The stored commit index may be stale. It can be raised, because only committed entries are ever dropped.
         hard_state = hard_state._replace(commit=max(hard_state.commit, base.index))
         self.state = replace(self.state, base=base, hard_state=hard_state)
+        del self.term_starts[: self._count_term_starts(base.index)]
         self._write_state()
-        self.remove_compacted_segments()
-
-    def remove_compacted_segments(self) -> None:
-        """Remove the oldest segments that hold no entry after the base."""
-        count = 0
-        for segment in self._segments[:-1]:
-            if segment.last_index > self.state.base.index:
-                break
-            count += 1
-        self._remove_oldest_segments(count)
+        self._retire_compacted_segments()
 
     def is_tail_lost(self) -> bool:
         """Return whether this or an earlier process called `mark_tail_lost`."""
-        return bool(self._disk.list(self._directory, _LOST_TAIL_SUFFIX))
+        return bool(self._disk.list(self.directory, _LOST_TAIL_SUFFIX))
 
     def clear_tail_lost(self) -> None:
         """Undo `mark_tail_lost`. If the marker reappears after a crash, the node merely delays its vote again."""
-        self._disk.remove(self._directory / LOST_TAIL_FILE)
+        self._disk.remove(self.directory / LOST_TAIL_FILE)
 
     def sync(self) -> None:
         """Make the last segment and all file names durable."""
         self._disk.sync(self._descriptor, self.active_path)
-        self._disk.sync_directory(self._directory)
+        self._disk.sync_directory(self.directory)
 
     def close(self) -> None:
         """Close the file. Everything is on disk already."""
         self._disk.close(self._descriptor)
 
     def _write_state(self) -> None:
-        last_index = max(self.state.base.index, *(segment.last_index for segment in self._segments))
-        self._write_record(STATE_RECORD, replace(self.state, last_index=last_index).encode())
+        self._write_record(STATE_RECORD, replace(self.state, last_index=self.last_index).encode())
 
     def _write_record(self, record_type: int, payload: bytes) -> None:
         active = self._segments[-1]
@@ -460,26 +525,38 @@ class DurableLog:
             self._disk.sync(self._descriptor, active.path)
         self._sequence += 1
         active.size += len(data)
-        active.crc = zlib.crc32(data, active.crc)
+        active.crc = zlib.crc32(data, active.crc or 0)
         self.size += len(data)
 
-    def _start_new_segment(self, state: LogState, entries: Sequence[StoredEntry] = ()) -> None:
+    def _start_new_segment(self, state: LogState, kept_index: int, entries: Sequence[StoredEntry] = ()) -> None:
+        """Continue the log after `kept_index` in a new segment, which starts with a summary of the log before it."""
+        previous = self._segments[-1]
         salt = self._new_salt()
-        header = SegmentHeader(self._segments[-1].number + 1, self._sequence, salt)
+        header = SegmentHeader(previous.number + 1, self._sequence, salt)
+        summary = replace(state, last_index=kept_index, term_starts=tuple(self.term_starts))
         with self.timer.measure():
-            segment = write_segment(self._directory, header, state, self._disk, entries)
+            segment = write_segment(self.directory, header, summary, self._disk, entries)
         self._disk.close(self._descriptor)
         self._descriptor = self._disk.open(segment.path)
+        for earlier in reversed(self._segments):
+            if earlier.last_index <= kept_index:
+                break
+            earlier.last_index = kept_index
+        segment.bytes_before = previous.bytes_before + previous.size
         self._segments.append(segment)
+        extend_term_starts(self.term_starts, state.base, entries)
         self.size += segment.size
         self._sequence += 2 if entries else 1
         self._salt = salt
 
-    def _remove_oldest_segments(self, count: int) -> None:
-        # Remove the oldest first, so that the remaining segments are consecutive after a crash.
-        for segment in self._segments[:count]:
-            self._disk.remove(segment.path)
-            self.size -= segment.size
-        if count:
-            self._disk.sync_directory(self._directory)
-            del self._segments[:count]
+    def _retire_compacted_segments(self) -> None:
+        """Make the segments that hold no entry after the base obsolete, except for the active one."""
+        segments = self._segments
+        count = bisect.bisect_right(segments, self.state.base.index, hi=len(segments) - 1, key=_LAST_INDEX_OF)
+        self.size -= segments[count].bytes_before - segments[0].bytes_before
+        self.obsolete_segments.extend(segments[:count])
+        del segments[:count]
+
+    def _count_term_starts(self, index: int) -> int:
+        """Return the number of terms that begin at or before `index`."""
+        return bisect.bisect_right(self.term_starts, index, key=attrgetter("index"))

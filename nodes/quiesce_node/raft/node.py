@@ -30,11 +30,11 @@ from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NODE_ROLE_UNSPECIFIED, NodeRol
 from quiesce_core._native import LightReady, RaftCore, Ready, Status, snapshot_members
 from quiesce_node.raft.applier import Applier, CheckpointMetadata, CommittedEntry
 from quiesce_node.raft.log import DurableLog, HardState, LogPosition, LogState, StoredEntry
+from quiesce_node.raft.log_cache import LogCache
 from quiesce_node.raft.membership import CoreMembership
 from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.read_barriers import ReadBarriers
 from quiesce_node.raft.retention import LogRetention
-from quiesce_node.raft.startup import rewrite_log
 from quiesce_node.raft.transfer_planner import TransferOrder, TransferPlanner
 
 _log = structlog.get_logger(__name__)
@@ -90,6 +90,8 @@ class RaftEffects:
     probe_peers: Callable[[], None]
     # Ask a leader how much of the log this node has acknowledged. `check_log_has_acknowledged_entries` gets the answer.
     query_acknowledged_index: Callable[[int], None]
+    # Run a function that uses the disk on a worker thread. An exception from it is fatal.
+    run_in_background: Callable[[Callable[[], None]], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,6 +172,15 @@ class RaftNode:
         self._hard_state = log.state.hard_state
         self._appended = AppendedProposals()
         self._membership = CoreMembership(core, log)
+        self._cache = LogCache(
+            core=core,
+            log=log,
+            applier=applier,
+            options=options,
+            run_in_background=effects.run_in_background,
+            post=post,
+            repair_log=self.repair_log,
+        )
 
         # Proposals that are not in the log yet. They accumulate while earlier entries are being replicated.
         self._waiting: list[Proposal] = []
@@ -247,6 +258,7 @@ class RaftNode:
             self._append_waiting_proposals()
             self._advance_core()
 
+        self._cache.fetch_missing_entries(self._delivered + 1 if self._options.has_store else 0)
         if self._barriers.ready:
             self._release_readers()
 
@@ -264,6 +276,7 @@ class RaftNode:
 
         self._end_vote_delay_if_due()
         self._fail_orphaned_proposals()
+        self._cache.tick()
         if self._ticks % self._options.election_ticks == 0 or self.log.size > self._size_check_threshold:
             self._check_log_size()
         if self._ticks % self._options.election_ticks == 0:
@@ -294,7 +307,7 @@ class RaftNode:
         they stay queued.
         """
         proposals = self._waiting
-        if self.log.size > self._options.memory_bytes:
+        if self._cache.is_full():
             error = reasons.node_overloaded(node_id=self.node_id, detail="its Raft log is full", retry_ms=500)
             self._fail_proposals([proposal.proposal_id for proposal in proposals], error)
         else:
@@ -386,6 +399,9 @@ class RaftNode:
         """Pass committed entries to the applier, as far as its queue allows."""
         while self._delivered < self._committed and self._applier.can_accept_entries():
             raw_entries = self.core.entries(self._delivered + 1, self._committed + 1, MEBIBYTE)
+            if not raw_entries:
+                # `LogCache` must read them from disk first.
+                return
             entries = [CommittedEntry(*entry) for entry in raw_entries]
             if lost_ids := self._appended.pop_lost_proposals(entries):
                 self._effects.refuse_proposals(lost_ids)
@@ -410,7 +426,7 @@ class RaftNode:
 
     def _step_peer_messages(self, sender: int, messages: list[bytes]) -> None:
         """Pass a peer's messages to the core. Appends are dropped while the log or the disk is full."""
-        log_is_full = self.log.size > self._options.memory_bytes and self._will_log_shrink()
+        log_is_full = self._cache.is_full() and self._will_log_shrink()
         accepted = []
         for message in messages:
             # Dropping is safe, because the leader retransmits.
@@ -426,12 +442,12 @@ class RaftNode:
             self._effects.query_acknowledged_index(leader)
 
     def _will_log_shrink(self) -> bool:
-        """Return whether the log will shrink without new entries, once the store has caught up with it.
+        """Return whether the log in memory will shrink without new entries, once the store has caught up with it.
 
         If not, the rest of the log is uncommitted. The node must then accept appends even though the log is full,
         because only appends can commit or replace those entries.
         """
-        return self._sync_requested or self._applier.applied < self._committed
+        return self._options.has_store and self._applier.applied < self._committed
 
     def change_membership(self, proposal_id: int, kind: str, node: int, data: bytes) -> None:
         """Append an entry that changes the membership.
@@ -550,13 +566,11 @@ class RaftNode:
 
         self._submit_checkpoint(directory, finish_installation)
 
-    def repair_log(self, damaged_path: Path, durable_index: int) -> None:
-        """Rewrite the log from memory, unless a compaction has removed the damaged segment meanwhile."""
+    def repair_log(self, damaged_path: Path, durable_index: int | None) -> None:
+        """Remove a damaged segment from the log. See `LogCache.repair_segment`."""
         self._advance_core()
-        if any(segment.path == damaged_path for segment in self.log.list_segments()):
-            _log.error("a Raft log file is damaged or missing", file=str(damaged_path))
-            self._report_applied_index()
-            rewrite_log(self.core, self.log, durable_index, self._options)
+        self._report_applied_index()
+        self._cache.repair_segment(damaged_path, durable_index)
 
     def _end_vote_delay_if_due(self) -> None:
         """Resume normal voting once a leader is known, or `vote_delay_s` has passed since startup."""
@@ -630,9 +644,10 @@ class RaftNode:
             leader_base_index=max(0, self._first_log_indexes.get(status.leader, 0) - 1),
         )
         max_index = durable_index if unneeded_index is None else min(durable_index, unneeded_index)
+        limit_bytes = self._retention.compute_limit_bytes(self.log.size + self.log.obsolete_bytes)
         return max(
             self.log.find_compaction_index(max_index, self._options.keep_bytes),
-            self.log.find_compaction_index(durable_index, self._retention.compute_limit_bytes(self.log.size)),
+            self.log.find_compaction_index(durable_index, limit_bytes),
         )
 
     def _compact_log(self, durable_index: int) -> None:

@@ -56,7 +56,9 @@ class ConsensusOptions:
 
     # Maximum size of the committed entries that wait in the applier's queue.
     apply_bytes: int = 16 * MEBIBYTE
-    # Maximum size of the log, on disk and in memory. Above it, a follower drops appends and a leader rejects proposals.
+    # Memory for the newest entries that are already applied. Older entries are read from disk.
+    cache_bytes: int = 32 * MEBIBYTE
+    # Maximum memory for unapplied entries. Above it, a follower drops appends and a leader rejects proposals.
     # Messages that were already received can overshoot it by twice `peer_inbox_bytes`, or by `waiting_bytes`.
     memory_bytes: int = 384 * MEBIBYTE
     # Maximum size of the queued messages from all peers, and to one peer.
@@ -69,6 +71,7 @@ class ConsensusOptions:
     compact_bytes: int = 64 * MEBIBYTE
     keep_bytes: int = 16 * MEBIBYTE
     # Up to this size, the log keeps all entries that another node still needs, even if that node is down.
+    # The daemon sets it to `log_retention`.
     hold_bytes: int = HOLD_BYTES
     # Whether the disk is nearly full. The log is then not kept for nodes that are down.
     is_space_low: Callable[[], bool] = lambda: False
@@ -129,7 +132,7 @@ class ConsensusOptions:
         return 3 * PEER_KEEPALIVE_S + self.election_ticks * self.tick_ms / 1000
 
     def resize_log(self, hold_bytes: int) -> ConsensusOptions:
-        """Return a copy with a different `hold_bytes`. A smaller value scales down segment and compaction sizes too."""
+        """Return a copy with a different `hold_bytes`. A smaller value scales down the other sizes of the log too."""
         factor = min(1.0, hold_bytes / self.hold_bytes)
         return replace(
             self,
@@ -137,5 +140,5 @@ class ConsensusOptions:
             compact_bytes=int(self.compact_bytes * factor),
             keep_bytes=int(self.keep_bytes * factor),
             hold_bytes=hold_bytes,
-            memory_bytes=self.memory_bytes + max(0, hold_bytes - self.hold_bytes),
+            cache_bytes=int(self.cache_bytes * factor),
         )

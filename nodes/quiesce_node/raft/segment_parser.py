@@ -1,4 +1,4 @@
-"""Parses one segment (file) of the Raft log during recovery. Does no I/O. See docs/formats/raft-log.md for the format.
+"""Parses one segment (file) of the Raft log. Does no I/O. See docs/formats/raft-log.md for the format.
 
 `parse_segment` distinguishes a torn write, which a crash cut short, from damage. `salvage_segment` finds the records
 that are still intact in a damaged segment.
@@ -14,6 +14,8 @@ from quiesce_node.raft.log import (
     RECORD_MAGIC,
     SECTOR_BYTES,
     SEGMENT_HEADER_BYTES,
+    STATE_RECORD,
+    LogState,
     RecordHeader,
     SegmentHeader,
     decode_record_header,
@@ -65,6 +67,19 @@ def parse_segment(data: bytes, *, is_last: bool) -> ParsedSegment:
     segment = _read_consecutive_records(data, header, SEGMENT_HEADER_BYTES)
     _check_trailing_bytes(data, segment, is_last=is_last)
     return segment
+
+
+def parse_summary(data: bytes, number: int) -> LogState | None:
+    """Return the first record of segment `number`, which summarizes the log before it, or None if it is damaged."""
+    try:
+        header = SegmentHeader.decode(data)
+        record_header = decode_record_header(data, SEGMENT_HEADER_BYTES, header.salt)
+        if header.number != number or record_header is None or record_header.type != STATE_RECORD:
+            return None
+        payload = _read_payload(data, SEGMENT_HEADER_BYTES, record_header, header.salt)
+        return None if payload is None else LogState.decode(payload)
+    except ValueError:
+        return None
 
 
 def salvage_segment(data: bytes, number: int, *, is_last: bool) -> list[ParsedSegment]:

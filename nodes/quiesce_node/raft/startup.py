@@ -2,6 +2,7 @@
 
 This runs on a worker thread before the Raft thread starts. Only `rewrite_log` is also used later, on the Raft thread.
 
+Only the end of the log is replayed, because each segment starts with a summary of the log before it.
 A torn tail (a final write that a crash interrupted) is truncated. Damaged entries are dropped if they are committed
 and are followed by intact records. Any other damage stops the node.
 See docs/decisions/0190-a-node-repairs-its-store.md.
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 import errno
 import gc
+import itertools
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -36,8 +38,9 @@ from quiesce_node.raft.log import (
     SegmentFile,
     StoredEntry,
     decode_append,
-    invalidate_entries_from,
+    extend_term_starts,
     mark_tail_lost,
+    parse_segment_name,
 )
 from quiesce_node.raft.membership import (
     RaftConfiguration,
@@ -46,7 +49,14 @@ from quiesce_node.raft.membership import (
     to_raft_configuration,
 )
 from quiesce_node.raft.options import SEGMENT_BYTES, ConsensusOptions, SaltGenerator, generate_salt
-from quiesce_node.raft.segment_parser import LogRecord, ParsedSegment, SegmentCorruption, parse_segment, salvage_segment
+from quiesce_node.raft.segment_parser import (
+    LogRecord,
+    ParsedSegment,
+    SegmentCorruption,
+    parse_segment,
+    parse_summary,
+    salvage_segment,
+)
 
 _log = structlog.get_logger(__name__)
 
@@ -99,6 +109,7 @@ def recover_raft_state(
 
     log_state = log.state
     last_position = recovered.last_position
+    older_index = last_position.index - len(recovered.entries)
     core = RaftCore(
         node_id=node_id,
         applied=applied,
@@ -113,11 +124,21 @@ def recover_raft_state(
         max_inflight_msgs=options.inflight_messages,
         max_inflight_bytes=options.inflight_bytes,
         priority=priority,
+        older=(older_index, [(start.index, start.term) for start in log.term_starts if start.index <= older_index]),
     )
 
     if recovered.damage is not None and options.has_store:
         _log.error("the Raft log is damaged in entries that are no longer needed", **recovered.damage.fields)
-        rewrite_log(core, log, state.sync_applied_entries(), options)
+        durable_index = state.sync_applied_entries()
+        if older_index == log_state.base.index:
+            rewrite_log(core, log, durable_index, options)
+        else:
+            # An old segment is missing. The later ones are intact, and remain.
+            log.compact(log_state.base)
+            log.was_repaired = True
+    elif recovered.damage is not None:
+        # The node may still refuse its repair, so the files stay until the new store is installed.
+        log.obsolete_segments.clear()
     if state.membership is not None:
         # Keep a copy in the log, so that the node still knows its peers if it loses its store.
         record_membership(log, state.membership, log.state.hard_state)
@@ -147,6 +168,7 @@ def rewrite_log(core: RaftCore, log: DurableLog, durable_index: int, options: Co
     """Replace the files of a damaged log with the entries in memory. The core must have nothing left to write.
 
     The store has durably applied the entries up to `durable_index`, so only the last `keep_bytes` of them are kept.
+    Entries that are not cached are dropped, so the store must not need them.
 
     Raises:
         DiskFailed: a disk operation failed.
@@ -158,9 +180,8 @@ def rewrite_log(core: RaftCore, log: DurableLog, durable_index: int, options: Co
     base = LogPosition(base_index, core.term_at(base_index) or 0)
 
     # The directory itself may be missing.
-    directory = log.active_path.parent
-    options.disk.make_directory(directory)
-    options.disk.sync_directory(directory.parent)
+    options.disk.make_directory(log.directory)
+    options.disk.sync_directory(log.directory.parent)
     log.reset(replace(log.state, base=base, hard_state=HardState(status.term, status.vote, status.commit)), entries)
     core.compact(base_index)
     log.was_repaired = True
@@ -169,7 +190,7 @@ def rewrite_log(core: RaftCore, log: DurableLog, durable_index: int, options: Co
 
 @contextmanager
 def _disable_gc() -> Iterator[None]:
-    """Disable the garbage collector: it would scan a million new entries repeatedly, and none of them is garbage."""
+    """Disable the garbage collector: it would scan the new entries repeatedly, and none of them is garbage."""
     gc.disable()
     try:
         yield
@@ -179,7 +200,10 @@ def _disable_gc() -> Iterator[None]:
 
 @dataclass(slots=True)
 class RecoveredLog:
-    """A log that was read from disk and is open for appending, together with the `entries` after its base."""
+    """A log that was read from disk and is open for appending, together with its last `entries`.
+
+    These include every entry that is not known to be committed. Earlier entries were not read.
+    """
 
     log: DurableLog
     entries: list[StoredEntry]
@@ -191,15 +215,8 @@ class RecoveredLog:
     @property
     def last_position(self) -> LogPosition:
         """The log position of the last entry."""
-        return LogPosition(self.entries[-1].index, self.entries[-1].term) if self.entries else self.log.state.base
-
-    def get_term_at(self, index: int) -> int | None:
-        """Return the term of an entry, or None if the entry is not in the log."""
-        base = self.log.state.base
-        if index == base.index:
-            return base.term
-        offset = index - base.index - 1
-        return self.entries[offset].term if 0 <= offset < len(self.entries) else None
+        last_index = self.log.last_index
+        return LogPosition(last_index, self.log.get_term_at(last_index) or 0)
 
 
 def recover_log(
@@ -210,7 +227,7 @@ def recover_log(
     segment_bytes: int = SEGMENT_BYTES,
     new_salt: SaltGenerator = generate_salt,
 ) -> RecoveredLog:
-    """Replay all segments in `directory`, truncate a torn tail, and open the log for appending.
+    """Replay the last segments in `directory`, truncate a torn tail, and open the log for appending.
 
     `applied` is the store's log position. If given, damage that only affects committed entries is skipped, and the
     log then starts after the damage. If None, any damage is an error.
@@ -223,26 +240,36 @@ def recover_log(
     # A `.new` file is a segment whose creation was interrupted by a crash.
     for unfinished in disk.list(directory, ".new"):
         disk.remove(unfinished)
-    paths = disk.list(directory, ".log")
-    if not paths:
-        raise build_damaged_log_error(directory, 0, "there is no log")
+    files = _list_segments(directory, disk)
+    contents = _read_last_segments(files, applied.index if applied else 0, disk)
+    older_count = len(files) - len(contents)
 
     replay = _LogReplay(applied)
-    files: list[SegmentFile] = []
-    for path in paths:
-        is_last = path is paths[-1]
-        data = disk.read(path) if is_last else _read_old_segment(path, disk)
-        length = replay.replay_file(path, data, is_last=is_last)
-        if replay.replaced_from is not None:
-            # This segment supersedes the earlier segments' entries from that index onward.
-            invalidate_entries_from(replay.replaced_from, files)
-        crc = zlib.crc32(memoryview(data)[:length])
-        files.append(
-            SegmentFile(replay.segment_number, path, size=length, last_index=replay.segment_last_index, crc=crc)
-        )
+    for file, data in zip(files[older_count:], contents, strict=True):
+        length = replay.replay_file(file, data, is_last=file is files[-1])
+        file.size = length
+        file.crc = zlib.crc32(memoryview(data)[:length])
+    for file in files[:older_count]:
+        file.size = disk.measure_size(file.path)
 
-    # `path`, `data` and `length` now describe the last segment, which is the only one that can have a torn tail.
+    # `data` and `length` now describe the last segment, which is the only one that can have a torn tail.
+    path = files[-1].path
     state = replay.validate_final_state(path, length)
+    term_starts = replay.list_term_starts(state.base)
+    files[-1].last_index = replay.entries[-1].index if replay.entries else max(state.base.index, replay.older_index)
+
+    first_index = _find_first_available_index(files[: older_count + 1])
+    if state.base.index < min(first_index - 1, replay.older_index):
+        detail = f"the segment with entry {first_index - 1} is missing"
+        replay.damage = build_damaged_log_error(directory, 0, detail)
+        if applied is None:
+            raise replay.damage
+        # The missing entries precede the replayed segments, so they are committed.
+        terms = [state.base.term] + [start.term for start in term_starts if start.index < first_index]
+        hard_state = state.hard_state._replace(commit=max(state.hard_state.commit, first_index - 1))
+        state = replace(state, base=LogPosition(first_index - 1, terms[-1]), hard_state=hard_state)
+        term_starts = [start for start in term_starts if start.index >= first_index]
+
     if length < len(data):
         # Disk damage can look like a torn write, so the tail may have been acknowledged. The marker makes the node
         # delay its vote, and must be durable before the evidence is truncated.
@@ -253,6 +280,7 @@ def recover_log(
         directory,
         state=state,
         segments=files,
+        term_starts=term_starts,
         next_sequence=replay.sequence,
         salt=replay.salt,
         disk=disk,
@@ -261,9 +289,53 @@ def recover_log(
     )
     # If the previous process was killed, its last record or the name of its last segment may be only in the page cache.
     log.sync()
-    if replay.damage is None:
-        log.remove_compacted_segments()
     return RecoveredLog(log, replay.entries, replay.damage, cut_bytes=len(data) - length)
+
+
+def _list_segments(directory: Path, disk: Disk) -> list[SegmentFile]:
+    """Return the segments, oldest first. Their names give the entries of all but the last. Raises DamagedLog."""
+    files = []
+    for path in disk.list(directory, ".log"):
+        file = parse_segment_name(path)
+        if file is None:
+            raise build_damaged_log_error(path, 0, "the file does not have the name of a segment")
+        files.append(file)
+    if not files:
+        raise build_damaged_log_error(directory, 0, "there is no log")
+    # A segment replaces the entries of all earlier segments from its first index onward.
+    replaced_from = files[-1].first_index
+    for file in reversed(files[:-1]):
+        file.last_index = replaced_from - 1
+        replaced_from = min(replaced_from, file.first_index)
+    return files
+
+
+def _read_last_segments(files: list[SegmentFile], applied_index: int, disk: Disk) -> list[bytes]:
+    """Return the content of the segments that must be replayed, oldest first.
+
+    The first of them has an intact summary, and follows a committed entry. So the node verifies every entry that only
+    its own log may contain, before it votes or acknowledges anything.
+    """
+    contents = []
+    committed_index = applied_index
+    for file in reversed(files):
+        data = disk.read(file.path) if file is files[-1] else _read_old_segment(file.path, disk)
+        contents.append(data)
+        if (summary := parse_summary(data, file.number)) is not None:
+            committed_index = max(committed_index, summary.hard_state.commit)
+            if summary.last_index <= committed_index:
+                break
+    return contents[::-1]
+
+
+def _find_first_available_index(files: list[SegmentFile]) -> int:
+    """Return the lowest index in the consecutively numbered segments at the end of `files`."""
+    first_index = files[-1].first_index
+    for earlier, later in reversed(list(itertools.pairwise(files))):
+        if earlier.number + 1 != later.number:
+            break
+        first_index = min(first_index, earlier.first_index)
+    return first_index
 
 
 def _read_old_segment(path: Path, disk: Disk) -> bytes:
@@ -301,13 +373,13 @@ def align_log_with_store(recovered: RecoveredLog, applied: tuple[int, int], stor
         raise DamagedStore(path=store_path, detail=detail)
 
     hard_state = state.hard_state
-    if recovered.get_term_at(store_index) == store_term:
+    if recovered.log.get_term_at(store_index) == store_term:
         # The normal case. The stored commit index may be stale, but an applied entry must have been committed.
         if store_index > hard_state.commit:
             recovered.log.state = replace(state, hard_state=hard_state._replace(commit=store_index))
         return store_index
     if store_index <= hard_state.commit:
-        log_term = recovered.get_term_at(store_index)
+        log_term = recovered.log.get_term_at(store_index)
         detail = f"entry {store_index} has term {log_term}, but the store applied it with term {store_term}"
         raise build_damaged_log_error(recovered.log.active_path, 0, detail)
 
@@ -339,46 +411,50 @@ class _LogReplay:
     # Whether the damaged records may have contained the last entries of the log.
     is_end_unknown: bool = False
     state: LogState = _EMPTY_STATE
-    # The hard state of the last record. It is not kept in `state`: a log has a million records, and replacing `state`
-    # for each of them would take most of the time.
+    # The hard state of the last record. It is not kept in `state`: a segment can have 100,000 records, and replacing
+    # `state` for each of them would take most of the time.
     hard_state: HardState = _EMPTY_HARD_STATE
     entries: list[StoredEntry] = field(default_factory=list)
     segment_number: int = 0
     sequence: int = 0
     salt: int = 0
-    segment_last_index: int = 0
-    # The lowest index written by the current segment. It replaces entries at or after that index in older segments.
-    replaced_from: int | None = None
+    # The last index before the replayed entries, and the terms that begin up to there. 0 if those entries are unusable.
+    older_index: int = 0
+    older_term_starts: tuple[LogPosition, ...] = ()
 
-    def replay_file(self, path: Path, data: bytes, *, is_last: bool) -> int:
+    def replay_file(self, file: SegmentFile, data: bytes, *, is_last: bool) -> int:
         """Replay a segment, and return its length without a torn tail. Raises DamagedLog."""
-        self.segment_last_index = 0
-        self.replaced_from = None
+        path = file.path
         try:
             segment = parse_segment(data, is_last=is_last)
-            _check_segment_start(path, segment)
+            summary = _check_segment_start(file, data, segment)
         except SegmentCorruption as corruption:
             damage = build_damaged_log_error(path, corruption.offset, corruption.detail)
-            return self._replay_damaged_file(path, data, damage, is_last=is_last)
+            return self._replay_damaged_file(file, data, damage, is_last=is_last)
         header = segment.header
         follows_previous = header.number == self.segment_number + 1 and header.first_sequence == self.sequence
         if self.segment_number and not follows_previous:
             detail = f"expected segment {self.segment_number + 1}, starting at record {self.sequence}"
             self._skip_damage(self.damage or build_damaged_log_error(path, 0, detail))
+
+        # The segment replaces the entries from its first index onward.
+        while self.entries and self.entries[-1].index > summary.last_index:
+            self.entries.pop()
+        if self.damage is None and not self.entries:
+            self.older_index = summary.last_index
+            self.older_term_starts = summary.term_starts
         self._replay_records(path, segment)
         return segment.length
 
-    def _replay_damaged_file(self, path: Path, data: bytes, damage: QuiesceError, *, is_last: bool) -> int:
+    def _replay_damaged_file(self, file: SegmentFile, data: bytes, damage: QuiesceError, *, is_last: bool) -> int:
         """Replay the intact records of a damaged segment and return its usable length, or else raise `damage`."""
-        if not path.stem.isdecimal():
-            raise damage
         try:
-            runs = salvage_segment(data, int(path.stem), is_last=is_last)
+            runs = salvage_segment(data, file.number, is_last=is_last)
         except SegmentCorruption as corruption:
             raise damage from corruption
         for run in runs:
             self._skip_damage(damage)
-            self._replay_records(path, run)
+            self._replay_records(file.path, run)
         if is_last:
             return runs[-1].length
         self._skip_damage(damage)
@@ -392,6 +468,7 @@ class _LogReplay:
         self.is_end_unknown = True
         self.state = replace(self.state, last_index=0)
         self.entries.clear()
+        self.older_index = 0
 
     def _replay_records(self, path: Path, segment: ParsedSegment) -> None:
         self.segment_number = segment.header.number
@@ -410,8 +487,7 @@ class _LogReplay:
             if self.state.discard:
                 self.entries.clear()
                 self.is_end_unknown = False
-                self.segment_last_index = 0
-                self.replaced_from = 1
+                self.older_index = 0
                 self.state = replace(self.state, discard=False)
             self.hard_state = self.state.hard_state
             self._drop_entries_through(self.state.base.index)
@@ -422,33 +498,22 @@ class _LogReplay:
             raise ValueError(f"unknown record type {record.type}")
 
     def _append_entries(self, entries: list[StoredEntry]) -> None:
-        """Replay an APPEND record. As in Raft, its entries replace all existing entries from their first index onward.
-
-        Raises ValueError if the entries are not consecutive, or would leave a gap in the log.
-        """
+        """Replay an APPEND record. Raises ValueError unless its entries continue the log without a gap."""
         if not entries:
             return
-        first_index = entries[0].index
-        last_index = entries[-1].index
+        first_index = self.entries[-1].index + 1 if self.entries else entries[0].index
         for expected_index, entry in enumerate(entries, first_index):
             if entry.index != expected_index:
                 raise ValueError(f"entry {entry.index} does not follow entry {expected_index - 1}")
-
-        self.segment_last_index = last_index
         # Intact entries show where the log ends, even if damage was skipped earlier.
         self.is_end_unknown = False
-        # Track the lowest index that this segment wrote (None at first), to invalidate entries in older segments.
-        self.replaced_from = min(first_index, self.replaced_from or first_index)
-        if self.entries:
-            log_end_index = self.entries[-1].index
-            if first_index > log_end_index + 1:
-                raise ValueError(f"entry {first_index} does not follow entry {log_end_index}")
-            if first_index <= log_end_index:
-                # `first_index` may precede the first replayed entry if older segments were deleted, hence the `max`.
-                # That is fine for entries that a later record marks as compacted. `validate_final_state` checks that
-                # no other entry is missing.
-                del self.entries[max(0, first_index - self.entries[0].index) :]
         self.entries += entries
+
+    def list_term_starts(self, base: LogPosition) -> list[LogPosition]:
+        """Return the entries after `base` with which a term begins."""
+        term_starts = [start for start in self.older_term_starts if base.index < start.index <= self.older_index]
+        extend_term_starts(term_starts, base, self.entries)
+        return term_starts
 
     def _drop_entries_through(self, base_index: int) -> None:
         if self.entries and self.entries[0].index <= base_index:
@@ -466,7 +531,7 @@ class _LogReplay:
         Raises:
             DamagedLog: uncommitted entries may have been lost, or the commit index lies outside the log.
         """
-        state = replace(self.state, hard_state=self.hard_state, last_index=0)
+        state = replace(self.state, hard_state=self.hard_state, last_index=0, term_starts=())
         if self.damage is not None and self.is_end_unknown:
             # No entry follows the damage, so it is harmless only if the store has applied the whole log.
             store_position = self.applied
@@ -479,8 +544,9 @@ class _LogReplay:
             return replace(state, base=store_position, hard_state=self.hard_state._replace(commit=store_position.index))
 
         self._drop_entries_through(state.base.index)
-        if self.entries and self.entries[0].index != state.base.index + 1:
+        if self.entries and self.entries[0].index != max(state.base.index, self.older_index) + 1:
             # There is a gap before the intact entries. A new base can be found only if the gap is committed.
+            self.older_index = 0
             detail = f"entries {state.base.index + 1} to {self.entries[0].index - 1} are missing"
             self.damage = self.damage or build_damaged_log_error(path, offset, detail)
             if (base := self._find_base_after_damage()) is None:
@@ -489,7 +555,7 @@ class _LogReplay:
             state = replace(state, base=base, hard_state=hard_state)
             self._drop_entries_through(base.index)
 
-        last_index = self.entries[-1].index if self.entries else state.base.index
+        last_index = self.entries[-1].index if self.entries else max(state.base.index, self.older_index)
         if not state.base.index <= state.hard_state.commit <= last_index:
             raise build_damaged_log_error(
                 path, offset, f"index {state.hard_state.commit} is committed, but the log ends at {last_index}"
@@ -509,8 +575,15 @@ class _LogReplay:
         return LogPosition(first.index, first.term) if first.index <= max(commit, self.applied.index) else None
 
 
-def _check_segment_start(path: Path, segment: ParsedSegment) -> None:
-    if not path.stem.isdecimal() or int(path.stem) != segment.header.number:
+def _check_segment_start(file: SegmentFile, data: bytes, segment: ParsedSegment) -> LogState:
+    """Return the summary with which a segment starts. Raises SegmentCorruption."""
+    if file.number != segment.header.number:
         raise SegmentCorruption(0, f"the file holds segment {segment.header.number}, which does not match its name")
-    if not segment.records or segment.records[0].type != STATE_RECORD:
+    summary = parse_summary(data, file.number)
+    if summary is None:
         raise SegmentCorruption(segment.length, "the segment does not start with a state record")
+    if summary.last_index + 1 != file.first_index:
+        raise SegmentCorruption(
+            0, f"the segment starts at entry {summary.last_index + 1}, which does not match its name"
+        )
+    return summary

@@ -20,14 +20,25 @@ MUTANTS = (
         changes={"self._disk.sync(self._descriptor, active.path)": "pass"},
     ),
     Mutant(
-        "segments-go-before-the-new-base-is-written",
+        "segments-go-without-a-new-base",
         breaks="after a crash, the first entries of the log are missing",
         kill=_SIMULATION,
         where="quiesce_node.raft.log:DurableLog.compact",
-        changes={
-            "self._write_state()": "self.remove_compacted_segments()",
-            "self.remove_compacted_segments()": "self._write_state()",
-        },
+        changes={"self._write_state()": "pass"},
+    ),
+    Mutant(
+        "restart-skips-uncommitted-segments",
+        breaks="a node votes although entries that it has acknowledged are damaged",
+        kill="pytest tests/unit/nodes/raft/test_log.py",
+        where="quiesce_node.raft.startup:_read_last_segments",
+        changes={"summary.last_index <= committed_index": "True"},
+    ),
+    Mutant(
+        "replaced-entries-stay-readable",
+        breaks="an entry that a later leader has replaced is read from an old segment",
+        kill="pytest tests/unit/nodes/raft/test_log.py",
+        where="quiesce_node.raft.log:DurableLog._start_new_segment",
+        changes={"earlier.last_index = kept_index": "pass"},
     ),
     Mutant(
         "repair-store-with-a-gap-opens",
@@ -808,7 +819,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a short absence costs a state transfer after a change of leader",
         kill="pytest tests/integration/nodes/raft/test_state_transfer.py -k absent_node",
         where="quiesce_node.raft.node:RaftNode._find_compaction_index",
-        changes={"[self._first_log_indexes.get(status.leader, 0) - 1]": "[]"},
+        changes={"max(0, self._first_log_indexes.get(status.leader, 0) - 1)": "durable_index"},
     ),
     Mutant(
         "slow-leader-chooses-slow-successor",

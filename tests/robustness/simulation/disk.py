@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
+from errno import ENOENT
 from pathlib import Path
 from typing import NamedTuple
 
@@ -242,7 +243,12 @@ class SimulatedDisk(Disk):
         return found
 
     def read(self, path: Path) -> bytes:
+        if path not in self.names:
+            raise DiskFailed(operation="read", path=path, detail="no such file") from FileNotFoundError(ENOENT, "")
         return bytes(self.file(path).data)
+
+    def measure_size(self, path: Path) -> int:
+        return len(self.file(path).data)
 
     def write(self, descriptor: int, data: bytes, path: Path) -> None:
         file = self._descriptors[descriptor]

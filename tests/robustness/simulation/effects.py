@@ -123,6 +123,17 @@ class NodeEffects:
 
         node.later(0, remove)
 
+    def run_in_background(self, work: Callable[[], None]) -> None:
+        """Run the work late enough that compactions, truncations and state transfers can overtake it."""
+        node = self._node
+        self._world.counts["log files read or deleted"] += 1
+
+        def run() -> None:
+            node.attempt(work)
+
+        tick_us = self._world.plan.tick_us
+        node.later(node.rng.randint(0, node.rng.choice((_HOP_US, _HOP_US, tick_us, 5 * tick_us))), run)
+
     def query_acknowledged_index(self, leader: int) -> None:
         """Ask the leader directly. Simulated disks keep synced data, so only a forged message can cause this call."""
         node = self._node

@@ -64,6 +64,7 @@ class Plan:
     entry_bytes: int
     hold_bytes: int
     apply_bytes: int
+    cache_bytes: int
     memory_bytes: int
     message_bytes: int
     inflight: int
@@ -105,10 +106,11 @@ def generate_plan(seed: int) -> Plan:
         segment_bytes=segment,
         compact_bytes=compact,
         keep_bytes=rng.choice((0, compact // 4, compact // 2)),
-        hold_bytes=compact * rng.choice((1, 2, 4)),
+        hold_bytes=compact * rng.choice((1, 4, 50)),
         entry_commands=entry,
         entry_bytes=rng.choice((200, 1_000, 1 << 20)),
         apply_bytes=rng.choice((1, 500, 5_000, 16 << 20)),
+        cache_bytes=(0, 1_000, 5_000, 32 << 20)[seed % 4],
         memory_bytes=rng.choice((max(30_000, 6 * compact, 2 * segment), 384 << 20)),
         message_bytes=rng.choice((300, 4_096, 1 << 20)),
         inflight=rng.choice((1, 2, 8, 128)),

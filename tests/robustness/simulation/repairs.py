@@ -55,13 +55,15 @@ class Repairs:
         self._exchange_reports()
 
     def damage_log(self, node: SimulatedNode) -> None:
-        """Let a node rewrite its log, as it does when the scrub has found damage."""
+        """Let a node remove a segment from its log, as it does when the scrub has found damage."""
         if not (node.up and node.has_store):
             return
 
         def rewrite_log(durable_index: int) -> None:
             self._world.faults.tempt(node)
-            node.replica.repair_log(node.replica.log.active_path, durable_index)
+            segments = node.replica.log.list_segments()
+            damaged = self._rng.choice((segments[-1], self._rng.choice(segments)))
+            node.replica.repair_log(damaged.path, durable_index)
             self._world.counts["logs rewritten"] += 1
 
         node.post(lambda: node.applier.request_sync(lambda index: node.post(partial(rewrite_log, index))))

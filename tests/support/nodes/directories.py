@@ -171,7 +171,7 @@ def start_state(directory: Path) -> ReplicatedState:
         recovered = recover_log(directory / "raft", segment_bytes=_SEGMENT_BYTES)
         try:
             applied = align_log_with_store(recovered, state.applied, str(directory / "store"))
-            state.apply(read_entries_after(recovered, applied))
+            state.apply(list(read_entries_after(recovered, applied)))
         finally:
             recovered.log.close()
     except BaseException:

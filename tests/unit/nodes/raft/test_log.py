@@ -22,6 +22,7 @@ from quiesce_node.raft.log import (
     encode_append,
     initialise_log,
 )
+from quiesce_node.raft.log_cache import is_segment_intact, read_segment_entries
 from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.startup import align_log_with_store, recover_log
 from tests.robustness.simulation.disk import PowerLoss, SimulatedDisk
@@ -84,8 +85,8 @@ def test_a_later_record_replaces_a_conflicting_suffix(raft):
     log.close()
     recovered = recover(raft)
     assert [(one.index, one.term) for one in recovered.entries] == [(6, 1), (7, 1), (8, 1), (9, 2), (10, 2)]
-    assert recovered.get_term_at(9) == 2
-    assert recovered.get_term_at(11) is None
+    assert recovered.log.get_term_at(9) == 2
+    assert recovered.log.get_term_at(11) is None
 
 
 def in_memory(seed: int = 0) -> SimulatedDisk:
@@ -135,7 +136,8 @@ def test_a_byte_that_was_flipped_anywhere_is_damage():
     write(log, 6, 20, size=37)
     paths = disk.list(RAFT, ".log")
     assert len(paths) > 3
-    for path in paths:
+    # Recovery reads the last two segments, because the last one starts after an uncommitted entry.
+    for path in paths[-2:]:
         for at in sample(range(len(disk.file(path).data)), one_in=3):
             disk.file(path).data[at] ^= 0x10
             with raises_error(reasons.damaged_log) as caught:
@@ -143,13 +145,20 @@ def test_a_byte_that_was_flipped_anywhere_is_damage():
             assert caught.value.fields["file"] == str(path)
             assert int(caught.value.fields["byte"]) <= at
             disk.file(path).data[at] ^= 0x10
+    # The scrub finds damage in the older segments.
+    for segment in recover_log(RAFT, disk=disk).log.list_segments():
+        assert is_segment_intact(segment, disk)
+        for at in sample(range(segment.size), one_in=3):
+            disk.file(segment.path).data[at] ^= 0x10
+            assert not is_segment_intact(segment, disk)
+            disk.file(segment.path).data[at] ^= 0x10
     assert recover_log(RAFT, disk=disk).last_position.index == 20
 
 
 def test_segment_with_non_numeric_name_is_reported_as_damage(raft):
     [segment] = raft.glob("*.log")
     (raft / "copy.log").write_bytes(segment.read_bytes())
-    with raises_error(reasons.damaged_log, match=r"copy\.log.*does not match its name"):
+    with raises_error(reasons.damaged_log, match=r"copy\.log.*does not have the name of a segment"):
         recover(raft)
 
 
@@ -164,8 +173,7 @@ def test_a_segment_that_is_missing_or_cut_is_damage(raft):
     with raises_error(reasons.damaged_log):
         recover(raft)
     paths[1].write_bytes(middle[:-1])
-    with raises_error(reasons.damaged_log):
-        recover(raft)
+    assert not is_segment_intact(recover(raft).log.list_segments()[1], Disk())
     paths[1].write_bytes(middle)
     first = paths[0].read_bytes()
     paths[0].unlink()
@@ -332,7 +340,7 @@ def test_acknowledged_entries_survive_power_loss_at_any_point():
         except PowerLoss:
             disk.crash(power=True)
         disk.power = None
-        recovered = recover_log(RAFT, segment_bytes=300, disk=disk)
+        recovered = recover(RAFT, segment_bytes=300, disk=disk)
         found = recovered.log.state.base.index
         assert recovered.last_position.index >= acknowledged
         assert found >= base
@@ -399,7 +407,7 @@ def test_compaction_drops_whole_segments_and_keeps_the_rest(raft):
     recovered = recover(raft, segment_bytes=400)
     assert recovered.log.state.base == LogPosition(index, 1)
     assert recovered.entries == [entry(one) for one in range(index + 1, 66)]
-    assert recovered.get_term_at(index) == 1
+    assert recovered.log.get_term_at(index) == 1
 
 
 def test_compaction_keeps_a_tail_for_slow_followers(raft):
@@ -408,14 +416,6 @@ def test_compaction_keeps_a_tail_for_slow_followers(raft):
     log.compact(LogPosition(log.find_compaction_index(60, 1000), 1))
     assert log.size >= 1000
     log.close()
-
-
-class NoRemoveDisk(Disk):
-    """Never removes a segment, which simulates a crash just before the removal."""
-
-    def remove(self, path: Path) -> None:
-        if path.suffix == ".new":
-            super().remove(path)
 
 
 def test_compaction_up_to_an_index_whose_commit_was_never_written(raft):
@@ -444,9 +444,8 @@ def test_suffix_replaced_from_before_oldest_remaining_entry(raft):
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_segments_of_replaced_entries_are_removed_at_once(raft, restarted):
-    disk = NoRemoveDisk() if restarted else Disk()
-    log = recover_log(raft, segment_bytes=400, disk=disk).log
+def test_segments_of_replaced_entries_become_obsolete_at_once(raft, restarted):
+    log = recover_log(raft, segment_bytes=400).log
     write(log, 6, 60)
     log.compact(LogPosition(log.find_compaction_index(20, 0), 1))
     base = log.state.base.index
@@ -472,7 +471,7 @@ def test_a_segment_of_which_only_the_tail_was_replaced_stays(raft):
 
 
 def test_a_crash_between_compaction_and_removal_loses_nothing(raft):
-    log = recover_log(raft, segment_bytes=400, disk=NoRemoveDisk()).log
+    log = recover_log(raft, segment_bytes=400).log
     write(log, 6, 60)
     before = sorted(raft.glob("*.log"))
     index = log.find_compaction_index(40, 500)
@@ -482,7 +481,7 @@ def test_a_crash_between_compaction_and_removal_loses_nothing(raft):
     recovered = recover(raft)
     assert recovered.log.state.base == LogPosition(index, 1)
     assert recovered.entries[0].index == index + 1
-    assert len(sorted(raft.glob("*.log"))) < len(before)
+    assert recovered.log.obsolete_segments[0].path == before[0]
 
 
 def test_reset_discards_earlier_entries(raft):
@@ -491,24 +490,74 @@ def test_reset_discards_earlier_entries(raft):
     log.reset(LogState(HardState(3, 0, 100), LogPosition(100, 3), (1, 2, 3, 5)))
     log.append(HardState(3, 0, 100), [entry(101, 3)])
     log.close()
-    assert len(list(raft.glob("*.log"))) == 1
+    assert len(log.list_segments()) == 1
     recovered = recover(raft)
     assert recovered.entries == [entry(101, 3)]
     assert recovered.log.state.voters == (1, 2, 3, 5)
 
 
 def test_a_crash_between_reset_and_removal_brings_no_old_entry_back(raft):
-    log = recover_log(raft, disk=NoRemoveDisk()).log
+    log = recover_log(raft).log
     write(log, 6, 20)
     log.reset(LogState(HardState(3, 0, 10), LogPosition(10, 3), (1, 2, 3)))
     log.close()
     assert len(list(raft.glob("*.log"))) == 2
     assert recover(raft).last_position == LogPosition(10, 3)
-    assert len(list(raft.glob("*.log"))) == 1
+    assert len(recover(raft).log.list_segments()) == 1
+
+
+def test_restart_reads_only_the_end_of_a_long_log(raft, monkeypatch):
+    log = recover_log(raft, segment_bytes=400).log
+    for term in range(1, 5):
+        write(log, max(6, 100 * term - 100), 100 * term - 1, term=term)
+    log.close()
+    read_paths = []
+    monkeypatch.setattr(Disk, "read", lambda _, path: read_paths.append(path) or path.read_bytes())
+
+    recovered = recover_log(raft)
+    recovered.log.close()
+
+    assert len(read_paths) <= 2
+    assert recovered.log.size == log.size
+    assert [recovered.log.get_term_at(index) for index in (99, 100, 299, 300, 399, 400)] == [1, 2, 3, 4, 4, None]
+
+
+def test_restart_verifies_uncommitted_entries_in_all_segments(raft):
+    log = recover_log(raft, segment_bytes=400).log
+    write(log, 6, 30)
+    for index in range(31, 60):
+        log.append(HardState(1, 1, 30), [entry(index)])
+    log.close()
+    log.find_segment(35).path.write_bytes(b"")
+    with raises_error(reasons.damaged_log):
+        recover_log(raft, applied=LogPosition(30, 1))
+
+
+def test_replaced_entries_are_never_read_from_an_old_segment(raft):
+    log = recover_log(raft, segment_bytes=400).log
+    for index in range(6, 31):
+        log.append(HardState(1, 1, 5), [entry(index)])
+    write(log, 8, 60, term=2)
+    log.close()
+    for opened in (log, recover(raft).log):
+        assert read_segment_entries(opened.find_segment(7), 7, Disk()) == [entry(6), entry(7)]
+        assert read_segment_entries(opened.find_segment(8), 8, Disk())[0] == entry(8, term=2)
+
+
+def test_missing_old_segment_moves_the_base_past_it(raft):
+    log = recover_log(raft, segment_bytes=400).log
+    write(log, 6, 20)
+    write(log, 21, 60, term=2)
+    log.close()
+    missing = log.find_segment(30)
+    missing.path.unlink()
+    recovered = recover(raft, applied=LogPosition(60, 2))
+    assert recovered.log.state.base == LogPosition(missing.last_index, 2)
+    assert recovered.entries == [entry(index, term=2) for index in range(missing.last_index + 1, 61)]
 
 
 def test_log_limits_match_documentation():
     options = ConsensusOptions()
     text = (ROOT / "docs" / "limits.md").read_text()
-    for size in (options.hold_bytes, options.memory_bytes, options.memory_bytes + 2 * options.peer_inbox_bytes):
+    for size in (options.cache_bytes, options.memory_bytes, options.memory_bytes + 2 * options.peer_inbox_bytes):
         assert f"{size >> 20} MiB" in text

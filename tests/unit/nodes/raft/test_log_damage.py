@@ -60,8 +60,10 @@ def test_damage_in_applied_entries_preserves_raft_guarantees(tmp_path: Path, seg
 
         recovered = recover(tmp_path, applied=_APPLIED, disk=ReadOnlyDisk())
         assert recovered.log.state.hard_state == _HARD_STATE, seed
-        applied_indexes = range(recovered.log.state.base.index + 1, 31)
-        assert recovered.entries == [entry(index, 1 if index < 16 else 2) for index in applied_indexes] + _UNAPPLIED
+        assert recovered.entries[-len(_UNAPPLIED) :] == _UNAPPLIED, seed
+        # Damaged entries in an old segment are missing, but no entry is ever wrong.
+        for applied_entry in recovered.entries[: -len(_UNAPPLIED)]:
+            assert applied_entry == entry(applied_entry.index, 1 if applied_entry.index < 16 else 2), seed
         path.write_bytes(original)
 
 
@@ -142,5 +144,5 @@ def test_bad_sector_in_applied_entries_is_skipped(tmp_path: Path) -> None:
             )
 
     recovered = recover(tmp_path, applied=_APPLIED, disk=DiskWithBadSector())
-    assert recovered.damage is not None
+    assert recovered.entries[0].index > 6
     assert recovered.entries[-len(_UNAPPLIED) :] == _UNAPPLIED

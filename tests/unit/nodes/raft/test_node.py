@@ -52,6 +52,9 @@ class RecordingEffects:
     def on_leader_changed(self):
         pass
 
+    def run_in_background(self, work):
+        pass
+
     def can_accept_entries(self):
         return False
 
