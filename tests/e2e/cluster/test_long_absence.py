@@ -61,18 +61,18 @@ def measure_restart_s(cluster: Cluster, client: Client, node: int) -> float:
 
 @pytest.mark.extended
 @pytest.mark.promise("P27")
-def test_node_catches_up_from_the_files_of_restarted_peers(tmp_path: Path) -> None:
+def test_node_catches_up_from_the_files_of_a_restarted_peer(tmp_path: Path) -> None:
     # With this setting, the nodes cache 4 MiB of entries.
     options = {"log-retention": "32MiB"} | STABLE_LEADER
     with Cluster(tmp_path, node_options=options) as cluster, cluster.client() as client:
         overwriter = Overwriter(client)
-        leader = cluster.leader()
         absent, follower = cluster.followers()
         cluster.nodes[absent].kill()
         overwriter.write(megabytes=24)
-        for peer in (follower, leader):
-            cluster.nodes[peer].kill()
-            cluster.nodes[peer].start()
+        cluster.nodes[follower].kill()
+        cluster.nodes[follower].start()
+        overwriter.write(megabytes=1)
+        client.admin.transfer_leadership(follower)
         overwriter.write(megabytes=1)
         catch_up_from_the_log(cluster, client, absent)
 
