@@ -1454,7 +1454,8 @@ class RepairStatus(Model[node_pb2.RepairStatus], message=node_pb2.RepairStatus):
         repairs: ``list[Repair]``. The repairs of the store and of the Raft log in the last 24 hours, oldest first.
         compared_index: ``int``. The log index of the last comparison since the node started, or 0 if there was none.
         tied_nodes: ``list[int]``. The voters whose rolling checksums differ from this node's, if no majority agrees
-            with either side.
+            with either side. A store and its copy count once, until the other side has agreed with them. During a tie,
+            this node's store is not copied.
         obstacle: ``str``. If the store is damaged or has diverged, the reason why its repair has not started.
         store_replaced: ``datetime | None``. When a repair last replaced the store. None if never.
     """

@@ -485,6 +485,8 @@ class RunningNode:
                 on_fatal=partial(self._on_fatal, options.on_fatal),
                 verify_records=partial(verify_checkpoint_records, identity.node_id),
                 on_damage_found=lambda: self._scrubber.record_damage(),  # noqa: PLW0108 - it is created later
+                check_store_sender=lambda sender: self._replica_monitor.check_store_sender(sender),  # noqa: PLW0108 - it is created later
+                check_may_send_store=lambda: self._replica_monitor.check_may_send_store(),  # noqa: PLW0108
             ),
         )
 
@@ -589,6 +591,7 @@ class RunningNode:
                 state=self._state,
                 proposals=self._proposals,
                 leadership=self._leadership,
+                explain_copy_refusal=self._replica_monitor.explain_copy_refusal,
             ),
             max_lag_entries=config.max_lag_entries,
             data=self._data,
@@ -605,6 +608,7 @@ class RunningNode:
             get_disk_latency=self._disk_latency.get_status,
             get_scrub_status=self._scrubber.get_status,
             get_repair_status=self._replica_monitor.get_status,
+            resolve_tie=self._replica_monitor.resolve_tie,
         )
 
     def _register_services(self) -> None:

@@ -292,7 +292,7 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
 
     refuse: Any = _refuse_call
     ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = refuse
-    ReleaseSpace = GetRequestRate = WatchDrain = refuse
+    ResolveTie = ReleaseSpace = GetRequestRate = WatchDrain = refuse
     AddNode = PromoteNode = RemoveNode = ReplaceNode = ChangeNodeAddress = HoldLevel = refuse
 
 

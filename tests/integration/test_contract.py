@@ -95,6 +95,7 @@ LIMITS = {
     "ChecksumsEntry.value": 16,
     "RepairStatus.repairs": 13,
     "RepairStatus.tied_nodes": 7,
+    "ResolveTieResponse.overruled_nodes": NODES,
     "MemberList.replacements": 500,
     "MemberList.removed_node_ids": 10_000,
     # The file ca.crt of the node. A bundle of all public authorities has about 150.

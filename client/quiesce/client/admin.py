@@ -327,6 +327,27 @@ class AsyncAdmin:
         """
         await self._calls.call_leader(rpc.Node.ReleaseLease(epoch=epoch))
 
+    async def resolve_tie(self, node_id: int) -> list[int]:
+        """Name the correct node of a tie. The replicas that differ from it replace their data with a copy of its data.
+
+        The node must be running, but the cluster needs no quorum.
+
+        Args:
+            node_id: the voter whose data is correct.
+
+        Returns:
+            The ids of the nodes whose data will be replaced.
+
+        Raises:
+            UnknownNode: the cluster has no node with this id.
+            QuiesceError: with the reason ``NOT_TIED``, if the node is not in a tie.
+
+        Example:
+            >>> client.admin.resolve_tie(2)  # doctest: +SKIP
+            [1]
+        """
+        return list((await self._call_node(node_id, rpc.Node.ResolveTie(node_id=node_id))).overruled_nodes)
+
     async def release_space(self, node_id: int) -> models.ReleaseSpaceResponse:
         """Free disk space on a node by closing its views and removing its checkpoints.
 

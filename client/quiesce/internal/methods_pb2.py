@@ -21,7 +21,7 @@ class ChangeLog:
     GetSystemState = RpcMethod("quiesce.internal.v1.ChangeLog.GetSystemState", change_log_pb2.GetSystemStateRequest, change_log_pb2.SystemState)
     SetChangeLog = RpcMethod("quiesce.internal.v1.ChangeLog.SetChangeLog", change_log_pb2.SetChangeLogRequest, changes_pb2.ChangeLogStatus)
     ReportArchived = RpcMethod("quiesce.internal.v1.ChangeLog.ReportArchived", change_log_pb2.ReportArchivedRequest, changes_pb2.ChangeLogStatus)
-    GetReplication = RpcMethod("quiesce.internal.v1.ChangeLog.GetReplication", change_log_pb2.GetReplicationRequest, changes_pb2.Replication)
+    GetReplication = RpcMethod("quiesce.internal.v1.ChangeLog.GetReplication", change_log_pb2.GetReplicationRequest, change_log_pb2.GetReplicationResponse)
     ApplyChanges = RpcMethod("quiesce.internal.v1.ChangeLog.ApplyChanges", change_log_pb2.ApplyChangesRequest, changes_pb2.Replication)
     ChangeRole = RpcMethod("quiesce.internal.v1.ChangeLog.ChangeRole", change_log_pb2.ChangeRoleRequest, changes_pb2.Replication)
 

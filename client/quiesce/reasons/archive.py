@@ -104,7 +104,7 @@ def archive_advanced(*, number: object, repository: object) -> None: ...
     Status.FAILED_PRECONDITION,
     message="The replicas returned different data for {subject}, and no version has a majority. One replica is "
     "probably damaged.",
-    remedy="Run `quiesce status` to find the nodes that are down, and start them to break the tie.",
+    remedy="Run `quiesce status` to see which nodes are down or tied, and how to break the tie.",
 )
 def no_majority_agrees(*, subject: object) -> None: ...
 

@@ -124,7 +124,7 @@ def snapshot_exists(*, snapshot_id: object, repository: object) -> None: ...
     message="The snapshot from node {node_id} was rejected, because the node's data differs from the other replicas: "
     "{detail}.",
     remedy="The node repairs itself automatically if a majority of the nodes are healthy. Run `quiesce status` to "
-    "follow the repair.",
+    "follow the repair, or to see how to resolve a tie.",
 )
 def replica_diverged(*, node_id: object, detail: object) -> None: ...
 

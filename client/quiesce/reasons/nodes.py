@@ -69,6 +69,24 @@ def membership_change_refused(*, detail: object, match_index: object = None, las
 
 
 @define_error(
+    QuiesceError,
+    Status.FAILED_PRECONDITION,
+    message="Node {node_id} refuses the state transfer, because {detail}.",
+    remedy="See docs/runbooks/node-damaged.md.",
+)
+def state_transfer_refused(*, node_id: object, detail: object) -> None: ...
+
+
+@define_error(
+    QuiesceError,
+    Status.FAILED_PRECONDITION,
+    message="Node {node_id} cannot be named as the correct node of a tie, because {detail}.",
+    remedy="Run `quiesce status` to see which nodes are tied.",
+)
+def not_tied(*, node_id: object, detail: object) -> None: ...
+
+
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
     retryable=True,

@@ -55,6 +55,7 @@ class Node:
     AcquireLease = RpcMethod("quiesce.v1.Node.AcquireLease", node_pb2.AcquireLeaseRequest, node_pb2.ReplicaLease)
     RenewLease = RpcMethod("quiesce.v1.Node.RenewLease", node_pb2.RenewLeaseRequest, node_pb2.ReplicaLease)
     ReleaseLease = RpcMethod("quiesce.v1.Node.ReleaseLease", node_pb2.ReleaseLeaseRequest, node_pb2.ReleaseLeaseResponse)
+    ResolveTie = RpcMethod("quiesce.v1.Node.ResolveTie", node_pb2.ResolveTieRequest, node_pb2.ResolveTieResponse)
     ReleaseSpace = RpcMethod("quiesce.v1.Node.ReleaseSpace", node_pb2.ReleaseSpaceRequest, node_pb2.ReleaseSpaceResponse)
     GetRequestRate = RpcMethod("quiesce.v1.Node.GetRequestRate", node_pb2.GetRequestRateRequest, node_pb2.RequestRate)
 

@@ -352,7 +352,9 @@ class RepairStatus(_message.Message):
 
     @_builtins.property
     def tied_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The voters whose rolling checksums differ from this node's, if no majority agrees with either side."""
+        """The voters whose rolling checksums differ from this node's, if no majority agrees with either side. A store and
+        its copy count once, until the other side has agreed with them. During a tie, this node's store is not copied.
+        """
 
     def __init__(
         self,
@@ -671,6 +673,48 @@ class SpaceHolder(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SpaceHolder: _TypeAlias = SpaceHolder  # noqa: Y015
+
+@_typing.final
+class ResolveTieRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    """The id of the node that receives the call."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResolveTieRequest: _TypeAlias = ResolveTieRequest  # noqa: Y015
+
+@_typing.final
+class ResolveTieResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OVERRULED_NODES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def overruled_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The nodes whose data will be replaced."""
+
+    def __init__(
+        self,
+        *,
+        overruled_nodes: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["overruled_nodes", b"overruled_nodes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResolveTieResponse: _TypeAlias = ResolveTieResponse  # noqa: Y015
 
 @_typing.final
 class ReleaseSpaceRequest(_message.Message):

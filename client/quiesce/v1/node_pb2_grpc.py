@@ -104,6 +104,11 @@ class NodeStub(object):
                 request_serializer=quiesce_dot_v1_dot_node__pb2.ReleaseLeaseRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_node__pb2.ReleaseLeaseResponse.FromString,
                 _registered_method=True)
+        self.ResolveTie = channel.unary_unary(
+                '/quiesce.v1.Node/ResolveTie',
+                request_serializer=quiesce_dot_v1_dot_node__pb2.ResolveTieRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_node__pb2.ResolveTieResponse.FromString,
+                _registered_method=True)
         self.ReleaseSpace = channel.unary_unary(
                 '/quiesce.v1.Node/ReleaseSpace',
                 request_serializer=quiesce_dot_v1_dot_node__pb2.ReleaseSpaceRequest.SerializeToString,
@@ -223,6 +228,15 @@ class NodeServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ResolveTie(self, request, context):
+        """Declares that this voter's data is correct, and that the replicas with which it is tied are wrong: see
+        `RepairStatus.tied_nodes`. They then replace their data with a copy of this node's. The call needs no quorum, and
+        does not affect later ties. Fails with NOT_TIED if this node is not in a tie.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReleaseSpace(self, request, context):
         """Closes the views and deletes the checkpoints that prevent this node from freeing disk space: see
         `DiskSpace.holders`.
@@ -305,6 +319,11 @@ def add_NodeServicer_to_server(servicer, server):
                     servicer.ReleaseLease,
                     request_deserializer=quiesce_dot_v1_dot_node__pb2.ReleaseLeaseRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_node__pb2.ReleaseLeaseResponse.SerializeToString,
+            ),
+            'ResolveTie': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResolveTie,
+                    request_deserializer=quiesce_dot_v1_dot_node__pb2.ResolveTieRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_node__pb2.ResolveTieResponse.SerializeToString,
             ),
             'ReleaseSpace': grpc.unary_unary_rpc_method_handler(
                     servicer.ReleaseSpace,
@@ -673,6 +692,33 @@ class Node(object):
             '/quiesce.v1.Node/ReleaseLease',
             quiesce_dot_v1_dot_node__pb2.ReleaseLeaseRequest.SerializeToString,
             quiesce_dot_v1_dot_node__pb2.ReleaseLeaseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResolveTie(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Node/ResolveTie',
+            quiesce_dot_v1_dot_node__pb2.ResolveTieRequest.SerializeToString,
+            quiesce_dot_v1_dot_node__pb2.ResolveTieResponse.FromString,
             options,
             channel_credentials,
             insecure,

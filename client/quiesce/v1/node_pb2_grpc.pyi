@@ -78,6 +78,11 @@ class NodeStub:
     """Leader only. Returns the node that is drained under this epoch to service. A maintenance lease is released. A
     backup keeps its lease, and continues without a drain. Succeeds even if the lease has already ended.
     """
+    ResolveTie: _grpc.UnaryUnaryMultiCallable[_node_pb2.ResolveTieRequest, _node_pb2.ResolveTieResponse]
+    """Declares that this voter's data is correct, and that the replicas with which it is tied are wrong: see
+    `RepairStatus.tied_nodes`. They then replace their data with a copy of this node's. The call needs no quorum, and
+    does not affect later ties. Fails with NOT_TIED if this node is not in a tie.
+    """
     ReleaseSpace: _grpc.UnaryUnaryMultiCallable[_node_pb2.ReleaseSpaceRequest, _node_pb2.ReleaseSpaceResponse]
     """Closes the views and deletes the checkpoints that prevent this node from freeing disk space: see
     `DiskSpace.holders`.
@@ -134,6 +139,11 @@ class NodeAsyncStub(NodeStub):
     ReleaseLease: _aio.UnaryUnaryMultiCallable[_node_pb2.ReleaseLeaseRequest, _node_pb2.ReleaseLeaseResponse]  # type: ignore[assignment]
     """Leader only. Returns the node that is drained under this epoch to service. A maintenance lease is released. A
     backup keeps its lease, and continues without a drain. Succeeds even if the lease has already ended.
+    """
+    ResolveTie: _aio.UnaryUnaryMultiCallable[_node_pb2.ResolveTieRequest, _node_pb2.ResolveTieResponse]  # type: ignore[assignment]
+    """Declares that this voter's data is correct, and that the replicas with which it is tied are wrong: see
+    `RepairStatus.tied_nodes`. They then replace their data with a copy of this node's. The call needs no quorum, and
+    does not affect later ties. Fails with NOT_TIED if this node is not in a tie.
     """
     ReleaseSpace: _aio.UnaryUnaryMultiCallable[_node_pb2.ReleaseSpaceRequest, _node_pb2.ReleaseSpaceResponse]  # type: ignore[assignment]
     """Closes the views and deletes the checkpoints that prevent this node from freeing disk space: see
@@ -266,6 +276,17 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_node_pb2.ReleaseLeaseResponse, _abc.Awaitable[_node_pb2.ReleaseLeaseResponse]]:
         """Leader only. Returns the node that is drained under this epoch to service. A maintenance lease is released. A
         backup keeps its lease, and continues without a drain. Succeeds even if the lease has already ended.
+        """
+
+    @_abc_1.abstractmethod
+    def ResolveTie(
+        self,
+        request: _node_pb2.ResolveTieRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_node_pb2.ResolveTieResponse, _abc.Awaitable[_node_pb2.ResolveTieResponse]]:
+        """Declares that this voter's data is correct, and that the replicas with which it is tied are wrong: see
+        `RepairStatus.tied_nodes`. They then replace their data with a copy of this node's. The call needs no quorum, and
+        does not affect later ties. Fails with NOT_TIED if this node is not in a tie.
         """
 
     @_abc_1.abstractmethod

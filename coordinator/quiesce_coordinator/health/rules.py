@@ -33,7 +33,7 @@ from quiesce_coordinator.health.conditions import Condition, Severity
 from quiesce_coordinator.health.conditions import ConditionKind as Kind
 from quiesce_coordinator.health.standby_rules import check_demotion, check_expected_standbys, check_standby
 from quiesce_coordinator.health.state import OBSERVER, ClockOffset, HealthState, compute_clock_skews, get_cluster_levels
-from quiesce_coordinator.health.store_rules import check_stores, list_diverged_nodes
+from quiesce_coordinator.health.store_rules import check_stores, has_tie, list_diverged_nodes
 from quiesce_coordinator.health.upkeep_rules import check_upkeep
 from quiesce_coordinator.health.window_rules import check_inventories, check_windows, format_run_command
 from quiesce_coordinator.jobs.backup.queue import is_requested
@@ -53,6 +53,7 @@ from quiesce_core.base.leases import find_drain_lease
 from quiesce_core.repository.maintenance.recovery_kit import format_write_command
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 
+_TIE_FIRST = "resolve the tie between the other nodes first. See docs/runbooks/node-damaged.md"
 _ERROR = Severity.ERROR
 _WARNING = Severity.WARNING
 _HOUR_MS = 3_600_000
@@ -192,13 +193,13 @@ def _check_unavailable_node(state: HealthState, node: int, address: str, error: 
     elif is_error(error, reasons.awaiting_replacement):
         yield _build_lost_node_condition(state, node, error)
     else:
+        remedy_if_lost = _TIE_FIRST if has_tie(state) else "replace the node. See docs/runbooks/node-lost.md"
         yield Condition(
             Kind.NODE_DOWN,
             str(node),
             _ERROR,
             f"Node {node} at {address} is unreachable.",
-            "Start it, or make sure that its port is open. If its machine is lost, replace the node. See "
-            "docs/runbooks/node-lost.md",
+            f"Start it, or make sure that its port is open. If its machine is lost, {remedy_if_lost}",
             detail=_get_error_detail(error),
         )
 
@@ -242,7 +243,10 @@ def _find_slow_disk(status: NodeStatus, *, is_silent: bool) -> Condition | None:
 def _build_lost_node_condition(state: HealthState, node: int, error: QuiesceError) -> Condition:
     summary = f"Node {node} is waiting to be replaced because its data is lost or damaged."
     detail = f"The node stopped with {error.fields['cause']}. See its log for details"
-    if state.has_leader:
+    if has_tie(state):
+        remedy = f"A new node could copy wrong data, so {_TIE_FIRST}"
+        command = ""
+    elif state.has_leader:
         remedy = "Replace the node. See docs/runbooks/node-lost.md"
         command = f"quiesce nodes replace {node}"
     else:

@@ -14,6 +14,17 @@ from quiesce_coordinator.health.state import HealthState
 
 _RUNBOOK = "docs/runbooks/node-damaged.md"
 _REPAIR_REMEDY = f"Check its disk. If the automatic repair is stuck, fix the cause or replace the node. See {_RUNBOOK}"
+_TIE_REMEDY = (
+    "Start any voter that is down and still has its data, because it may break the tie. Otherwise, compare each node's "
+    "data with a snapshot, and name the correct node with `quiesce nodes resolve-tie ID`. "
+    f"See {_RUNBOOK}"
+)
+
+
+def has_tie(state: HealthState) -> bool:
+    """Return whether voters differ without a majority. No node can be replaced until the tie is resolved."""
+    learners = {member.node_id for member, _ in state.nodes if member.learner}
+    return any(status.repair.tied_nodes for node, status in state.statuses.items() if node not in learners)
 
 
 def list_diverged_nodes(state: HealthState) -> set[int]:
@@ -88,7 +99,9 @@ def _check_faults(status: NodeStatus, *, has_diverged: bool) -> Iterator[Conditi
             str(node),
             Severity.ERROR,
             f"The data on node {node} differs from {others}, and there is no majority to decide which is correct.",
-            f"Start the voting nodes that are down, because a repair requires a majority. See {_RUNBOOK}",
+            _TIE_REMEDY,
+            detail="Until the tie is resolved, backups fail, and no node can be added, replaced, "
+            "or sent a store. A node that was copied from one side cannot break the tie",
         )
 
 

@@ -216,8 +216,10 @@ class DaemonAdmin(AsyncAdmin):
 
     async def get_replication(self) -> Replication:
         """Return the cluster's role as confirmed by a majority. It reflects all changes acknowledged so far."""
-        answers = await self._majority.read(internal_rpc.ChangeLog.GetReplication(), "the role of the cluster")
-        return answers[0]
+        answers = await self._majority.read(
+            internal_rpc.ChangeLog.GetReplication(), "the role of the cluster", lambda answer: answer.replication
+        )
+        return answers[0].replication
 
     async def apply_changes(self, request: ApplyChangesRequest) -> Replication:
         """Apply archived changes to a standby. Raises StandbyStopped if a change does not match the standby's state."""

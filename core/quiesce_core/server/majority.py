@@ -2,6 +2,9 @@
 
 A linearizable read proves that a replica has applied the log, but not that its store is intact. A replica may have
 diverged without having detected it yet. See docs/decisions/0191.
+
+`count_witnesses` is the rule by which a store and its copies count as one replica. Self-repair and the verification of
+a backup use it too. See docs/decisions/0204.
 """
 
 from __future__ import annotations
@@ -10,9 +13,9 @@ import asyncio
 import contextlib
 import math
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Generic
+from typing import Generic, TypeVar
 
 from blake3 import blake3
 
@@ -22,8 +25,15 @@ from quiesce.client.connections import build_selector
 from quiesce.client.watch import join_fragments
 from quiesce.errors import DeadlineExceeded, QuiesceError, is_error
 from quiesce.internal import methods_pb2 as internal_rpc
+from quiesce.internal.v1.change_log_pb2 import (
+    ConfirmChangesResponse,
+    GetChangeLogResponse,
+    GetReplicationResponse,
+    SystemState,
+)
+from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.rpc import methods_pb2 as rpc
-from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
+from quiesce.rpc.method import Idempotency, RpcCall
 from quiesce.v1.changes_pb2 import Change, WatchRequest, WatchResponse
 from quiesce_core.base import event_log
 
@@ -32,6 +42,44 @@ _HEDGE_DELAY_S = 0.25
 _MEMBERS_TTL_S = 5.0
 # A concurrent write can also make responses differ, so a mismatch is an error only after this many retries.
 MAX_COMPARISONS = 12
+# If a majority consists of a store and its copy, the other voters get this long to contradict it.
+_OBJECTION_TIMEOUT_S = 4 * _HEDGE_DELAY_S
+# The origin of a store whose provenance was lost. Such a store may be a copy of any other.
+UNKNOWN_ORIGIN = "unknown"
+# The responses that include the provenance of the responding node's store.
+ResponseT = TypeVar(
+    "ResponseT", bound=ConfirmChangesResponse | GetChangeLogResponse | GetReplicationResponse | SystemState
+)
+
+
+def count_witnesses(stores: Iterable[Provenance], *, against: str) -> int:
+    """Return how many independent witnesses these stores are against the store with the id `against`.
+
+    Stores with a common origin count as one, because a single fault could have made all of them wrong. They count
+    separately once the opposing store has agreed with either of them, which proves that the copied state was equal to
+    its own. `against` is empty if the opposing store is not known.
+    """
+    # The origins of each group of stores that counts as one witness.
+    groups: list[set[str]] = []
+    for store in stores:
+        origins = {source for source, origin in store.origins.items() if against not in origin.agreed_stores.values()}
+        if UNKNOWN_ORIGIN in origins:
+            return 1
+        related_groups = [group for group in groups if group & origins]
+        groups = [group for group in groups if not group & origins]
+        groups.append(origins.union(*related_groups))
+    return len(groups)
+
+
+def can_overrule(supporters: Collection[Provenance], opponents: Iterable[Provenance], voter_count: int) -> bool:
+    """Return whether the supporters are a majority of independent witnesses against each of the opponents."""
+    return all(2 * count_witnesses(supporters, against=opponent.store_id) > voter_count for opponent in opponents)
+
+
+def list_tied_stores(stores: Iterable[Provenance]) -> list[Provenance]:
+    """Return the stores that are known to contradict these stores, and that no operator has decided against."""
+    ties = [tie for store in stores for tie in store.ties.values() if not tie.decision_index]
+    return [Provenance(store_id=tie.store_id) for tie in ties]
 
 
 def compute_changes_digest(changes: Iterable[Change]) -> bytes:
@@ -57,9 +105,11 @@ class MajorityReader:
         # Voter addresses in query order. Voters that recently agreed with the majority come first.
         self._voters: list[str] = []
         self._voters_expire_s = -math.inf
+        # For each voter that did not respond in time when it could have objected: when to wait for it again.
+        self._silent_until_s: dict[str, float] = {}
 
     async def read(
-        self, call: RpcCall[ResponseT], subject: str, get_key: Callable[[ResponseT], object] = lambda answer: answer
+        self, call: RpcCall[ResponseT], subject: str, get_key: Callable[[ResponseT], object]
     ) -> list[ResponseT]:
         """Send a read to the voters, and return the matching responses of a majority.
 
@@ -77,7 +127,7 @@ class MajorityReader:
             voters = await self._list_voters()
             timeout_s = attempts.start_attempt(time.monotonic())
             try:
-                return await self._collect_agreement(
+                answers = await self._collect_agreement(
                     voters,
                     required=len(voters) // 2 + 1,
                     call=call,
@@ -86,6 +136,9 @@ class MajorityReader:
                     timeout_s=timeout_s,
                     tiebreak_s=_HEDGE_DELAY_S * 2**comparisons,
                 )
+                key = get_key(answers[0].response)
+                await self._check_independence(voters, answers, call, subject, lambda answer: get_key(answer) == key)  # noqa: B023
+                return [answer.response for answer in answers]
             except QuiesceError as error:
                 if is_error(error, reasons.no_majority_agrees) and comparisons < MAX_COMPARISONS:
                     comparisons += 1
@@ -170,17 +223,66 @@ class MajorityReader:
             digest=compute_changes_digest(response.changes),
             with_secrets=request.with_secrets,
         )
-        await self._collect_agreement(
+        subject = f"the changes after log index {request.after.position.index}"
+        answers = await self._collect_agreement(
             witnesses,
             required=len(voters) // 2 + 1 - source_votes,
             call=call,
-            subject=f"the changes after log index {request.after.position.index}",
+            subject=subject,
             # None never matches, so witnesses that disagree cannot form a majority.
             get_key=lambda answer: True if answer.confirmed else None,
             timeout_s=self._calls.timeout_s,
             # If all witnesses abstain because their stores are damaged, the source alone is enough.
             min_answers=0,
         )
+        if any(answer.response.provenance.origins or answer.response.provenance.ties for answer in answers):
+            # A witness may be a copy of the source, or the other way round. The stream does not tell, so ask.
+            own_answer = _VoterAnswer(source, await self._calls.connections.call(source, call, self._calls.timeout_s))
+            await self._check_independence(
+                voters, [own_answer, *answers], call, subject, lambda answer: answer.confirmed
+            )
+
+    async def _check_independence(
+        self,
+        voters: Sequence[str],
+        majority: Sequence[_VoterAnswer[ResponseT]],
+        call: RpcCall[ResponseT],
+        subject: str,
+        agrees: Callable[[ResponseT], bool],
+    ) -> None:
+        """Raise NoMajorityAgrees if a majority depends on copies of one store, and another voter contradicts it.
+
+        A voter that does not respond contradicts nobody, unless a tie with it is already known. Otherwise, archiving
+        would stop whenever a state transfer has restored the quorum.
+        """
+        supporters = [answer.response.provenance for answer in majority]
+        if count_witnesses(supporters, against="") == len(supporters):
+            return
+        other_voters = set(voters) - {answer.address for answer in majority}
+        responses = await self._ask_for_objections(other_voters, call)
+        opponents = [response.provenance for response in responses if not agrees(response)]
+        opponents += list_tied_stores(supporters)
+        supporters += [response.provenance for response in responses if agrees(response)]
+        if not can_overrule(supporters, opponents, len(voters)):
+            raise reasons.no_majority_agrees(subject=subject)
+
+    async def _ask_for_objections(self, addresses: Iterable[str], call: RpcCall[ResponseT]) -> list[ResponseT]:
+        """Return the responses of the nodes that respond soon. A node that hangs delays only an occasional call."""
+
+        async def ask(address: str) -> ResponseT | None:
+            try:
+                return await self._calls.connections.call(address, call, _OBJECTION_TIMEOUT_S)
+            except QuiesceError as error:
+                if isinstance(error, DeadlineExceeded):
+                    self._silent_until_s[address] = time.monotonic() + _MEMBERS_TTL_S
+                return None
+
+        now_s = time.monotonic()
+        self._silent_until_s = {address: end_s for address, end_s in self._silent_until_s.items() if end_s > now_s}
+        responses = await asyncio.gather(
+            *(ask(address) for address in addresses if address not in self._silent_until_s)
+        )
+        return [response for response in responses if response is not None]
 
     async def _collect_agreement(
         self,
@@ -193,7 +295,7 @@ class MajorityReader:
         timeout_s: float,
         min_answers: int = 1,
         tiebreak_s: float = math.inf,
-    ) -> list[ResponseT]:
+    ) -> list[_VoterAnswer[ResponseT]]:
         """Query each node at most once, until `required` responses match, and return the matching responses.
 
         Responses match if `get_key` returns the same value, other than None. Only `required` nodes are queried at
@@ -233,7 +335,7 @@ class MajorityReader:
                     agreeing = [other for other in answers if get_key(other.response) == key]
                     if key is not None and len(agreeing) >= required:
                         self._prefer_voters([other.address for other in agreeing])
-                        return [other.response for other in agreeing]
+                        return agreeing
 
                 if len(answers) >= required:
                     tiebreak_deadline_s = min(tiebreak_deadline_s, time.monotonic() + tiebreak_s)
@@ -251,7 +353,7 @@ class MajorityReader:
         keys = [get_key(answer.response) for answer in answers]
         is_undisputed = all(key is not None and key == keys[0] for key in keys)
         if is_undisputed and len(answers) >= max(required - abstentions, min_answers):
-            return [answer.response for answer in answers]
+            return answers
 
         # Refresh the voter list before the next attempt, because some of these nodes may have been replaced.
         self._voters_expire_s = -math.inf

@@ -137,7 +137,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         if is_behind:
             await self._await_read_barrier(context)
         confirmed = await self._read_store(lambda: _has_same_changes(self._state.store, request))
-        return change_log_pb2.ConfirmChangesResponse(confirmed=confirmed)
+        return change_log_pb2.ConfirmChangesResponse(confirmed=confirmed, provenance=self._state.provenance.current)
 
     async def GetChangeLog(
         self, _request: change_log_pb2.GetChangeLogRequest, context: Context
@@ -146,7 +146,9 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         await self._await_read_barrier(context)
         state = self._state.store.state
         log_end = WatchToken(self._calls.cluster_id, state.position).to_message()
-        return change_log_pb2.GetChangeLogResponse(status=build_change_log_status(state.change_log), log_end=log_end)
+        return change_log_pb2.GetChangeLogResponse(
+            status=build_change_log_status(state.change_log), log_end=log_end, provenance=self._state.provenance.current
+        )
 
     async def GetSystemState(
         self, request: change_log_pb2.GetSystemStateRequest, context: Context
@@ -160,6 +162,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
             role=state.replication.role,
             applied_index=state.position.log_index,
             was_standby=state.replication.HasField("source"),
+            provenance=self._state.provenance.current,
         )
 
     async def SetChangeLog(self, request: change_log_pb2.SetChangeLogRequest, context: Context) -> ChangeLogStatus:
@@ -176,10 +179,14 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         await self._proposals.propose(timeout_s=timeout_s, record_archived=archived.to_message())
         return build_change_log_status(self._state.store.state.change_log)
 
-    async def GetReplication(self, _request: change_log_pb2.GetReplicationRequest, context: Context) -> Replication:
+    async def GetReplication(
+        self, _request: change_log_pb2.GetReplicationRequest, context: Context
+    ) -> change_log_pb2.GetReplicationResponse:
         """Return the role of the cluster."""
         await self._await_read_barrier(context)
-        return self._state.store.state.replication
+        return change_log_pb2.GetReplicationResponse(
+            replication=self._state.store.state.replication, provenance=self._state.provenance.current
+        )
 
     async def ApplyChanges(self, request: change_log_pb2.ApplyChangesRequest, context: Context) -> Replication:
         """Apply changes from the primary's archive to this standby cluster."""

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import dataclass, field
 
 from prometheus_client import Metric
 
 from quiesce import __version__, reasons
-from quiesce.errors import ClusterDegraded, DamagedStore
+from quiesce.errors import ClusterDegraded, DamagedStore, InvalidRequest
 from quiesce.internal.v1 import checkpoints_pb2, checkpoints_pb2_grpc, node_restore_pb2, node_restore_pb2_grpc
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, node_pb2_grpc
@@ -77,6 +77,7 @@ class NodeService(
     get_scrub_status: Callable[[], node_pb2.ScrubStatus]
     get_disk_latency: Callable[[], node_pb2.DiskLatency]
     get_repair_status: Callable[[], node_pb2.RepairStatus] = node_pb2.RepairStatus
+    resolve_tie: Callable[[], Awaitable[list[int]]]
 
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, context: Context) -> node_pb2.NodeStatus:
         """Return the node's status."""
@@ -274,7 +275,18 @@ class NodeService(
             )
         async with aclosing(self.workers.create_snapshot(request)) as reports:
             async for progress in reports:
+                progress.provenance.CopyFrom(self.state.provenance.current)
                 yield progress
+
+    async def ResolveTie(self, request: node_pb2.ResolveTieRequest, context: Context) -> node_pb2.ResolveTieResponse:
+        """Record that an operator has named this node as the correct one of a tie."""
+        self.calls.admit_change(context, request)
+        # A load balancer or an outdated address must not make the wrong node the winner.
+        if request.node_id != self.identity.node_id:
+            raise InvalidRequest(
+                detail=f"the call is for node {request.node_id}, but reached node {self.identity.node_id}"
+            )
+        return node_pb2.ResolveTieResponse(overruled_nodes=await self.resolve_tie())
 
     async def ReleaseSpace(
         self, _request: node_pb2.ReleaseSpaceRequest, context: Context
@@ -305,6 +317,7 @@ class NodeService(
             raise DamagedStore(path=self.data.store, detail=f"the scrub found that {damage}")
         async with aclosing(self.workers.compute_content_id(request)) as reports:
             async for progress in reports:
+                progress.provenance.CopyFrom(self.state.provenance.current)
                 yield progress
 
     async def RecordVerification(

@@ -416,4 +416,4 @@ class BootstrapNodeService(node_pb2_grpc.NodeServicer):
     refuse: Any = _refuse_call
     ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = refuse
     AddNode = PromoteNode = RemoveNode = ReplaceNode = ChangeNodeAddress = HoldLevel = refuse
-    ReleaseSpace = GetRequestRate = WatchDrain = refuse
+    ResolveTie = ReleaseSpace = GetRequestRate = WatchDrain = refuse

@@ -48,7 +48,10 @@ class ClusterMembers:
         state: ReplicatedState,
         proposals: Proposer,
         leadership: NodeLeadership,
+        explain_copy_refusal: Callable[[], str] = str,
     ) -> None:
+        """`explain_copy_refusal` returns why this node's store must not be copied, or an empty string."""
+        self._explain_copy_refusal = explain_copy_refusal
         self._node_id = consensus.node_id
         self._lineage = lineage
         self._backup_priority = backup_priority
@@ -271,10 +274,16 @@ class ClusterMembers:
     async def _propose_membership_change(self, change: MembershipChange, timeout_s: float) -> node_pb2.MemberList:
         # A dry run keeps changes that the state machine would reject out of the log.
         membership.apply_change(self._state.membership, change)
+        if change.HasField("add"):
+            self._check_store_may_be_copied()
         raise_on_failure(await self._consensus.propose(Command(change_membership=change), timeout_s=timeout_s))
         kind = str(change.WhichOneof("change"))
         _log.info("members changed", change=kind, of=change.add.node_id or change.promote or change.remove)
         return self.build_member_list()
+
+    def _check_store_may_be_copied(self) -> None:
+        if refusal := self._explain_copy_refusal():
+            raise reasons.membership_change_refused(detail=f"a new node would copy the leader's store, but {refusal}")
 
     def _list_voters_after(self, change: MembershipChange) -> list[int]:
         """Return the voters after `change`. Do not cache the result, because another change may complete meanwhile."""
@@ -301,7 +310,7 @@ class ClusterMembers:
 
         Raises:
             MembershipChangeRefused: the member is still running, too few other voters are reachable, or this
-                leader's store has diverged.
+                leader's store has diverged or is in a tie.
         """
         change = MembershipChange(remove=node_id)
         address = self._consensus.peers.members.get(node_id)
@@ -310,6 +319,7 @@ class ClusterMembers:
                 detail=f"the new node would copy the damaged store of the leader, node {self._node_id}. First make "
                 "a healthy node the leader: see `quiesce nodes transfer-leader --help`"
             )
+        self._check_store_may_be_copied()
 
         def check_replaceable(progress: Mapping[int, PeerProgress], is_last_attempt: bool) -> None:
             # A node is only considered dead if it stays silent until the last attempt.
@@ -320,6 +330,8 @@ class ClusterMembers:
             check_voter_removal(node_id, self._list_voters_after(change), progress, require_spare=False)
 
         await self._retry_check(check_replaceable)
+        # A tie may have appeared during the wait.
+        self._check_store_may_be_copied()
 
     async def _transfer_leadership(self, timeout_s: float) -> None:
         """Transfer leadership so that the next leader can remove this node. Always raises.

@@ -219,6 +219,7 @@ class CheckpointSender:
             QuiesceError, OSError, _CheckpointRejected: another attempt with this checkpoint would be pointless.
         """
         order = transfer.order
+        self._options.check_may_send_store()
         async with self._create_checkpoint(transfer) as metadata:
             offer = StateOffer(
                 checkpoint_id=transfer.directory.name,
@@ -249,6 +250,7 @@ class CheckpointSender:
                     else:
                         raise
                 await asyncio.sleep(PAUSE_AFTER_FAILURE_S)
+                self._options.check_may_send_store()
 
     def _can_resume(self, transfer: _OutgoingTransfer, error: QuiesceError) -> bool:
         """Return whether to keep the checkpoint for another attempt. It pins obsolete tables on this node's disk."""

@@ -102,6 +102,8 @@ class ConsensusOptions:
     has_store: bool = True
     # Raises an error if this node must not accept a checkpoint from the node with this id.
     check_store_sender: Callable[[int], None] = lambda _: None
+    # Raises an error if this node must not send a checkpoint, because its store may be wrong.
+    check_may_send_store: Callable[[], None] = lambda: None
 
     # The highest command level that this node supports. It reports this to the other nodes.
     level: int = 0

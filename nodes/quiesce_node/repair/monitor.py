@@ -12,18 +12,22 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import structlog
 
+from quiesce import reasons
 from quiesce.errors import QuiesceError
 from quiesce.internal.v1.checkpoints_pb2 import RecordVerificationRequest
 from quiesce.internal.v1.peer_pb2 import Command, CompareReplicas, ReplicaReport
+from quiesce.text import format_node_ids
 from quiesce.v1.node_pb2 import RepairStatus
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_node.data_directory import DataDirectory
 from quiesce_node.raft import Consensus
 from quiesce_node.repair.comparison import ReplicaReports
 from quiesce_node.repair.history import RepairHistory, StoreDamage
+from quiesce_node.repair.ties import record_comparisons, record_decision
 from quiesce_node.scrub.scheduler import Scrubber
 from quiesce_node.state import ReplicatedState
 from quiesce_node.state.divergence import list_diverged_members
@@ -36,6 +40,7 @@ _OLD_STORE_POLL_INTERVAL_S = 5.0
 _PROPOSAL_PAUSE_S = 1.0
 _PROPOSAL_TIMEOUT_S = 5.0
 _OUTVOTED = "its rolling checksums differ from the majority"
+_OVERRULED = "it was in a tie, and an operator named another node as correct"
 _FAILED_VERIFICATION = "a verification found that it differs from the majority"
 _LOG_DAMAGED = "one of its Raft log files was damaged or missing"
 _log = structlog.get_logger("repair")
@@ -78,6 +83,58 @@ class ReplicaMonitor:
             store_replaced_ms=self.history.get_last_store_repair().finished_ms,
         )
 
+    def explain_copy_refusal(self) -> str:
+        """Return why this node's store must not be copied to another node, or an empty string."""
+        node_id = self.state.node_id
+        replicas = self._collect_reports()
+        if replicas.is_overruled(node_id) or replicas.is_outvoted(node_id):
+            return f"the data on node {node_id} is known to be wrong. `quiesce status` shows its repair"
+        return self._describe_tie(replicas)
+
+    def check_may_send_store(self) -> None:
+        """Raise StateTransferRefused if this node's store must not be copied."""
+        if refusal := self.explain_copy_refusal():
+            raise reasons.state_transfer_refused(node_id=self.state.node_id, detail=refusal)
+
+    def check_store_sender(self, sender: int) -> None:
+        """Raise StateTransferRefused if a checkpoint from `sender` could overwrite the only correct store."""
+        replicas = self._collect_reports()
+        refusal = self._describe_tie(replicas)
+        if replicas.is_overruled(sender):
+            refusal = f"the data on node {sender} is known to be wrong"
+        if refusal:
+            raise reasons.state_transfer_refused(node_id=self.state.node_id, detail=refusal)
+
+    def _describe_tie(self, replicas: ReplicaReports) -> str:
+        tied_voters = replicas.list_tied_voters(self.state.node_id)
+        if not tied_voters:
+            return ""
+        return (
+            f"the data on node {self.state.node_id} differs from {format_node_ids(tied_voters)}, and there is no "
+            "majority to decide which is correct. First name the correct node: see `quiesce nodes resolve-tie --help`"
+        )
+
+    async def resolve_tie(self) -> list[int]:
+        """Durably record that this node is correct, and that the nodes tied with it are wrong. Return their ids.
+
+        Raises:
+            NotTied: this node is not a voter in a tie.
+            DiskFailed: the decision could not be stored.
+        """
+        node_id = self.state.node_id
+        replicas = self._collect_reports()
+        if node_id not in replicas.voters:
+            raise reasons.not_tied(node_id=node_id, detail="it is a learner. Promote it first")
+        if fault := self._find_fault():
+            raise reasons.not_tied(node_id=node_id, detail=f"its own store is faulty: {fault}")
+        await asyncio.to_thread(self.state.provenance.update, partial(record_decision, replicas, node_id))
+        ties = self.state.provenance.current.ties
+        overruled_nodes = sorted(node for node, tie in ties.items() if tie.decision_index)
+        if not overruled_nodes:
+            raise reasons.not_tied(node_id=node_id, detail="it is not in a tie")
+        _log.warning("an operator named this node as the correct one of a tie", overruled_nodes=overruled_nodes)
+        return overruled_nodes
+
     async def run(self) -> None:
         """Watch the store and the Raft log until cancelled."""
         # Ask the leader for a fresh comparison.
@@ -85,6 +142,7 @@ class ReplicaMonitor:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._propose_comparisons())
             tasks.create_task(self._record_verdicts())
+            tasks.create_task(self._maintain_provenance())
             tasks.create_task(self._scrub_log_periodically())
             tasks.create_task(self._remove_old_store_when_expendable())
             while True:
@@ -116,8 +174,9 @@ class ReplicaMonitor:
         node_id = self.state.node_id
         if damage := self.scrubber.get_status().damage:
             return damage
-        if self._collect_reports().is_outvoted(node_id):
-            return _OUTVOTED
+        replicas = self._collect_reports()
+        if replicas.is_outvoted(node_id):
+            return _OVERRULED if replicas.is_overruled(node_id) else _OUTVOTED
         # A finding from before the last repair refers to the old store.
         diverged_at_index = self.state.store.state.diverged.found_at.get(node_id, 0)
         if diverged_at_index > self.history.get_last_store_repair().store_index:
@@ -131,25 +190,49 @@ class ReplicaMonitor:
             health = ReplicaReport.HEALTH_VERIFIED
         else:
             health = ReplicaReport.HEALTH_SOUND
+        digests, provenance = self.state.get_digests_with_provenance()
+        decision_index = max((tie.decision_index for tie in provenance.ties.values()), default=0)
         return ReplicaReport(
             health=health,
-            digests=self.state.digests,
-            # A state transfer may have skipped the comparison that this node requested at startup.
-            min_index=max(self._report.min_index, self.state.installed_index + 1),
+            digests=digests,
+            provenance=provenance,
+            # A state transfer may have skipped the comparison that this node requested at startup. An operator's
+            # decision needs a new comparison to take effect.
+            min_index=max(self._report.min_index, self.state.installed_index + 1, decision_index),
             voters=sorted(self.consensus.peers.voters),
         )
 
     def _collect_reports(self) -> ReplicaReports:
         peers = self.consensus.peers
         reports = {node: report for node, report in peers.replica_reports.items() if node in peers.members}
-        return ReplicaReports(reports | {self.state.node_id: self._report}, peers.voters)
+        return ReplicaReports(reports | {self.state.node_id: self._build_report()}, peers.voters)
 
     def _find_obstacle(self, replicas: ReplicaReports) -> str:
         if refusal := self.history.explain_refusal(self.state.node_id, replicas.voters):
             return refusal
-        if not replicas.find_repair_sources(self._report.min_index):
+        sources = replicas.find_repair_sources(self._report.min_index)
+        if not sources:
             return replicas.explain_missing_sources()
+        # Without its store, this node could no longer lead. If the correct node were then missing some of its entries,
+        # and no other voter were running, no leader could be elected.
+        if replicas.is_overruled(self.state.node_id) and self.consensus.get_status().leader_id not in sources:
+            return "the node that was named as correct is not the leader yet"
         return ""
+
+    async def _maintain_provenance(self) -> None:
+        """Durably record with which stores this store has agreed, and with which it is tied."""
+        while True:
+            await asyncio.sleep(_POLL_INTERVAL_S)
+            replicas = self._collect_reports()
+            provenance = replicas.reports[self.state.node_id].provenance
+            if not (provenance.origins or provenance.ties or replicas.has_fault()):
+                continue
+            change = partial(record_comparisons, replicas, self.state.node_id, set(self.consensus.peers.members))
+            try:
+                await asyncio.to_thread(self.state.provenance.update, change)
+            except QuiesceError as error:
+                _log.warning("could not update the store's provenance", error=error.message())
+                await asyncio.sleep(_PROPOSAL_PAUSE_S)
 
     async def _propose_comparisons(self) -> None:
         """As the leader, propose a comparison each minute, and whenever a node asks for one."""

@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 
 from quiesce.errors import DamagedStore
 from quiesce.internal.v1.peer_pb2 import DivergedNodes, Membership, Outcome
+from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.schema.system import SYSTEM
@@ -30,6 +31,7 @@ from quiesce_node.state.working import WorkingState
 from quiesce_node.store import keys
 from quiesce_node.store.engine import close_on_error
 from quiesce_node.store.metadata import NO_LEASES, Leases
+from quiesce_node.store.provenance import ProvenanceFile
 from quiesce_node.store.store import Store, StoreFileSystem
 
 # Flush to the store after this many bytes of log entries. Batches must stay small, because rocksdict holds the GIL
@@ -91,6 +93,7 @@ class ReplicatedState:
         self._lock = threading.Lock()
         with close_on_error(self.store.close):
             self._working = WorkingState(self.store)
+            self.provenance = ProvenanceFile(self.store, node_id, files)
         # The log position of a checkpoint that must be taken as soon as its entry is applied.
         self._pending_checkpoint: CheckpointPosition | None = None
         # Entries and bytes that were applied since the last sync of the store.
@@ -119,6 +122,14 @@ class ReplicatedState:
     def level(self) -> ClusterLevel:
         """The cluster level as of the last applied entry. Do not modify it."""
         return self.store.state.level
+
+    def get_digests_with_provenance(self) -> tuple[Mapping[int, bytes], Provenance]:
+        """Return the digests, and a provenance that describes the same store. Any thread may call this."""
+        while True:
+            provenance = self.provenance.current
+            digests = self.digests
+            if provenance is self.provenance.current:
+                return digests, provenance
 
     def get_session_owner(self, session_id: int) -> str:
         """Return the user who opened a session, or an empty string if unknown."""
@@ -199,11 +210,15 @@ class ReplicatedState:
     def create_checkpoint(self, directory: Path, *, durable: bool = True) -> CheckpointMetadata:
         """Write a copy of the store to `directory`, which must not exist. For `durable`, see `Store.create_checkpoint`.
 
+        A durable checkpoint can become the store of another node, so both stores record their common origin.
+
         Raises:
             DiskFailed: a disk operation failed, or the disk is full.
         """
         with self._lock:
             self.store.create_checkpoint(directory, durable=durable)
+            if durable:
+                self.provenance.record_copy(directory, self.applied[0])
             return CheckpointMetadata(*self.store.state.applied, self.membership)
 
     def install_checkpoint(self, directory: Path) -> None:
@@ -214,7 +229,7 @@ class ReplicatedState:
             NodeBelowLevel: the checkpoint needs a newer version of this program. The old state is kept.
             DiskFailed: a disk operation failed, or the disk is full.
         """
-        with self._lock:
+        with self._lock, self.provenance.replace_store():
             self.store.replace_with_checkpoint(directory)
             self._working = WorkingState(self.store)
             self._pending_checkpoint = None
@@ -226,7 +241,7 @@ class ReplicatedState:
     def start_new_cluster(self, index: int, term: int, members: Membership) -> None:
         """Turn the current state into the initial state of a new cluster, at log position (`index`, `term`).
 
-        The leases, the list of diverged nodes and the change log are discarded.
+        The leases, the list of diverged nodes, the provenance and the change log are discarded.
 
         Raises:
             DiskFailed: a disk operation failed, or the disk is full.
@@ -236,6 +251,7 @@ class ReplicatedState:
             self._working.set_membership(members)
             # The new cluster reuses the node ids.
             self._working.set_diverged(DivergedNodes())
+            self.provenance.update(lambda provenance: provenance.CopyFrom(Provenance(store_id=provenance.store_id)))
             # The positions in the change log refer to the old cluster's history.
             change_log.delete_change_log(self._working)
             self._working.set_applied(index, term)

@@ -19,6 +19,7 @@ from quiesce import reasons
 from quiesce.errors import DuplicateKey, InvalidDocument, InvalidRequest
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.internal.v1.peer_pb2 import Account
+from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.v1.changes_pb2 import Replication
 from quiesce.v1.databases_pb2 import Database, IndexDefinition
 from quiesce_core._native import segment_checksum
@@ -37,13 +38,14 @@ from quiesce_node.store import keys
 from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA, Batch, close_on_error, write_table
 from quiesce_node.store.index_sort import BATCH_BYTES, IndexSorter
 from quiesce_node.store.metadata import STORE_FORMAT, encode_database
+from quiesce_node.store.provenance import write_provenance
 from quiesce_node.store.restore_workers import (
     PageSegment,
     spool_segments,
     write_record_table,
     write_spooled_table,
 )
-from quiesce_node.store.store import Store
+from quiesce_node.store.store import Store, StoreFileSystem
 
 # The size limits for one table file, before compression.
 MIN_TABLE_BYTES = 8 << 20
@@ -277,6 +279,8 @@ class StoreLoader:
 
         # The metadata marks the store as complete, so it is written only after all data is durable.
         self._write_metadata(index, term)
+        # The store was verified against its snapshot, so it does not depend on any other replica.
+        write_provenance(self.directory, Provenance(), StoreFileSystem())
         self._engine.flush()
         durable_files.remove_tree(self._table_directory)
         self._store.close()

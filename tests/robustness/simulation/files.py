@@ -5,7 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from quiesce.errors import DamagedStore
+from quiesce_core.snapshot.containers import seal_json
 from quiesce_node.store.engine import Engine
+from quiesce_node.store.provenance import PROVENANCE_FILE
 from quiesce_node.store.store import StoreFileSystem
 from tests.robustness.simulation.disk import Directory, File, SimulatedDisk
 from tests.robustness.simulation.engine import SimulatedEngine, StoreImage
@@ -33,9 +35,14 @@ class SimulatedFileSystem(StoreFileSystem):
         return sorted(path for path in found if path.parent == directory)
 
     def read_text(self, path: Path) -> str:
+        if path.name == PROVENANCE_FILE:
+            return seal_json({}).decode()
         return self._disk.file(path).data.decode()
 
     def write_durably(self, path: Path, content: bytes) -> None:
+        if path.name == PROVENANCE_FILE:
+            # The image of a store has no separate files. Simulated replicas never differ, so none needs a provenance.
+            return
         disk = self._disk
         part = path.with_name(path.name + ".part")
         disk.operation("writing", part)

@@ -147,6 +147,7 @@ class NodeServices(Services):
             compactor=Compactor(state.store, data, watermark, Ballast(data.ballast, 0), calls.scans),
             get_scrub_status=ScrubStatus,
             get_disk_latency=DiskLatency,
+            resolve_tie=lambda: asyncio.sleep(0, list[int]()),
             **shared,
         )
 

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from quiesce.internal.v1 import provenance_pb2 as _provenance_pb2
 from quiesce.v1 import changes_pb2 as _changes_pb2
 import builtins as _builtins
 import sys
@@ -64,15 +65,21 @@ class ConfirmChangesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CONFIRMED_FIELD_NUMBER: _builtins.int
+    PROVENANCE_FIELD_NUMBER: _builtins.int
     confirmed: _builtins.bool
+    @_builtins.property
+    def provenance(self) -> _provenance_pb2.Provenance:
+        """Of the responding node's store."""
+
     def __init__(
         self,
         *,
         confirmed: _builtins.bool = ...,
+        provenance: _provenance_pb2.Provenance | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["provenance", b"provenance"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed", b"confirmed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed", b"confirmed", "provenance", b"provenance"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -99,21 +106,27 @@ class GetChangeLogResponse(_message.Message):
 
     STATUS_FIELD_NUMBER: _builtins.int
     LOG_END_FIELD_NUMBER: _builtins.int
+    PROVENANCE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def status(self) -> _changes_pb2.ChangeLogStatus: ...
     @_builtins.property
     def log_end(self) -> _changes_pb2.WatchToken:
         """The last command that the replica has applied."""
 
+    @_builtins.property
+    def provenance(self) -> _provenance_pb2.Provenance:
+        """Of the responding node's store."""
+
     def __init__(
         self,
         *,
         status: _changes_pb2.ChangeLogStatus | None = ...,
         log_end: _changes_pb2.WatchToken | None = ...,
+        provenance: _provenance_pb2.Provenance | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["log_end", b"log_end", "status", b"status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["log_end", b"log_end", "provenance", b"provenance", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["log_end", b"log_end", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["log_end", b"log_end", "provenance", b"provenance", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -169,6 +182,7 @@ class SystemState(_message.Message):
     ROLE_FIELD_NUMBER: _builtins.int
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
     WAS_STANDBY_FIELD_NUMBER: _builtins.int
+    PROVENANCE_FIELD_NUMBER: _builtins.int
     role: _changes_pb2.ClusterRole.ValueType
     applied_index: _builtins.int
     """The index of the last log entry that the replica has applied."""
@@ -178,6 +192,10 @@ class SystemState(_message.Message):
     def checksums(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """The sum of the rolling checksums of each requested class's record clusters. A missing class is treated as empty."""
 
+    @_builtins.property
+    def provenance(self) -> _provenance_pb2.Provenance:
+        """Of the responding node's store."""
+
     def __init__(
         self,
         *,
@@ -185,10 +203,11 @@ class SystemState(_message.Message):
         role: _changes_pb2.ClusterRole.ValueType = ...,
         applied_index: _builtins.int = ...,
         was_standby: _builtins.bool = ...,
+        provenance: _provenance_pb2.Provenance | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["provenance", b"provenance"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "checksums", b"checksums", "role", b"role", "was_standby", b"was_standby"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "checksums", b"checksums", "provenance", b"provenance", "role", b"role", "was_standby", b"was_standby"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -247,6 +266,32 @@ class GetReplicationRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetReplicationRequest: _TypeAlias = GetReplicationRequest  # noqa: Y015
+
+@_typing.final
+class GetReplicationResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPLICATION_FIELD_NUMBER: _builtins.int
+    PROVENANCE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def replication(self) -> _changes_pb2.Replication: ...
+    @_builtins.property
+    def provenance(self) -> _provenance_pb2.Provenance:
+        """Of the responding node's store."""
+
+    def __init__(
+        self,
+        *,
+        replication: _changes_pb2.Replication | None = ...,
+        provenance: _provenance_pb2.Provenance | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["provenance", b"provenance", "replication", b"replication"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["provenance", b"provenance", "replication", b"replication"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetReplicationResponse: _TypeAlias = GetReplicationResponse  # noqa: Y015
 
 @_typing.final
 class ApplyChangesRequest(_message.Message):

@@ -70,7 +70,7 @@ class ChangeLogStub(object):
         self.GetReplication = channel.unary_unary(
                 '/quiesce.internal.v1.ChangeLog/GetReplication',
                 request_serializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetReplicationRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_changes__pb2.Replication.FromString,
+                response_deserializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetReplicationResponse.FromString,
                 _registered_method=True)
         self.ApplyChanges = channel.unary_unary(
                 '/quiesce.internal.v1.ChangeLog/ApplyChanges',
@@ -193,7 +193,7 @@ def add_ChangeLogServicer_to_server(servicer, server):
             'GetReplication': grpc.unary_unary_rpc_method_handler(
                     servicer.GetReplication,
                     request_deserializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetReplicationRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_changes__pb2.Replication.SerializeToString,
+                    response_serializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetReplicationResponse.SerializeToString,
             ),
             'ApplyChanges': grpc.unary_unary_rpc_method_handler(
                     servicer.ApplyChanges,
@@ -396,7 +396,7 @@ class ChangeLog(object):
             target,
             '/quiesce.internal.v1.ChangeLog/GetReplication',
             quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetReplicationRequest.SerializeToString,
-            quiesce_dot_v1_dot_changes__pb2.Replication.FromString,
+            quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetReplicationResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -55,7 +55,7 @@ class ChangeLogStub:
     """Leader only. Reports the position up to which all archives contain the changes. The leader trims those changes
     once they are an hour old. A position lower than the last reported one is ignored.
     """
-    GetReplication: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.GetReplicationRequest, _changes_pb2.Replication]
+    GetReplication: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.GetReplicationRequest, _change_log_pb2.GetReplicationResponse]
     """Returns the role of the cluster. The read is linearizable."""
     ApplyChanges: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.ApplyChangesRequest, _changes_pb2.Replication]
     """Leader of a standby only. Applies changes from the primary's archive. The call may apply only a prefix of the
@@ -90,7 +90,7 @@ class ChangeLogAsyncStub(ChangeLogStub):
     """Leader only. Reports the position up to which all archives contain the changes. The leader trims those changes
     once they are an hour old. A position lower than the last reported one is ignored.
     """
-    GetReplication: _aio.UnaryUnaryMultiCallable[_change_log_pb2.GetReplicationRequest, _changes_pb2.Replication]  # type: ignore[assignment]
+    GetReplication: _aio.UnaryUnaryMultiCallable[_change_log_pb2.GetReplicationRequest, _change_log_pb2.GetReplicationResponse]  # type: ignore[assignment]
     """Returns the role of the cluster. The read is linearizable."""
     ApplyChanges: _aio.UnaryUnaryMultiCallable[_change_log_pb2.ApplyChangesRequest, _changes_pb2.Replication]  # type: ignore[assignment]
     """Leader of a standby only. Applies changes from the primary's archive. The call may apply only a prefix of the
@@ -164,7 +164,7 @@ class ChangeLogServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _change_log_pb2.GetReplicationRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_changes_pb2.Replication, _abc.Awaitable[_changes_pb2.Replication]]:
+    ) -> _typing.Union[_change_log_pb2.GetReplicationResponse, _abc.Awaitable[_change_log_pb2.GetReplicationResponse]]:
         """Returns the role of the cluster. The read is linearizable."""
 
     @_abc_1.abstractmethod

@@ -22,11 +22,12 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from quiesce.internal.v1 import provenance_pb2 as quiesce_dot_internal_dot_v1_dot_provenance__pb2
 from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 from quiesce.v1 import node_pb2 as quiesce_dot_v1_dot_node__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%quiesce/internal/v1/checkpoints.proto\x12\x13quiesce.internal.v1\x1a\x17quiesce/v1/access.proto\x1a\x15quiesce/v1/node.proto\"b\n\x16\x43heckRepositoryRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x34\n\nprotection\x18\x32 \x01(\x0b\x32 .quiesce.v1.RepositoryProtection\"\x19\n\x17\x43heckRepositoryResponse\"q\n\x19\x41\x63quireBackupLeaseRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x04 \x01(\x04\x12\x14\n\x0ckeep_serving\x18\x05 \x01(\x08\"N\n\x17RenewBackupLeaseRequest\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\x12\x14\n\x0ckeep_serving\x18\x06 \x01(\x08\"2\n\x11\x43heckpointRequest\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x0e\n\x06verify\x18\x02 \x01(\x08\"\x8c\x02\n\x13TakeSnapshotRequest\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x12\n\nrepository\x18\x03 \x01(\t\x12\x11\n\tdatabases\x18\x04 \x03(\t\x12\x12\n\nrate_limit\x18\x05 \x01(\x04\x12\x1a\n\x12max_response_bytes\x18\x07 \x01(\r\x12\x34\n\nprotection\x18\x32 \x01(\x0b\x32 .quiesce.v1.RepositoryProtection\x12\x0c\n\x04\x66ull\x18Z \x01(\x08\x12\x11\n\twriter_id\x18[ \x01(\t\x12\x10\n\x08stall_ms\x18\\ \x01(\x04\x12\x11\n\tlog_index\x18] \x01(\x04\"\xb3\x04\n\x10SnapshotProgress\x12:\n\x05phase\x18\x01 \x01(\x0e\x32+.quiesce.internal.v1.SnapshotProgress.Phase\x12\x13\n\x0bpages_total\x18\x02 \x01(\x04\x12\x12\n\npages_done\x18\x03 \x01(\x04\x12\x14\n\x0cpages_reused\x18\x04 \x01(\x04\x12\x12\n\nbytes_read\x18\x05 \x01(\x04\x12\x16\n\x0e\x62ytes_uploaded\x18\x06 \x01(\x04\x12\x0f\n\x07records\x18\x07 \x01(\x04\x12\x16\n\x0emanifest_draft\x18\x08 \x01(\x0c\x12\x19\n\x10\x62ytes_downloaded\x18\xb6\x02 \x01(\x04\x12\x1b\n\x12\x64\x65\x66initions_digest\x18\xc0\x02 \x01(\t\x12\x34\n\x0frepository_wait\x18\xca\x02 \x01(\x0b\x32\x1a.quiesce.v1.RepositoryWait\x12\x14\n\x0bpacks_total\x18\xcb\x02 \x01(\x04\x12\x13\n\npacks_done\x18\xcc\x02 \x01(\x04\x12\x17\n\x0e\x65ntries_behind\x18\xcd\x02 \x01(\x04\x12\x0f\n\x07\x64rained\x18\t \x01(\x08\x12\x33\n\x11maintenance_lease\x18\n \x01(\x0b\x32\x18.quiesce.v1.ReplicaLease\"W\n\x05Phase\x12\x15\n\x11PHASE_UNSPECIFIED\x10\x00\x12\x12\n\x0ePHASE_SCANNING\x10\x01\x12\x13\n\x0fPHASE_UPLOADING\x10\x02\x12\x0e\n\nPHASE_DONE\x10\x03\"i\n\x17\x43omputeContentIdRequest\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x11\n\tdatabases\x18\x03 \x03(\t\x12\x12\n\nrate_limit\x18\x04 \x01(\x04\x12\x18\n\x0f\x64igests_suffice\x18\xc0\x02 \x01(\x08\"\xcd\x01\n\x11\x43ontentIdProgress\x12\x13\n\x0bpages_total\x18\x01 \x01(\x04\x12\x12\n\npages_done\x18\x02 \x01(\x04\x12\x12\n\nbytes_read\x18\x04 \x01(\x04\x12\x0f\n\x07records\x18\x05 \x01(\x04\x12\x12\n\ncontent_id\x18\x06 \x01(\t\x12\x10\n\x08\x63hecksum\x18\x1e \x01(\t\x12\x15\n\rreread_reason\x18\x1f \x01(\t\x12\x10\n\x08\x64iverged\x18  \x01(\x08\x12\x1b\n\x12\x64\x65\x66initions_digest\x18\xc0\x02 \x01(\t\"n\n\x19RecordVerificationRequest\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x16\n\x0e\x64iverged_nodes\x18\x02 \x03(\x04\x12\x15\n\rcleared_nodes\x18\x03 \x03(\x04\x12\x13\n\nonly_first\x18\xc0\x02 \x01(\x08\"\x1c\n\x1aRecordVerificationResponse\"(\n\x17GetClientLatencyRequest\x12\r\n\x05since\x18\x01 \x01(\x04\"\xa8\x01\n\x18GetClientLatencyResponse\x12\x0e\n\x06second\x18\x01 \x01(\x04\x12\x0f\n\x07seconds\x18\x02 \x01(\r\x12\x34\n\x05reads\x18\x03 \x01(\x0b\x32%.quiesce.internal.v1.LatencyHistogram\x12\x35\n\x06writes\x18\x04 \x01(\x0b\x32%.quiesce.internal.v1.LatencyHistogram\"3\n\x10LatencyHistogram\x12\x10\n\x08upper_us\x18\x01 \x03(\x04\x12\r\n\x05\x63\x61lls\x18\x02 \x03(\x04\x32\xdf\x07\n\x0b\x43heckpoints\x12r\n\x0f\x43heckRepository\x12+.quiesce.internal.v1.CheckRepositoryRequest\x1a,.quiesce.internal.v1.CheckRepositoryResponse\"\x04\xc8\xa5\x19\r\x12\x64\n\x12\x41\x63quireBackupLease\x12..quiesce.internal.v1.AcquireBackupLeaseRequest\x1a\x18.quiesce.v1.ReplicaLease\"\x04\xc8\xa5\x19\r\x12\x63\n\x10RenewBackupLease\x12,.quiesce.internal.v1.RenewBackupLeaseRequest\x1a\x18.quiesce.v1.ReplicaLease\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12`\n\x12ReleaseBackupLease\x12\x1f.quiesce.v1.ReleaseLeaseRequest\x1a .quiesce.v1.ReleaseLeaseResponse\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12Z\n\nCheckpoint\x12&.quiesce.internal.v1.CheckpointRequest\x1a\x1e.quiesce.v1.CheckpointPosition\"\x04\xc8\xa5\x19\r\x12g\n\x0cTakeSnapshot\x12(.quiesce.internal.v1.TakeSnapshotRequest\x1a%.quiesce.internal.v1.SnapshotProgress\"\x04\xc8\xa5\x19\r0\x01\x12p\n\x10\x43omputeContentId\x12,.quiesce.internal.v1.ComputeContentIdRequest\x1a&.quiesce.internal.v1.ContentIdProgress\"\x04\xc8\xa5\x19\r0\x01\x12~\n\x12RecordVerification\x12..quiesce.internal.v1.RecordVerificationRequest\x1a/.quiesce.internal.v1.RecordVerificationResponse\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12x\n\x10GetClientLatency\x12,.quiesce.internal.v1.GetClientLatencyRequest\x1a-.quiesce.internal.v1.GetClientLatencyResponse\"\x07\x90\x02\x01\xc8\xa5\x19\rBU\n\x13quiesce.internal.v1B\x10\x43heckpointsProtoP\x01Z*example.com/quiesce/internal/v1;internalv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%quiesce/internal/v1/checkpoints.proto\x12\x13quiesce.internal.v1\x1a$quiesce/internal/v1/provenance.proto\x1a\x17quiesce/v1/access.proto\x1a\x15quiesce/v1/node.proto\"b\n\x16\x43heckRepositoryRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x34\n\nprotection\x18\x32 \x01(\x0b\x32 .quiesce.v1.RepositoryProtection\"\x19\n\x17\x43heckRepositoryResponse\"q\n\x19\x41\x63quireBackupLeaseRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x04 \x01(\x04\x12\x14\n\x0ckeep_serving\x18\x05 \x01(\x08\"N\n\x17RenewBackupLeaseRequest\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\x12\x14\n\x0ckeep_serving\x18\x06 \x01(\x08\"2\n\x11\x43heckpointRequest\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x0e\n\x06verify\x18\x02 \x01(\x08\"\x8c\x02\n\x13TakeSnapshotRequest\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x12\n\nrepository\x18\x03 \x01(\t\x12\x11\n\tdatabases\x18\x04 \x03(\t\x12\x12\n\nrate_limit\x18\x05 \x01(\x04\x12\x1a\n\x12max_response_bytes\x18\x07 \x01(\r\x12\x34\n\nprotection\x18\x32 \x01(\x0b\x32 .quiesce.v1.RepositoryProtection\x12\x0c\n\x04\x66ull\x18Z \x01(\x08\x12\x11\n\twriter_id\x18[ \x01(\t\x12\x10\n\x08stall_ms\x18\\ \x01(\x04\x12\x11\n\tlog_index\x18] \x01(\x04\"\xe9\x04\n\x10SnapshotProgress\x12:\n\x05phase\x18\x01 \x01(\x0e\x32+.quiesce.internal.v1.SnapshotProgress.Phase\x12\x13\n\x0bpages_total\x18\x02 \x01(\x04\x12\x12\n\npages_done\x18\x03 \x01(\x04\x12\x14\n\x0cpages_reused\x18\x04 \x01(\x04\x12\x12\n\nbytes_read\x18\x05 \x01(\x04\x12\x16\n\x0e\x62ytes_uploaded\x18\x06 \x01(\x04\x12\x0f\n\x07records\x18\x07 \x01(\x04\x12\x16\n\x0emanifest_draft\x18\x08 \x01(\x0c\x12\x19\n\x10\x62ytes_downloaded\x18\xb6\x02 \x01(\x04\x12\x1b\n\x12\x64\x65\x66initions_digest\x18\xc0\x02 \x01(\t\x12\x34\n\x0frepository_wait\x18\xca\x02 \x01(\x0b\x32\x1a.quiesce.v1.RepositoryWait\x12\x14\n\x0bpacks_total\x18\xcb\x02 \x01(\x04\x12\x13\n\npacks_done\x18\xcc\x02 \x01(\x04\x12\x17\n\x0e\x65ntries_behind\x18\xcd\x02 \x01(\x04\x12\x0f\n\x07\x64rained\x18\t \x01(\x08\x12\x33\n\x11maintenance_lease\x18\n \x01(\x0b\x32\x18.quiesce.v1.ReplicaLease\x12\x34\n\nprovenance\x18\xd4\x02 \x01(\x0b\x32\x1f.quiesce.internal.v1.Provenance\"W\n\x05Phase\x12\x15\n\x11PHASE_UNSPECIFIED\x10\x00\x12\x12\n\x0ePHASE_SCANNING\x10\x01\x12\x13\n\x0fPHASE_UPLOADING\x10\x02\x12\x0e\n\nPHASE_DONE\x10\x03\"i\n\x17\x43omputeContentIdRequest\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x11\n\tdatabases\x18\x03 \x03(\t\x12\x12\n\nrate_limit\x18\x04 \x01(\x04\x12\x18\n\x0f\x64igests_suffice\x18\xc0\x02 \x01(\x08\"\x83\x02\n\x11\x43ontentIdProgress\x12\x13\n\x0bpages_total\x18\x01 \x01(\x04\x12\x12\n\npages_done\x18\x02 \x01(\x04\x12\x12\n\nbytes_read\x18\x04 \x01(\x04\x12\x0f\n\x07records\x18\x05 \x01(\x04\x12\x12\n\ncontent_id\x18\x06 \x01(\t\x12\x10\n\x08\x63hecksum\x18\x1e \x01(\t\x12\x15\n\rreread_reason\x18\x1f \x01(\t\x12\x10\n\x08\x64iverged\x18  \x01(\x08\x12\x1b\n\x12\x64\x65\x66initions_digest\x18\xc0\x02 \x01(\t\x12\x34\n\nprovenance\x18\xd4\x02 \x01(\x0b\x32\x1f.quiesce.internal.v1.Provenance\"n\n\x19RecordVerificationRequest\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x16\n\x0e\x64iverged_nodes\x18\x02 \x03(\x04\x12\x15\n\rcleared_nodes\x18\x03 \x03(\x04\x12\x13\n\nonly_first\x18\xc0\x02 \x01(\x08\"\x1c\n\x1aRecordVerificationResponse\"(\n\x17GetClientLatencyRequest\x12\r\n\x05since\x18\x01 \x01(\x04\"\xa8\x01\n\x18GetClientLatencyResponse\x12\x0e\n\x06second\x18\x01 \x01(\x04\x12\x0f\n\x07seconds\x18\x02 \x01(\r\x12\x34\n\x05reads\x18\x03 \x01(\x0b\x32%.quiesce.internal.v1.LatencyHistogram\x12\x35\n\x06writes\x18\x04 \x01(\x0b\x32%.quiesce.internal.v1.LatencyHistogram\"3\n\x10LatencyHistogram\x12\x10\n\x08upper_us\x18\x01 \x03(\x04\x12\r\n\x05\x63\x61lls\x18\x02 \x03(\x04\x32\xdf\x07\n\x0b\x43heckpoints\x12r\n\x0f\x43heckRepository\x12+.quiesce.internal.v1.CheckRepositoryRequest\x1a,.quiesce.internal.v1.CheckRepositoryResponse\"\x04\xc8\xa5\x19\r\x12\x64\n\x12\x41\x63quireBackupLease\x12..quiesce.internal.v1.AcquireBackupLeaseRequest\x1a\x18.quiesce.v1.ReplicaLease\"\x04\xc8\xa5\x19\r\x12\x63\n\x10RenewBackupLease\x12,.quiesce.internal.v1.RenewBackupLeaseRequest\x1a\x18.quiesce.v1.ReplicaLease\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12`\n\x12ReleaseBackupLease\x12\x1f.quiesce.v1.ReleaseLeaseRequest\x1a .quiesce.v1.ReleaseLeaseResponse\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12Z\n\nCheckpoint\x12&.quiesce.internal.v1.CheckpointRequest\x1a\x1e.quiesce.v1.CheckpointPosition\"\x04\xc8\xa5\x19\r\x12g\n\x0cTakeSnapshot\x12(.quiesce.internal.v1.TakeSnapshotRequest\x1a%.quiesce.internal.v1.SnapshotProgress\"\x04\xc8\xa5\x19\r0\x01\x12p\n\x10\x43omputeContentId\x12,.quiesce.internal.v1.ComputeContentIdRequest\x1a&.quiesce.internal.v1.ContentIdProgress\"\x04\xc8\xa5\x19\r0\x01\x12~\n\x12RecordVerification\x12..quiesce.internal.v1.RecordVerificationRequest\x1a/.quiesce.internal.v1.RecordVerificationResponse\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12x\n\x10GetClientLatency\x12,.quiesce.internal.v1.GetClientLatencyRequest\x1a-.quiesce.internal.v1.GetClientLatencyResponse\"\x07\x90\x02\x01\xc8\xa5\x19\rBU\n\x13quiesce.internal.v1B\x10\x43heckpointsProtoP\x01Z*example.com/quiesce/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -52,36 +53,36 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CHECKPOINTS'].methods_by_name['RecordVerification']._serialized_options = b'\220\002\002\310\245\031\r'
   _globals['_CHECKPOINTS'].methods_by_name['GetClientLatency']._loaded_options = None
   _globals['_CHECKPOINTS'].methods_by_name['GetClientLatency']._serialized_options = b'\220\002\001\310\245\031\r'
-  _globals['_CHECKREPOSITORYREQUEST']._serialized_start=110
-  _globals['_CHECKREPOSITORYREQUEST']._serialized_end=208
-  _globals['_CHECKREPOSITORYRESPONSE']._serialized_start=210
-  _globals['_CHECKREPOSITORYRESPONSE']._serialized_end=235
-  _globals['_ACQUIREBACKUPLEASEREQUEST']._serialized_start=237
-  _globals['_ACQUIREBACKUPLEASEREQUEST']._serialized_end=350
-  _globals['_RENEWBACKUPLEASEREQUEST']._serialized_start=352
-  _globals['_RENEWBACKUPLEASEREQUEST']._serialized_end=430
-  _globals['_CHECKPOINTREQUEST']._serialized_start=432
-  _globals['_CHECKPOINTREQUEST']._serialized_end=482
-  _globals['_TAKESNAPSHOTREQUEST']._serialized_start=485
-  _globals['_TAKESNAPSHOTREQUEST']._serialized_end=753
-  _globals['_SNAPSHOTPROGRESS']._serialized_start=756
-  _globals['_SNAPSHOTPROGRESS']._serialized_end=1319
-  _globals['_SNAPSHOTPROGRESS_PHASE']._serialized_start=1232
-  _globals['_SNAPSHOTPROGRESS_PHASE']._serialized_end=1319
-  _globals['_COMPUTECONTENTIDREQUEST']._serialized_start=1321
-  _globals['_COMPUTECONTENTIDREQUEST']._serialized_end=1426
-  _globals['_CONTENTIDPROGRESS']._serialized_start=1429
-  _globals['_CONTENTIDPROGRESS']._serialized_end=1634
-  _globals['_RECORDVERIFICATIONREQUEST']._serialized_start=1636
-  _globals['_RECORDVERIFICATIONREQUEST']._serialized_end=1746
-  _globals['_RECORDVERIFICATIONRESPONSE']._serialized_start=1748
-  _globals['_RECORDVERIFICATIONRESPONSE']._serialized_end=1776
-  _globals['_GETCLIENTLATENCYREQUEST']._serialized_start=1778
-  _globals['_GETCLIENTLATENCYREQUEST']._serialized_end=1818
-  _globals['_GETCLIENTLATENCYRESPONSE']._serialized_start=1821
-  _globals['_GETCLIENTLATENCYRESPONSE']._serialized_end=1989
-  _globals['_LATENCYHISTOGRAM']._serialized_start=1991
-  _globals['_LATENCYHISTOGRAM']._serialized_end=2042
-  _globals['_CHECKPOINTS']._serialized_start=2045
-  _globals['_CHECKPOINTS']._serialized_end=3036
+  _globals['_CHECKREPOSITORYREQUEST']._serialized_start=148
+  _globals['_CHECKREPOSITORYREQUEST']._serialized_end=246
+  _globals['_CHECKREPOSITORYRESPONSE']._serialized_start=248
+  _globals['_CHECKREPOSITORYRESPONSE']._serialized_end=273
+  _globals['_ACQUIREBACKUPLEASEREQUEST']._serialized_start=275
+  _globals['_ACQUIREBACKUPLEASEREQUEST']._serialized_end=388
+  _globals['_RENEWBACKUPLEASEREQUEST']._serialized_start=390
+  _globals['_RENEWBACKUPLEASEREQUEST']._serialized_end=468
+  _globals['_CHECKPOINTREQUEST']._serialized_start=470
+  _globals['_CHECKPOINTREQUEST']._serialized_end=520
+  _globals['_TAKESNAPSHOTREQUEST']._serialized_start=523
+  _globals['_TAKESNAPSHOTREQUEST']._serialized_end=791
+  _globals['_SNAPSHOTPROGRESS']._serialized_start=794
+  _globals['_SNAPSHOTPROGRESS']._serialized_end=1411
+  _globals['_SNAPSHOTPROGRESS_PHASE']._serialized_start=1324
+  _globals['_SNAPSHOTPROGRESS_PHASE']._serialized_end=1411
+  _globals['_COMPUTECONTENTIDREQUEST']._serialized_start=1413
+  _globals['_COMPUTECONTENTIDREQUEST']._serialized_end=1518
+  _globals['_CONTENTIDPROGRESS']._serialized_start=1521
+  _globals['_CONTENTIDPROGRESS']._serialized_end=1780
+  _globals['_RECORDVERIFICATIONREQUEST']._serialized_start=1782
+  _globals['_RECORDVERIFICATIONREQUEST']._serialized_end=1892
+  _globals['_RECORDVERIFICATIONRESPONSE']._serialized_start=1894
+  _globals['_RECORDVERIFICATIONRESPONSE']._serialized_end=1922
+  _globals['_GETCLIENTLATENCYREQUEST']._serialized_start=1924
+  _globals['_GETCLIENTLATENCYREQUEST']._serialized_end=1964
+  _globals['_GETCLIENTLATENCYRESPONSE']._serialized_start=1967
+  _globals['_GETCLIENTLATENCYRESPONSE']._serialized_end=2135
+  _globals['_LATENCYHISTOGRAM']._serialized_start=2137
+  _globals['_LATENCYHISTOGRAM']._serialized_end=2188
+  _globals['_CHECKPOINTS']._serialized_start=2191
+  _globals['_CHECKPOINTS']._serialized_end=3182
 # @@protoc_insertion_point(module_scope)

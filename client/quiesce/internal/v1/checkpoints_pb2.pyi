@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from quiesce.internal.v1 import provenance_pb2 as _provenance_pb2
 from quiesce.v1 import node_pb2 as _node_pb2
 import builtins as _builtins
 import sys
@@ -242,6 +243,7 @@ class SnapshotProgress(_message.Message):
     ENTRIES_BEHIND_FIELD_NUMBER: _builtins.int
     DRAINED_FIELD_NUMBER: _builtins.int
     MAINTENANCE_LEASE_FIELD_NUMBER: _builtins.int
+    PROVENANCE_FIELD_NUMBER: _builtins.int
     phase: Global___SnapshotProgress.Phase.ValueType
     pages_total: _builtins.int
     pages_done: _builtins.int
@@ -273,6 +275,10 @@ class SnapshotProgress(_message.Message):
 
     @_builtins.property
     def maintenance_lease(self) -> _node_pb2.ReplicaLease: ...
+    @_builtins.property
+    def provenance(self) -> _provenance_pb2.Provenance:
+        """Of the responding node's store."""
+
     def __init__(
         self,
         *,
@@ -292,10 +298,11 @@ class SnapshotProgress(_message.Message):
         entries_behind: _builtins.int = ...,
         drained: _builtins.bool = ...,
         maintenance_lease: _node_pb2.ReplicaLease | None = ...,
+        provenance: _provenance_pb2.Provenance | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["maintenance_lease", b"maintenance_lease", "repository_wait", b"repository_wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["maintenance_lease", b"maintenance_lease", "provenance", b"provenance", "repository_wait", b"repository_wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "definitions_digest", b"definitions_digest", "drained", b"drained", "entries_behind", b"entries_behind", "maintenance_lease", b"maintenance_lease", "manifest_draft", b"manifest_draft", "packs_done", b"packs_done", "packs_total", b"packs_total", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "records", b"records", "repository_wait", b"repository_wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "definitions_digest", b"definitions_digest", "drained", b"drained", "entries_behind", b"entries_behind", "maintenance_lease", b"maintenance_lease", "manifest_draft", b"manifest_draft", "packs_done", b"packs_done", "packs_total", b"packs_total", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "provenance", b"provenance", "records", b"records", "repository_wait", b"repository_wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -349,6 +356,7 @@ class ContentIdProgress(_message.Message):
     REREAD_REASON_FIELD_NUMBER: _builtins.int
     DIVERGED_FIELD_NUMBER: _builtins.int
     DEFINITIONS_DIGEST_FIELD_NUMBER: _builtins.int
+    PROVENANCE_FIELD_NUMBER: _builtins.int
     pages_total: _builtins.int
     pages_done: _builtins.int
     bytes_read: _builtins.int
@@ -363,6 +371,10 @@ class ContentIdProgress(_message.Message):
     """The node was marked as diverged at this log position, so it reads all records."""
     definitions_digest: _builtins.str
     """The digest of the database definitions. Set together with `checksum`."""
+    @_builtins.property
+    def provenance(self) -> _provenance_pb2.Provenance:
+        """Of the responding node's store."""
+
     def __init__(
         self,
         *,
@@ -375,10 +387,11 @@ class ContentIdProgress(_message.Message):
         reread_reason: _builtins.str = ...,
         diverged: _builtins.bool = ...,
         definitions_digest: _builtins.str = ...,
+        provenance: _provenance_pb2.Provenance | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["provenance", b"provenance"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "checksum", b"checksum", "content_id", b"content_id", "definitions_digest", b"definitions_digest", "diverged", b"diverged", "pages_done", b"pages_done", "pages_total", b"pages_total", "records", b"records", "reread_reason", b"reread_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "checksum", b"checksum", "content_id", b"content_id", "definitions_digest", b"definitions_digest", "diverged", b"diverged", "pages_done", b"pages_done", "pages_total", b"pages_total", "provenance", b"provenance", "records", b"records", "reread_reason", b"reread_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,6 +26,7 @@ from quiesce.internal.v1 import audit_log_pb2 as quiesce_dot_internal_dot_v1_dot
 from quiesce.internal.v1 import change_log_pb2 as quiesce_dot_internal_dot_v1_dot_change__log__pb2
 from quiesce.internal.v1 import checkpoints_pb2 as quiesce_dot_internal_dot_v1_dot_checkpoints__pb2
 from quiesce.internal.v1 import database_recovery_pb2 as quiesce_dot_internal_dot_v1_dot_database__recovery__pb2
+from quiesce.internal.v1 import provenance_pb2 as quiesce_dot_internal_dot_v1_dot_provenance__pb2
 from quiesce.v1 import audit_pb2 as quiesce_dot_v1_dot_audit__pb2
 from quiesce.v1 import changes_pb2 as quiesce_dot_v1_dot_changes__pb2
 from quiesce.v1 import databases_pb2 as quiesce_dot_v1_dot_databases__pb2
@@ -34,7 +35,7 @@ from quiesce.v1 import records_pb2 as quiesce_dot_v1_dot_records__pb2
 from quiesce.v1 import users_pb2 as quiesce_dot_v1_dot_users__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1equiesce/internal/v1/peer.proto\x12\x13quiesce.internal.v1\x1a#quiesce/internal/v1/audit_log.proto\x1a$quiesce/internal/v1/change_log.proto\x1a%quiesce/internal/v1/checkpoints.proto\x1a+quiesce/internal/v1/database_recovery.proto\x1a\x16quiesce/v1/audit.proto\x1a\x18quiesce/v1/changes.proto\x1a\x1aquiesce/v1/databases.proto\x1a\x15quiesce/v1/node.proto\x1a\x18quiesce/v1/records.proto\x1a\x16quiesce/v1/users.proto\"\xdd\x02\n\tPeerHello\x12\x35\n\x06method\x18\x01 \x01(\x0e\x32%.quiesce.internal.v1.PeerHello.Method\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x14\n\x0c\x66rom_node_id\x18\x03 \x01(\x04\x12\x14\n\x0c\x66rom_address\x18\x04 \x01(\t\x12\r\n\x05level\x18\x05 \x01(\r\x12\x12\n\nto_node_id\x18x \x01(\x04\"\xb5\x01\n\x06Method\x12\x16\n\x12METHOD_UNSPECIFIED\x10\x00\x12\x18\n\x14METHOD_SEND_MESSAGES\x10\x01\x12\x16\n\x12METHOD_OFFER_STATE\x10\x02\x12\x19\n\x15METHOD_TRANSFER_STATE\x10\x03\x12\x0f\n\x0bMETHOD_MEET\x10\x04\x12\x1b\n\x17METHOD_GET_ACKNOWLEDGED\x10\x05\x12\x18\n\x13METHOD_SEND_APPENDS\x10\xca\x02\"\'\n\rPeerKeepalive\x12\x16\n\x0ereceived_bytes\x18\x01 \x01(\x04\"\xdc\x02\n\tRaftBatch\x12\x10\n\x08messages\x18\x01 \x03(\x0c\x12\x10\n\x08\x63lock_ms\x18\x02 \x01(\x04\x12\x11\n\tdisk_full\x18\x03 \x01(\x08\x12\x16\n\x0erefuses_writes\x18s \x01(\x08\x12\x19\n\x11\x64ropped_databases\x18t \x01(\r\x12\x1a\n\x11reserve_exhausted\x18\x9b\x01 \x01(\x08\x12\x19\n\x10\x63hange_log_limit\x18\xc8\x01 \x01(\x04\x12\x17\n\x0f\x66irst_log_index\x18< \x01(\x04\x12\x10\n\x08\x66sync_ms\x18= \x01(\x04\x12\x11\n\tdisk_slow\x18> \x01(\x08\x12\x33\n\x07replica\x18\x04 \x01(\x0b\x32\".quiesce.internal.v1.ReplicaReport\x12;\n\x11incoming_transfer\x18\xb6\x02 \x01(\x0b\x32\x1f.quiesce.v1.StateTransferStatus\"\xe9\x02\n\rReplicaReport\x12\x39\n\x06health\x18\x01 \x01(\x0e\x32).quiesce.internal.v1.ReplicaReport.Health\x12@\n\x07\x64igests\x18\x02 \x03(\x0b\x32/.quiesce.internal.v1.ReplicaReport.DigestsEntry\x12\x11\n\tmin_index\x18\x03 \x01(\x04\x12\x16\n\x0erepair_sources\x18\x04 \x03(\x04\x12\x0e\n\x06voters\x18\x05 \x03(\x04\x1a.\n\x0c\x44igestsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"p\n\x06Health\x12\x16\n\x12HEALTH_UNSPECIFIED\x10\x00\x12\x10\n\x0cHEALTH_SOUND\x10\x01\x12\x13\n\x0fHEALTH_VERIFIED\x10\x02\x12\x11\n\rHEALTH_FAULTY\x10\x03\x12\x14\n\x10HEALTH_REPAIRING\x10\x04\"\xb7\x01\n\nStateOffer\x12\x15\n\rcheckpoint_id\x18\x01 \x01(\t\x12\x13\n\x0btotal_bytes\x18\x02 \x01(\x04\x12\x12\n\tsender_id\x18\xb6\x02 \x01(\x04\x12\x0e\n\x05index\x18\xb7\x02 \x01(\x04\x12\x1f\n\x16replaced_checkpoint_id\x18\xb8\x02 \x01(\t\x12\x12\n\tis_repair\x18\xb9\x02 \x01(\x08\x12\x15\n\x0cis_withdrawn\x18\xba\x02 \x01(\x08J\x04\x08\x03\x10\x04R\x07\x65\x61rlier\"W\n\rReceivedState\x12\r\n\x05\x66iles\x18\x01 \x03(\t\x12\x11\n\tfile_name\x18\x02 \x01(\t\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x14\n\x0bis_declined\x18\xb6\x02 \x01(\x08\"\xf2\x01\n\nStateChunk\x12\x36\n\x06header\x18\x01 \x01(\x0b\x32&.quiesce.internal.v1.StateChunk.Header\x12\x11\n\tfile_name\x18\x02 \x01(\t\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x17\n\nfile_crc32\x18\x05 \x01(\rH\x00\x88\x01\x01\x12\x0c\n\x04last\x18\x06 \x01(\x08\x1a\x45\n\x06Header\x12\x0f\n\x07message\x18\x01 \x01(\x0c\x12\x13\n\x0btotal_bytes\x18\x02 \x01(\x04\x12\x15\n\rcheckpoint_id\x18\x03 \x01(\tB\r\n\x0b_file_crc32\"&\n\x0eStateInstalled\x12\x14\n\x0bis_rejected\x18\xb6\x02 \x01(\x08\")\n\x0bMeetRequest\x12\x1a\n\x12initial_member_ids\x18\x01 \x03(\x04\"7\n\x0cMeetResponse\x12\x13\n\x0bhas_met_all\x18\x01 \x01(\x08\x12\x12\n\ncluster_id\x18# \x01(\t\"\x18\n\x16GetAcknowledgedRequest\"6\n\x17GetAcknowledgedResponse\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\":\n\x08LogEntry\x12.\n\x08\x63ommands\x18\x01 \x03(\x0b\x32\x1c.quiesce.internal.v1.Command\"\xe8\x10\n\x07\x43ommand\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x04\x12\x0f\n\x07time_ms\x18\x02 \x01(\x04\x12\r\n\x05level\x18\x11 \x01(\r\x12\r\n\x04user\x18\xc8\x01 \x01(\t\x12\x16\n\rclock_lead_ms\x18\xc9\x01 \x01(\x04\x12\x15\n\x0c\x63lock_jumped\x18\xa2\x02 \x01(\x08\x12\x13\n\nwork_limit\x18\x84\x02 \x01(\x04\x12\x1f\n\x17\x62uilds_indexes_in_steps\x18\x17 \x01(\x08\x12\x15\n\rsession_owner\x18\x18 \x01(\t\x12\x36\n\x0copen_session\x18\x03 \x01(\x0b\x32\x1e.quiesce.v1.OpenSessionRequestH\x00\x12)\n\x05write\x18\x04 \x01(\x0b\x32\x18.quiesce.v1.WriteRequestH\x00\x12<\n\x0f\x63reate_database\x18\x05 \x01(\x0b\x32!.quiesce.v1.CreateDatabaseRequestH\x00\x12\x38\n\rdrop_database\x18\x06 \x01(\x0b\x32\x1f.quiesce.v1.DropDatabaseRequestH\x00\x12\x36\n\x0c\x61lter_schema\x18\x07 \x01(\x0b\x32\x1e.quiesce.v1.AlterSchemaRequestH\x00\x12>\n\x10publish_database\x18\x08 \x01(\x0b\x32\".quiesce.v1.PublishDatabaseRequestH\x00\x12\x38\n\racquire_lease\x18! \x01(\x0b\x32\x1f.quiesce.v1.AcquireLeaseRequestH\x00\x12\x34\n\x0brenew_lease\x18\" \x01(\x0b\x32\x1d.quiesce.v1.RenewLeaseRequestH\x00\x12\x38\n\rrelease_lease\x18# \x01(\x0b\x32\x1f.quiesce.v1.ReleaseLeaseRequestH\x00\x12N\n\x14\x61\x63quire_backup_lease\x18\t \x01(\x0b\x32..quiesce.internal.v1.AcquireBackupLeaseRequestH\x00\x12J\n\x12renew_backup_lease\x18\n \x01(\x0b\x32,.quiesce.internal.v1.RenewBackupLeaseRequestH\x00\x12?\n\x14release_backup_lease\x18\x0b \x01(\x0b\x32\x1f.quiesce.v1.ReleaseLeaseRequestH\x00\x12<\n\ncheckpoint\x18\x0c \x01(\x0b\x32&.quiesce.internal.v1.CheckpointRequestH\x00\x12:\n\radvance_clock\x18\r \x01(\x0b\x32!.quiesce.internal.v1.AdvanceClockH\x00\x12\x42\n\x11\x63hange_membership\x18\x0e \x01(\x0b\x32%.quiesce.internal.v1.MembershipChangeH\x00\x12;\n\x10\x61\x64opt_membership\x18\x0f \x01(\x0b\x32\x1f.quiesce.internal.v1.MembershipH\x00\x12;\n\x10\x63hange_addresses\x18\x10 \x01(\x0b\x32\x1f.quiesce.internal.v1.MembershipH\x00\x12\x36\n\x0b\x62uild_index\x18\x12 \x01(\x0b\x32\x1f.quiesce.internal.v1.BuildIndexH\x00\x12<\n\x0e\x63hange_account\x18\x13 \x01(\x0b\x32\".quiesce.internal.v1.ChangeAccountH\x00\x12/\n\x0braise_level\x18\x14 \x01(\x0b\x32\x18.quiesce.v1.ClusterLevelH\x00\x12\x32\n\nhold_level\x18\x15 \x01(\x0b\x32\x1c.quiesce.v1.HoldLevelRequestH\x00\x12N\n\x14\x61ppend_audit_entries\x18\x16 \x01(\x0b\x32..quiesce.internal.v1.AppendAuditEntriesRequestH\x00\x12M\n\x13record_verification\x18\x1f \x01(\x0b\x32..quiesce.internal.v1.RecordVerificationRequestH\x00\x12\x43\n\x0eset_key_owners\x18\xaa\x01 \x01(\x0b\x32(.quiesce.internal.v1.SetKeyOwnersRequestH\x00\x12J\n\x11publish_recovered\x18\xab\x01 \x01(\x0b\x32,.quiesce.internal.v1.PublishRecoveredRequestH\x00\x12<\n\x0eset_change_log\x18\xca\x01 \x01(\x0b\x32!.quiesce.internal.v1.SetChangeLogH\x00\x12\x36\n\x0frecord_archived\x18\xcb\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePositionH\x00\x12\x39\n\x0ctrim_changes\x18\xcc\x01 \x01(\x0b\x32 .quiesce.internal.v1.TrimChangesH\x00\x12\x42\n\rapply_changes\x18\xcd\x01 \x01(\x0b\x32(.quiesce.internal.v1.ApplyChangesRequestH\x00\x12>\n\x0b\x63hange_role\x18\xce\x01 \x01(\x0b\x32&.quiesce.internal.v1.ChangeRoleRequestH\x00\x12@\n\x10\x63ompare_replicas\x18  \x01(\x0b\x32$.quiesce.internal.v1.CompareReplicasH\x00\x42\t\n\x07\x63ommand\"\xc0\x01\n\nMembership\x12\x33\n\x05nodes\x18\x01 \x03(\x0b\x32$.quiesce.internal.v1.Membership.Node\x12\x0f\n\x07removed\x18\x02 \x03(\x04\x12\x31\n\x0creplacements\x18\x46 \x03(\x0b\x32\x1b.quiesce.v1.NodeReplacement\x1a\x39\n\x04Node\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0f\n\x07learner\x18\x03 \x01(\x08\"\xa8\x01\n\x10MembershipChange\x12\x33\n\x03\x61\x64\x64\x18\x01 \x01(\x0b\x32$.quiesce.internal.v1.Membership.NodeH\x00\x12\x11\n\x07promote\x18\x02 \x01(\x04H\x00\x12\x10\n\x06remove\x18\x03 \x01(\x04H\x00\x12\x30\n\x0breplacement\x18\x46 \x01(\x0b\x32\x1b.quiesce.v1.NodeReplacementB\x08\n\x06\x63hange\"Q\n\x07\x41\x63\x63ount\x12\x1e\n\x04user\x18\x01 \x01(\x0b\x32\x10.quiesce.v1.User\x12\x15\n\rpassword_hash\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\x04\"J\n\tUserTable\x12.\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x1c.quiesce.internal.v1.Account\x12\r\n\x05nonce\x18\x02 \x01(\x0c\"\x80\x01\n\rChangeAccount\x12-\n\x07\x61\x63\x63ount\x18\x01 \x01(\x0b\x32\x1c.quiesce.internal.v1.Account\x12\x0e\n\x06\x64\x65lete\x18\x02 \x01(\x08\x12\x18\n\x10\x65xpected_version\x18\x03 \x01(\x04\x12\x16\n\x0eis_first_admin\x18\x04 \x01(\x08\"\xa4\x02\n\nAuditState\x12;\n\x06\x63hains\x18\x01 \x03(\x0b\x32+.quiesce.internal.v1.AuditState.ChainsEntry\x12\x10\n\x08requests\x18\x02 \x03(\x0c\x12G\n\x0cshare_counts\x18\x98\x02 \x03(\x0b\x32\x30.quiesce.internal.v1.AuditState.ShareCountsEntry\x1aJ\n\x0b\x43hainsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12*\n\x05value\x18\x02 \x01(\x0b\x32\x1b.quiesce.v1.AuditChainState:\x02\x38\x01\x1a\x32\n\x10ShareCountsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"\x0e\n\x0c\x41\x64vanceClock\"\x11\n\x0f\x43ompareReplicas\"4\n\x0cSetChangeLog\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x13\n\x0blimit_bytes\x18\x02 \x01(\x04\"O\n\x0bTrimChanges\x12+\n\x07through\x18\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x13\n\x0blimit_bytes\x18\x02 \x01(\x04\"\xe6\x01\n\nBuildIndex\x12\x13\n\x0b\x64\x61tabase_id\x18\x01 \x01(\r\x12\x10\n\x08index_id\x18\x02 \x01(\r\x12\x0c\n\x04keys\x18\x05 \x03(\x0c\x12\x0e\n\x06values\x18\x06 \x03(\x0c\x12\x14\n\x0crecords_read\x18\x07 \x01(\x04\x12\x15\n\rentries_added\x18\x08 \x01(\x04\x12\x12\n\x08\x63omplete\x18\t \x01(\x08H\x00\x12/\n\x07\x66\x61ilure\x18\n \x01(\x0b\x32\x1c.quiesce.internal.v1.FailureH\x00\x42\x05\n\x03\x65ndJ\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05R\x07recordsR\x05\x62ytes\"B\n\x0f\x46ormerDatabases\x12/\n\tdatabases\x18\x01 \x03(\x0b\x32\x1c.quiesce.internal.v1.UsedIds\"\xf5\x01\n\rDivergedNodes\x12\x41\n\x08named_at\x18\x01 \x03(\x0b\x32/.quiesce.internal.v1.DivergedNodes.NamedAtEntry\x12\x41\n\x08\x66ound_at\x18\x02 \x03(\x0b\x32/.quiesce.internal.v1.DivergedNodes.FoundAtEntry\x1a.\n\x0cNamedAtEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a.\n\x0c\x46oundAtEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\xe1\x03\n\x07Outcome\x12/\n\x07\x66\x61ilure\x18\x01 \x01(\x0b\x32\x1c.quiesce.internal.v1.FailureH\x00\x12*\n\x05write\x18\x02 \x01(\x0b\x32\x19.quiesce.v1.WriteResponseH\x00\x12\x37\n\x0copen_session\x18\x03 \x01(\x0b\x32\x1f.quiesce.v1.OpenSessionResponseH\x00\x12(\n\x08\x64\x61tabase\x18\x04 \x01(\x0b\x32\x14.quiesce.v1.DatabaseH\x00\x12)\n\x05lease\x18\x05 \x01(\x0b\x32\x18.quiesce.v1.ReplicaLeaseH\x00\x12\x36\n\x0clog_position\x18\x06 \x01(\x0b\x32\x1e.quiesce.v1.CheckpointPositionH\x00\x12)\n\x04\x64one\x18\x07 \x01(\x0b\x32\x19.quiesce.internal.v1.DoneH\x00\x12\x35\n\nmembership\x18\x08 \x01(\x0b\x32\x1f.quiesce.internal.v1.MembershipH\x00\x12.\n\x0breplication\x18\n \x01(\x0b\x32\x17.quiesce.v1.ReplicationH\x00\x12\x16\n\x0erequest_digest\x18\t \x01(\x0c\x42\t\n\x07outcome\"\x06\n\x04\x44one\"\x82\x01\n\x07\x46\x61ilure\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x38\n\x06\x66ields\x18\x02 \x03(\x0b\x32(.quiesce.internal.v1.Failure.FieldsEntry\x1a-\n\x0b\x46ieldsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42N\n\x13quiesce.internal.v1B\tPeerProtoP\x01Z*example.com/quiesce/internal/v1;internalv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1equiesce/internal/v1/peer.proto\x12\x13quiesce.internal.v1\x1a#quiesce/internal/v1/audit_log.proto\x1a$quiesce/internal/v1/change_log.proto\x1a%quiesce/internal/v1/checkpoints.proto\x1a+quiesce/internal/v1/database_recovery.proto\x1a$quiesce/internal/v1/provenance.proto\x1a\x16quiesce/v1/audit.proto\x1a\x18quiesce/v1/changes.proto\x1a\x1aquiesce/v1/databases.proto\x1a\x15quiesce/v1/node.proto\x1a\x18quiesce/v1/records.proto\x1a\x16quiesce/v1/users.proto\"\xdd\x02\n\tPeerHello\x12\x35\n\x06method\x18\x01 \x01(\x0e\x32%.quiesce.internal.v1.PeerHello.Method\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x14\n\x0c\x66rom_node_id\x18\x03 \x01(\x04\x12\x14\n\x0c\x66rom_address\x18\x04 \x01(\t\x12\r\n\x05level\x18\x05 \x01(\r\x12\x12\n\nto_node_id\x18x \x01(\x04\"\xb5\x01\n\x06Method\x12\x16\n\x12METHOD_UNSPECIFIED\x10\x00\x12\x18\n\x14METHOD_SEND_MESSAGES\x10\x01\x12\x16\n\x12METHOD_OFFER_STATE\x10\x02\x12\x19\n\x15METHOD_TRANSFER_STATE\x10\x03\x12\x0f\n\x0bMETHOD_MEET\x10\x04\x12\x1b\n\x17METHOD_GET_ACKNOWLEDGED\x10\x05\x12\x18\n\x13METHOD_SEND_APPENDS\x10\xca\x02\"\'\n\rPeerKeepalive\x12\x16\n\x0ereceived_bytes\x18\x01 \x01(\x04\"\xdc\x02\n\tRaftBatch\x12\x10\n\x08messages\x18\x01 \x03(\x0c\x12\x10\n\x08\x63lock_ms\x18\x02 \x01(\x04\x12\x11\n\tdisk_full\x18\x03 \x01(\x08\x12\x16\n\x0erefuses_writes\x18s \x01(\x08\x12\x19\n\x11\x64ropped_databases\x18t \x01(\r\x12\x1a\n\x11reserve_exhausted\x18\x9b\x01 \x01(\x08\x12\x19\n\x10\x63hange_log_limit\x18\xc8\x01 \x01(\x04\x12\x17\n\x0f\x66irst_log_index\x18< \x01(\x04\x12\x10\n\x08\x66sync_ms\x18= \x01(\x04\x12\x11\n\tdisk_slow\x18> \x01(\x08\x12\x33\n\x07replica\x18\x04 \x01(\x0b\x32\".quiesce.internal.v1.ReplicaReport\x12;\n\x11incoming_transfer\x18\xb6\x02 \x01(\x0b\x32\x1f.quiesce.v1.StateTransferStatus\"\x9f\x03\n\rReplicaReport\x12\x39\n\x06health\x18\x01 \x01(\x0e\x32).quiesce.internal.v1.ReplicaReport.Health\x12@\n\x07\x64igests\x18\x02 \x03(\x0b\x32/.quiesce.internal.v1.ReplicaReport.DigestsEntry\x12\x11\n\tmin_index\x18\x03 \x01(\x04\x12\x16\n\x0erepair_sources\x18\x04 \x03(\x04\x12\x0e\n\x06voters\x18\x05 \x03(\x04\x12\x34\n\nprovenance\x18\xd4\x02 \x01(\x0b\x32\x1f.quiesce.internal.v1.Provenance\x1a.\n\x0c\x44igestsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"p\n\x06Health\x12\x16\n\x12HEALTH_UNSPECIFIED\x10\x00\x12\x10\n\x0cHEALTH_SOUND\x10\x01\x12\x13\n\x0fHEALTH_VERIFIED\x10\x02\x12\x11\n\rHEALTH_FAULTY\x10\x03\x12\x14\n\x10HEALTH_REPAIRING\x10\x04\"\xb7\x01\n\nStateOffer\x12\x15\n\rcheckpoint_id\x18\x01 \x01(\t\x12\x13\n\x0btotal_bytes\x18\x02 \x01(\x04\x12\x12\n\tsender_id\x18\xb6\x02 \x01(\x04\x12\x0e\n\x05index\x18\xb7\x02 \x01(\x04\x12\x1f\n\x16replaced_checkpoint_id\x18\xb8\x02 \x01(\t\x12\x12\n\tis_repair\x18\xb9\x02 \x01(\x08\x12\x15\n\x0cis_withdrawn\x18\xba\x02 \x01(\x08J\x04\x08\x03\x10\x04R\x07\x65\x61rlier\"W\n\rReceivedState\x12\r\n\x05\x66iles\x18\x01 \x03(\t\x12\x11\n\tfile_name\x18\x02 \x01(\t\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x14\n\x0bis_declined\x18\xb6\x02 \x01(\x08\"\xf2\x01\n\nStateChunk\x12\x36\n\x06header\x18\x01 \x01(\x0b\x32&.quiesce.internal.v1.StateChunk.Header\x12\x11\n\tfile_name\x18\x02 \x01(\t\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x17\n\nfile_crc32\x18\x05 \x01(\rH\x00\x88\x01\x01\x12\x0c\n\x04last\x18\x06 \x01(\x08\x1a\x45\n\x06Header\x12\x0f\n\x07message\x18\x01 \x01(\x0c\x12\x13\n\x0btotal_bytes\x18\x02 \x01(\x04\x12\x15\n\rcheckpoint_id\x18\x03 \x01(\tB\r\n\x0b_file_crc32\"&\n\x0eStateInstalled\x12\x14\n\x0bis_rejected\x18\xb6\x02 \x01(\x08\")\n\x0bMeetRequest\x12\x1a\n\x12initial_member_ids\x18\x01 \x03(\x04\"7\n\x0cMeetResponse\x12\x13\n\x0bhas_met_all\x18\x01 \x01(\x08\x12\x12\n\ncluster_id\x18# \x01(\t\"\x18\n\x16GetAcknowledgedRequest\"6\n\x17GetAcknowledgedResponse\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\":\n\x08LogEntry\x12.\n\x08\x63ommands\x18\x01 \x03(\x0b\x32\x1c.quiesce.internal.v1.Command\"\xe8\x10\n\x07\x43ommand\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x04\x12\x0f\n\x07time_ms\x18\x02 \x01(\x04\x12\r\n\x05level\x18\x11 \x01(\r\x12\r\n\x04user\x18\xc8\x01 \x01(\t\x12\x16\n\rclock_lead_ms\x18\xc9\x01 \x01(\x04\x12\x15\n\x0c\x63lock_jumped\x18\xa2\x02 \x01(\x08\x12\x13\n\nwork_limit\x18\x84\x02 \x01(\x04\x12\x1f\n\x17\x62uilds_indexes_in_steps\x18\x17 \x01(\x08\x12\x15\n\rsession_owner\x18\x18 \x01(\t\x12\x36\n\x0copen_session\x18\x03 \x01(\x0b\x32\x1e.quiesce.v1.OpenSessionRequestH\x00\x12)\n\x05write\x18\x04 \x01(\x0b\x32\x18.quiesce.v1.WriteRequestH\x00\x12<\n\x0f\x63reate_database\x18\x05 \x01(\x0b\x32!.quiesce.v1.CreateDatabaseRequestH\x00\x12\x38\n\rdrop_database\x18\x06 \x01(\x0b\x32\x1f.quiesce.v1.DropDatabaseRequestH\x00\x12\x36\n\x0c\x61lter_schema\x18\x07 \x01(\x0b\x32\x1e.quiesce.v1.AlterSchemaRequestH\x00\x12>\n\x10publish_database\x18\x08 \x01(\x0b\x32\".quiesce.v1.PublishDatabaseRequestH\x00\x12\x38\n\racquire_lease\x18! \x01(\x0b\x32\x1f.quiesce.v1.AcquireLeaseRequestH\x00\x12\x34\n\x0brenew_lease\x18\" \x01(\x0b\x32\x1d.quiesce.v1.RenewLeaseRequestH\x00\x12\x38\n\rrelease_lease\x18# \x01(\x0b\x32\x1f.quiesce.v1.ReleaseLeaseRequestH\x00\x12N\n\x14\x61\x63quire_backup_lease\x18\t \x01(\x0b\x32..quiesce.internal.v1.AcquireBackupLeaseRequestH\x00\x12J\n\x12renew_backup_lease\x18\n \x01(\x0b\x32,.quiesce.internal.v1.RenewBackupLeaseRequestH\x00\x12?\n\x14release_backup_lease\x18\x0b \x01(\x0b\x32\x1f.quiesce.v1.ReleaseLeaseRequestH\x00\x12<\n\ncheckpoint\x18\x0c \x01(\x0b\x32&.quiesce.internal.v1.CheckpointRequestH\x00\x12:\n\radvance_clock\x18\r \x01(\x0b\x32!.quiesce.internal.v1.AdvanceClockH\x00\x12\x42\n\x11\x63hange_membership\x18\x0e \x01(\x0b\x32%.quiesce.internal.v1.MembershipChangeH\x00\x12;\n\x10\x61\x64opt_membership\x18\x0f \x01(\x0b\x32\x1f.quiesce.internal.v1.MembershipH\x00\x12;\n\x10\x63hange_addresses\x18\x10 \x01(\x0b\x32\x1f.quiesce.internal.v1.MembershipH\x00\x12\x36\n\x0b\x62uild_index\x18\x12 \x01(\x0b\x32\x1f.quiesce.internal.v1.BuildIndexH\x00\x12<\n\x0e\x63hange_account\x18\x13 \x01(\x0b\x32\".quiesce.internal.v1.ChangeAccountH\x00\x12/\n\x0braise_level\x18\x14 \x01(\x0b\x32\x18.quiesce.v1.ClusterLevelH\x00\x12\x32\n\nhold_level\x18\x15 \x01(\x0b\x32\x1c.quiesce.v1.HoldLevelRequestH\x00\x12N\n\x14\x61ppend_audit_entries\x18\x16 \x01(\x0b\x32..quiesce.internal.v1.AppendAuditEntriesRequestH\x00\x12M\n\x13record_verification\x18\x1f \x01(\x0b\x32..quiesce.internal.v1.RecordVerificationRequestH\x00\x12\x43\n\x0eset_key_owners\x18\xaa\x01 \x01(\x0b\x32(.quiesce.internal.v1.SetKeyOwnersRequestH\x00\x12J\n\x11publish_recovered\x18\xab\x01 \x01(\x0b\x32,.quiesce.internal.v1.PublishRecoveredRequestH\x00\x12<\n\x0eset_change_log\x18\xca\x01 \x01(\x0b\x32!.quiesce.internal.v1.SetChangeLogH\x00\x12\x36\n\x0frecord_archived\x18\xcb\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePositionH\x00\x12\x39\n\x0ctrim_changes\x18\xcc\x01 \x01(\x0b\x32 .quiesce.internal.v1.TrimChangesH\x00\x12\x42\n\rapply_changes\x18\xcd\x01 \x01(\x0b\x32(.quiesce.internal.v1.ApplyChangesRequestH\x00\x12>\n\x0b\x63hange_role\x18\xce\x01 \x01(\x0b\x32&.quiesce.internal.v1.ChangeRoleRequestH\x00\x12@\n\x10\x63ompare_replicas\x18  \x01(\x0b\x32$.quiesce.internal.v1.CompareReplicasH\x00\x42\t\n\x07\x63ommand\"\xc0\x01\n\nMembership\x12\x33\n\x05nodes\x18\x01 \x03(\x0b\x32$.quiesce.internal.v1.Membership.Node\x12\x0f\n\x07removed\x18\x02 \x03(\x04\x12\x31\n\x0creplacements\x18\x46 \x03(\x0b\x32\x1b.quiesce.v1.NodeReplacement\x1a\x39\n\x04Node\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0f\n\x07learner\x18\x03 \x01(\x08\"\xa8\x01\n\x10MembershipChange\x12\x33\n\x03\x61\x64\x64\x18\x01 \x01(\x0b\x32$.quiesce.internal.v1.Membership.NodeH\x00\x12\x11\n\x07promote\x18\x02 \x01(\x04H\x00\x12\x10\n\x06remove\x18\x03 \x01(\x04H\x00\x12\x30\n\x0breplacement\x18\x46 \x01(\x0b\x32\x1b.quiesce.v1.NodeReplacementB\x08\n\x06\x63hange\"Q\n\x07\x41\x63\x63ount\x12\x1e\n\x04user\x18\x01 \x01(\x0b\x32\x10.quiesce.v1.User\x12\x15\n\rpassword_hash\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\x04\"J\n\tUserTable\x12.\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x1c.quiesce.internal.v1.Account\x12\r\n\x05nonce\x18\x02 \x01(\x0c\"\x80\x01\n\rChangeAccount\x12-\n\x07\x61\x63\x63ount\x18\x01 \x01(\x0b\x32\x1c.quiesce.internal.v1.Account\x12\x0e\n\x06\x64\x65lete\x18\x02 \x01(\x08\x12\x18\n\x10\x65xpected_version\x18\x03 \x01(\x04\x12\x16\n\x0eis_first_admin\x18\x04 \x01(\x08\"\xa4\x02\n\nAuditState\x12;\n\x06\x63hains\x18\x01 \x03(\x0b\x32+.quiesce.internal.v1.AuditState.ChainsEntry\x12\x10\n\x08requests\x18\x02 \x03(\x0c\x12G\n\x0cshare_counts\x18\x98\x02 \x03(\x0b\x32\x30.quiesce.internal.v1.AuditState.ShareCountsEntry\x1aJ\n\x0b\x43hainsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12*\n\x05value\x18\x02 \x01(\x0b\x32\x1b.quiesce.v1.AuditChainState:\x02\x38\x01\x1a\x32\n\x10ShareCountsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"\x0e\n\x0c\x41\x64vanceClock\"\x11\n\x0f\x43ompareReplicas\"4\n\x0cSetChangeLog\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x13\n\x0blimit_bytes\x18\x02 \x01(\x04\"O\n\x0bTrimChanges\x12+\n\x07through\x18\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x13\n\x0blimit_bytes\x18\x02 \x01(\x04\"\xe6\x01\n\nBuildIndex\x12\x13\n\x0b\x64\x61tabase_id\x18\x01 \x01(\r\x12\x10\n\x08index_id\x18\x02 \x01(\r\x12\x0c\n\x04keys\x18\x05 \x03(\x0c\x12\x0e\n\x06values\x18\x06 \x03(\x0c\x12\x14\n\x0crecords_read\x18\x07 \x01(\x04\x12\x15\n\rentries_added\x18\x08 \x01(\x04\x12\x12\n\x08\x63omplete\x18\t \x01(\x08H\x00\x12/\n\x07\x66\x61ilure\x18\n \x01(\x0b\x32\x1c.quiesce.internal.v1.FailureH\x00\x42\x05\n\x03\x65ndJ\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05R\x07recordsR\x05\x62ytes\"B\n\x0f\x46ormerDatabases\x12/\n\tdatabases\x18\x01 \x03(\x0b\x32\x1c.quiesce.internal.v1.UsedIds\"\xf5\x01\n\rDivergedNodes\x12\x41\n\x08named_at\x18\x01 \x03(\x0b\x32/.quiesce.internal.v1.DivergedNodes.NamedAtEntry\x12\x41\n\x08\x66ound_at\x18\x02 \x03(\x0b\x32/.quiesce.internal.v1.DivergedNodes.FoundAtEntry\x1a.\n\x0cNamedAtEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a.\n\x0c\x46oundAtEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\xe1\x03\n\x07Outcome\x12/\n\x07\x66\x61ilure\x18\x01 \x01(\x0b\x32\x1c.quiesce.internal.v1.FailureH\x00\x12*\n\x05write\x18\x02 \x01(\x0b\x32\x19.quiesce.v1.WriteResponseH\x00\x12\x37\n\x0copen_session\x18\x03 \x01(\x0b\x32\x1f.quiesce.v1.OpenSessionResponseH\x00\x12(\n\x08\x64\x61tabase\x18\x04 \x01(\x0b\x32\x14.quiesce.v1.DatabaseH\x00\x12)\n\x05lease\x18\x05 \x01(\x0b\x32\x18.quiesce.v1.ReplicaLeaseH\x00\x12\x36\n\x0clog_position\x18\x06 \x01(\x0b\x32\x1e.quiesce.v1.CheckpointPositionH\x00\x12)\n\x04\x64one\x18\x07 \x01(\x0b\x32\x19.quiesce.internal.v1.DoneH\x00\x12\x35\n\nmembership\x18\x08 \x01(\x0b\x32\x1f.quiesce.internal.v1.MembershipH\x00\x12.\n\x0breplication\x18\n \x01(\x0b\x32\x17.quiesce.v1.ReplicationH\x00\x12\x16\n\x0erequest_digest\x18\t \x01(\x0c\x42\t\n\x07outcome\"\x06\n\x04\x44one\"\x82\x01\n\x07\x46\x61ilure\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x38\n\x06\x66ields\x18\x02 \x03(\x0b\x32(.quiesce.internal.v1.Failure.FieldsEntry\x1a-\n\x0b\x46ieldsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42N\n\x13quiesce.internal.v1B\tPeerProtoP\x01Z*example.com/quiesce/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -54,84 +55,84 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_DIVERGEDNODES_FOUNDATENTRY']._serialized_options = b'8\001'
   _globals['_FAILURE_FIELDSENTRY']._loaded_options = None
   _globals['_FAILURE_FIELDSENTRY']._serialized_options = b'8\001'
-  _globals['_PEERHELLO']._serialized_start=366
-  _globals['_PEERHELLO']._serialized_end=715
-  _globals['_PEERHELLO_METHOD']._serialized_start=534
-  _globals['_PEERHELLO_METHOD']._serialized_end=715
-  _globals['_PEERKEEPALIVE']._serialized_start=717
-  _globals['_PEERKEEPALIVE']._serialized_end=756
-  _globals['_RAFTBATCH']._serialized_start=759
-  _globals['_RAFTBATCH']._serialized_end=1107
-  _globals['_REPLICAREPORT']._serialized_start=1110
-  _globals['_REPLICAREPORT']._serialized_end=1471
-  _globals['_REPLICAREPORT_DIGESTSENTRY']._serialized_start=1311
-  _globals['_REPLICAREPORT_DIGESTSENTRY']._serialized_end=1357
-  _globals['_REPLICAREPORT_HEALTH']._serialized_start=1359
-  _globals['_REPLICAREPORT_HEALTH']._serialized_end=1471
-  _globals['_STATEOFFER']._serialized_start=1474
-  _globals['_STATEOFFER']._serialized_end=1657
-  _globals['_RECEIVEDSTATE']._serialized_start=1659
-  _globals['_RECEIVEDSTATE']._serialized_end=1746
-  _globals['_STATECHUNK']._serialized_start=1749
-  _globals['_STATECHUNK']._serialized_end=1991
-  _globals['_STATECHUNK_HEADER']._serialized_start=1907
-  _globals['_STATECHUNK_HEADER']._serialized_end=1976
-  _globals['_STATEINSTALLED']._serialized_start=1993
-  _globals['_STATEINSTALLED']._serialized_end=2031
-  _globals['_MEETREQUEST']._serialized_start=2033
-  _globals['_MEETREQUEST']._serialized_end=2074
-  _globals['_MEETRESPONSE']._serialized_start=2076
-  _globals['_MEETRESPONSE']._serialized_end=2131
-  _globals['_GETACKNOWLEDGEDREQUEST']._serialized_start=2133
-  _globals['_GETACKNOWLEDGEDREQUEST']._serialized_end=2157
-  _globals['_GETACKNOWLEDGEDRESPONSE']._serialized_start=2159
-  _globals['_GETACKNOWLEDGEDRESPONSE']._serialized_end=2213
-  _globals['_LOGENTRY']._serialized_start=2215
-  _globals['_LOGENTRY']._serialized_end=2273
-  _globals['_COMMAND']._serialized_start=2276
-  _globals['_COMMAND']._serialized_end=4428
-  _globals['_MEMBERSHIP']._serialized_start=4431
-  _globals['_MEMBERSHIP']._serialized_end=4623
-  _globals['_MEMBERSHIP_NODE']._serialized_start=4566
-  _globals['_MEMBERSHIP_NODE']._serialized_end=4623
-  _globals['_MEMBERSHIPCHANGE']._serialized_start=4626
-  _globals['_MEMBERSHIPCHANGE']._serialized_end=4794
-  _globals['_ACCOUNT']._serialized_start=4796
-  _globals['_ACCOUNT']._serialized_end=4877
-  _globals['_USERTABLE']._serialized_start=4879
-  _globals['_USERTABLE']._serialized_end=4953
-  _globals['_CHANGEACCOUNT']._serialized_start=4956
-  _globals['_CHANGEACCOUNT']._serialized_end=5084
-  _globals['_AUDITSTATE']._serialized_start=5087
-  _globals['_AUDITSTATE']._serialized_end=5379
-  _globals['_AUDITSTATE_CHAINSENTRY']._serialized_start=5253
-  _globals['_AUDITSTATE_CHAINSENTRY']._serialized_end=5327
-  _globals['_AUDITSTATE_SHARECOUNTSENTRY']._serialized_start=5329
-  _globals['_AUDITSTATE_SHARECOUNTSENTRY']._serialized_end=5379
-  _globals['_ADVANCECLOCK']._serialized_start=5381
-  _globals['_ADVANCECLOCK']._serialized_end=5395
-  _globals['_COMPAREREPLICAS']._serialized_start=5397
-  _globals['_COMPAREREPLICAS']._serialized_end=5414
-  _globals['_SETCHANGELOG']._serialized_start=5416
-  _globals['_SETCHANGELOG']._serialized_end=5468
-  _globals['_TRIMCHANGES']._serialized_start=5470
-  _globals['_TRIMCHANGES']._serialized_end=5549
-  _globals['_BUILDINDEX']._serialized_start=5552
-  _globals['_BUILDINDEX']._serialized_end=5782
-  _globals['_FORMERDATABASES']._serialized_start=5784
-  _globals['_FORMERDATABASES']._serialized_end=5850
-  _globals['_DIVERGEDNODES']._serialized_start=5853
-  _globals['_DIVERGEDNODES']._serialized_end=6098
-  _globals['_DIVERGEDNODES_NAMEDATENTRY']._serialized_start=6004
-  _globals['_DIVERGEDNODES_NAMEDATENTRY']._serialized_end=6050
-  _globals['_DIVERGEDNODES_FOUNDATENTRY']._serialized_start=6052
-  _globals['_DIVERGEDNODES_FOUNDATENTRY']._serialized_end=6098
-  _globals['_OUTCOME']._serialized_start=6101
-  _globals['_OUTCOME']._serialized_end=6582
-  _globals['_DONE']._serialized_start=6584
-  _globals['_DONE']._serialized_end=6590
-  _globals['_FAILURE']._serialized_start=6593
-  _globals['_FAILURE']._serialized_end=6723
-  _globals['_FAILURE_FIELDSENTRY']._serialized_start=6678
-  _globals['_FAILURE_FIELDSENTRY']._serialized_end=6723
+  _globals['_PEERHELLO']._serialized_start=404
+  _globals['_PEERHELLO']._serialized_end=753
+  _globals['_PEERHELLO_METHOD']._serialized_start=572
+  _globals['_PEERHELLO_METHOD']._serialized_end=753
+  _globals['_PEERKEEPALIVE']._serialized_start=755
+  _globals['_PEERKEEPALIVE']._serialized_end=794
+  _globals['_RAFTBATCH']._serialized_start=797
+  _globals['_RAFTBATCH']._serialized_end=1145
+  _globals['_REPLICAREPORT']._serialized_start=1148
+  _globals['_REPLICAREPORT']._serialized_end=1563
+  _globals['_REPLICAREPORT_DIGESTSENTRY']._serialized_start=1403
+  _globals['_REPLICAREPORT_DIGESTSENTRY']._serialized_end=1449
+  _globals['_REPLICAREPORT_HEALTH']._serialized_start=1451
+  _globals['_REPLICAREPORT_HEALTH']._serialized_end=1563
+  _globals['_STATEOFFER']._serialized_start=1566
+  _globals['_STATEOFFER']._serialized_end=1749
+  _globals['_RECEIVEDSTATE']._serialized_start=1751
+  _globals['_RECEIVEDSTATE']._serialized_end=1838
+  _globals['_STATECHUNK']._serialized_start=1841
+  _globals['_STATECHUNK']._serialized_end=2083
+  _globals['_STATECHUNK_HEADER']._serialized_start=1999
+  _globals['_STATECHUNK_HEADER']._serialized_end=2068
+  _globals['_STATEINSTALLED']._serialized_start=2085
+  _globals['_STATEINSTALLED']._serialized_end=2123
+  _globals['_MEETREQUEST']._serialized_start=2125
+  _globals['_MEETREQUEST']._serialized_end=2166
+  _globals['_MEETRESPONSE']._serialized_start=2168
+  _globals['_MEETRESPONSE']._serialized_end=2223
+  _globals['_GETACKNOWLEDGEDREQUEST']._serialized_start=2225
+  _globals['_GETACKNOWLEDGEDREQUEST']._serialized_end=2249
+  _globals['_GETACKNOWLEDGEDRESPONSE']._serialized_start=2251
+  _globals['_GETACKNOWLEDGEDRESPONSE']._serialized_end=2305
+  _globals['_LOGENTRY']._serialized_start=2307
+  _globals['_LOGENTRY']._serialized_end=2365
+  _globals['_COMMAND']._serialized_start=2368
+  _globals['_COMMAND']._serialized_end=4520
+  _globals['_MEMBERSHIP']._serialized_start=4523
+  _globals['_MEMBERSHIP']._serialized_end=4715
+  _globals['_MEMBERSHIP_NODE']._serialized_start=4658
+  _globals['_MEMBERSHIP_NODE']._serialized_end=4715
+  _globals['_MEMBERSHIPCHANGE']._serialized_start=4718
+  _globals['_MEMBERSHIPCHANGE']._serialized_end=4886
+  _globals['_ACCOUNT']._serialized_start=4888
+  _globals['_ACCOUNT']._serialized_end=4969
+  _globals['_USERTABLE']._serialized_start=4971
+  _globals['_USERTABLE']._serialized_end=5045
+  _globals['_CHANGEACCOUNT']._serialized_start=5048
+  _globals['_CHANGEACCOUNT']._serialized_end=5176
+  _globals['_AUDITSTATE']._serialized_start=5179
+  _globals['_AUDITSTATE']._serialized_end=5471
+  _globals['_AUDITSTATE_CHAINSENTRY']._serialized_start=5345
+  _globals['_AUDITSTATE_CHAINSENTRY']._serialized_end=5419
+  _globals['_AUDITSTATE_SHARECOUNTSENTRY']._serialized_start=5421
+  _globals['_AUDITSTATE_SHARECOUNTSENTRY']._serialized_end=5471
+  _globals['_ADVANCECLOCK']._serialized_start=5473
+  _globals['_ADVANCECLOCK']._serialized_end=5487
+  _globals['_COMPAREREPLICAS']._serialized_start=5489
+  _globals['_COMPAREREPLICAS']._serialized_end=5506
+  _globals['_SETCHANGELOG']._serialized_start=5508
+  _globals['_SETCHANGELOG']._serialized_end=5560
+  _globals['_TRIMCHANGES']._serialized_start=5562
+  _globals['_TRIMCHANGES']._serialized_end=5641
+  _globals['_BUILDINDEX']._serialized_start=5644
+  _globals['_BUILDINDEX']._serialized_end=5874
+  _globals['_FORMERDATABASES']._serialized_start=5876
+  _globals['_FORMERDATABASES']._serialized_end=5942
+  _globals['_DIVERGEDNODES']._serialized_start=5945
+  _globals['_DIVERGEDNODES']._serialized_end=6190
+  _globals['_DIVERGEDNODES_NAMEDATENTRY']._serialized_start=6096
+  _globals['_DIVERGEDNODES_NAMEDATENTRY']._serialized_end=6142
+  _globals['_DIVERGEDNODES_FOUNDATENTRY']._serialized_start=6144
+  _globals['_DIVERGEDNODES_FOUNDATENTRY']._serialized_end=6190
+  _globals['_OUTCOME']._serialized_start=6193
+  _globals['_OUTCOME']._serialized_end=6674
+  _globals['_DONE']._serialized_start=6676
+  _globals['_DONE']._serialized_end=6682
+  _globals['_FAILURE']._serialized_start=6685
+  _globals['_FAILURE']._serialized_end=6815
+  _globals['_FAILURE_FIELDSENTRY']._serialized_start=6770
+  _globals['_FAILURE_FIELDSENTRY']._serialized_end=6815
 # @@protoc_insertion_point(module_scope)

@@ -12,6 +12,7 @@ from quiesce.internal.v1 import audit_log_pb2 as _audit_log_pb2
 from quiesce.internal.v1 import change_log_pb2 as _change_log_pb2
 from quiesce.internal.v1 import checkpoints_pb2 as _checkpoints_pb2
 from quiesce.internal.v1 import database_recovery_pb2 as _database_recovery_pb2
+from quiesce.internal.v1 import provenance_pb2 as _provenance_pb2
 from quiesce.v1 import audit_pb2 as _audit_pb2
 from quiesce.v1 import changes_pb2 as _changes_pb2
 from quiesce.v1 import databases_pb2 as _databases_pb2
@@ -290,6 +291,7 @@ class ReplicaReport(_message.Message):
     MIN_INDEX_FIELD_NUMBER: _builtins.int
     REPAIR_SOURCES_FIELD_NUMBER: _builtins.int
     VOTERS_FIELD_NUMBER: _builtins.int
+    PROVENANCE_FIELD_NUMBER: _builtins.int
     health: Global___ReplicaReport.Health.ValueType
     min_index: _builtins.int
     """The node requests a comparison at this log index or later. During a repair, this is also the minimum index of the
@@ -307,6 +309,10 @@ class ReplicaReport(_message.Message):
     def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The voters in the sender's membership. Empty during a repair."""
 
+    @_builtins.property
+    def provenance(self) -> _provenance_pb2.Provenance:
+        """Describes the same store as `digests`. Empty during a repair."""
+
     def __init__(
         self,
         *,
@@ -315,10 +321,11 @@ class ReplicaReport(_message.Message):
         min_index: _builtins.int = ...,
         repair_sources: _abc.Iterable[_builtins.int] | None = ...,
         voters: _abc.Iterable[_builtins.int] | None = ...,
+        provenance: _provenance_pb2.Provenance | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["provenance", b"provenance"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digests", b"digests", "health", b"health", "min_index", b"min_index", "repair_sources", b"repair_sources", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digests", b"digests", "health", b"health", "min_index", b"min_index", "provenance", b"provenance", "repair_sources", b"repair_sources", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

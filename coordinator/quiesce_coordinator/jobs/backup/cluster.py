@@ -342,6 +342,7 @@ class ReplicaVerification:
             checksum=progress.checksum,
             definitions_digest=progress.definitions_digest,
             was_diverged=progress.diverged,
+            provenance=progress.provenance,
         )
 
     async def _request_content_id(self, node_id: int) -> ReplicaContentId:

@@ -6,15 +6,16 @@ checksums and content ids that the nodes have at one log position.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from quiesce import reasons
 from quiesce.errors import ClusterDegraded, QuiesceError
+from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.text import format_node_ids
 from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, DRAIN_AUTO, DRAIN_NEVER, Drain
 from quiesce.v1.node_pb2 import ReplicaLease
+from quiesce_core.server.majority import can_overrule, list_tied_stores
 
 # Lag is compared in steps of this many log entries. Smaller differences are noise, and must not cause the same replica
 # to be chosen every time.
@@ -334,6 +335,7 @@ class ReplicaContentId:
     definitions_digest: str = ""
     # An earlier backup found that the node had diverged, so it read all its records this time.
     was_diverged: bool = False
+    provenance: Provenance = field(default_factory=Provenance)
 
 
 @dataclass(frozen=True, slots=True)
@@ -358,14 +360,16 @@ def compare_replicas(snapshot: ReplicaContentId, others: Sequence[ReplicaContent
 
     `snapshot` holds the digests from the node that uploaded it. The nodes that responded vote in three rounds: on their
     record checksums, on the schema, and on the content id (the hash of the snapshot's data). A node has no vote if it
-    is known to be faulty, or was outvoted in an earlier round. The snapshot needs a majority in every round.
+    is known to be faulty, or was outvoted in an earlier round. The snapshot needs a majority in every round. A store
+    and its copies have one vote against a node that has not agreed with them since they were copied.
 
     For example, if the snapshot has digest A, and the other nodes report:
 
     * A and B: it is accepted, and the node with B has diverged.
     * B and B: it is refused, and its own node has diverged.
     * only B: it is refused, because a tie does not show which node is right.
-    * nothing: it is accepted without verification.
+    * A from a copy of its own store, and B: it is refused, because that is a tie too.
+    * nothing: it is accepted without verification, unless its node is known to be in a tie.
     """
     node_id = snapshot.node_id
     results = [snapshot, *others]
@@ -373,18 +377,19 @@ def compare_replicas(snapshot: ReplicaContentId, others: Sequence[ReplicaContent
     checksums = {result.node_id: result.checksum for result in results if result.checksum}
     schemas = {result.node_id: result.definitions_digest for result in results if result.definitions_digest}
     content_ids = {result.node_id: result.content_id for result in results if result.content_id}
+    stores = {result.node_id: result.provenance for result in results}
 
     # How each outvoted node differs from the majority.
     outvoted: dict[int, str] = {}
     # For the error message: the votes of each round that the snapshot lost.
     lost_rounds = []
     for kind, digests in (("checksum", checksums), ("schema", schemas)):
-        majority_digest = _find_majority_digest(digests, excluded_nodes=faulty | outvoted.keys())
+        majority_digest = _find_majority_digest(digests, stores, excluded_nodes=faulty | outvoted.keys())
         outvoted = _describe_differences(kind, digests, majority_digest) | outvoted
         if node_id in digests and digests[node_id] != majority_digest:
             lost_rounds.append(_format_digests_by_node(digests, majority_digest))
 
-    majority_id = _find_majority_digest(content_ids, excluded_nodes=faulty | outvoted.keys())
+    majority_id = _find_majority_digest(content_ids, stores, excluded_nodes=faulty | outvoted.keys())
     outvoted |= _describe_differences("content id", content_ids, majority_id)
     if snapshot.content_id != majority_id:
         lost_rounds.append(_format_digests_by_node(content_ids, majority_id))
@@ -413,10 +418,22 @@ def _list_diverged_nodes(
     return tuple(sorted({*outvoted, *damaged, *still_diverged, *mismatched}))
 
 
-def _find_majority_digest(digests: Mapping[int, str], excluded_nodes: Set[int]) -> str | None:
-    """Return the digest that more than half of the nodes have, or None. `excluded_nodes` are not counted."""
-    votes = Counter(digest for node, digest in digests.items() if node not in excluded_nodes)
-    return next((digest for digest, count in votes.items() if 2 * count > votes.total()), None)
+def _find_majority_digest(
+    digests: Mapping[int, str], stores: Mapping[int, Provenance], excluded_nodes: Set[int]
+) -> str | None:
+    """Return the digest that a majority of independent witnesses has, or None. `excluded_nodes` are not counted."""
+    votes = {node: digest for node, digest in digests.items() if node not in excluded_nodes}
+    voting_store_ids = {stores[node].store_id for node in votes}
+    for digest in set(votes.values()):
+        supporters = [stores[node] for node in votes if votes[node] == digest]
+        opponents = [stores[node] for node in votes if votes[node] != digest]
+        # A node that is known to disagree keeps its vote, even if it does not respond.
+        absent_opponents = {
+            store.store_id: store for store in list_tied_stores(supporters) if store.store_id not in voting_store_ids
+        }
+        if can_overrule(supporters, [*opponents, *absent_opponents.values()], len(votes) + len(absent_opponents)):
+            return digest
+    return None
 
 
 def _describe_differences(kind: str, digests: Mapping[int, str], majority_digest: str | None) -> dict[int, str]:
@@ -441,7 +458,7 @@ def _format_digests_by_node(digests: dict[int, str], majority_digest: str | None
     for node, digest in sorted(digests.items()):
         nodes_by_digest.setdefault(digest, []).append(node)
     text = ", ".join(f"{format_node_ids(nodes)} {_shorten_digest(digest)}" for digest, nodes in nodes_by_digest.items())
-    return text if majority_digest is not None else f"{text}; there is no majority"
+    return text if majority_digest is not None else f"{text}; there is no majority of independent replicas"
 
 
 def _shorten_digest(content_id: str) -> str:

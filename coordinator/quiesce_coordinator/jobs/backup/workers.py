@@ -83,6 +83,7 @@ async def upload_pages(
         manifest.content_id,
         checksum=manifest.records_checksum,
         definitions_digest=progress.definitions_digest,
+        provenance=progress.provenance,
     )
 
 

@@ -16,7 +16,14 @@ from quiesce.addresses import parse_node_address
 from quiesce.client import Client
 from quiesce.client.admin import to_status_protos
 from quiesce.errors import InvalidConfiguration, InvalidRequest, QuiesceError, is_error
-from quiesce.text import escape_to_single_line, format_amount, format_exact_duration, format_rfc3339, format_size
+from quiesce.text import (
+    escape_to_single_line,
+    format_amount,
+    format_exact_duration,
+    format_node_ids,
+    format_rfc3339,
+    format_size,
+)
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease, StateTransferStatus
 from quiesce_cli.node_report import NodeReport, build_node_reports
 from quiesce_cli.terminal.clients import connect_cluster
@@ -106,18 +113,22 @@ def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) ->
             state = "holds a checkpoint for" if lease.keep_serving else "is drained for"
             yield f"Node {lease.node_id} {state} {lease.owner}: {lease.reason}"
 
+    has_tie = any(status.repair.tied_nodes for status in reachable_statuses)
     for member, status in statuses:
         if isinstance(status, QuiesceError) and is_error(status, reasons.node_repairing):
             yield status.message()
         elif isinstance(status, QuiesceError) and is_error(status, reasons.awaiting_replacement):
-            command = f"quiesce nodes replace {member.node_id}"
-            yield f"Node {member.node_id} stopped with {status.fields['cause']}. Replace it: {command}"
+            remedy = "Resolve the tie first" if has_tie else f"Replace it: quiesce nodes replace {member.node_id}"
+            yield f"Node {member.node_id} stopped with {status.fields['cause']}. {remedy}"
         elif isinstance(status, QuiesceError):
             yield f"Node {member.node_id} at {member.address} is unreachable: {status}"
         elif status.scrub.damage:
             yield f"Node {member.node_id} is damaged. See docs/runbooks/node-damaged.md"
         elif member.node_id in status.diverged_nodes:
             yield f"Node {member.node_id} has diverged. See docs/runbooks/node-damaged.md"
+        elif status.repair.tied_nodes:
+            others = format_node_ids(status.repair.tied_nodes)
+            yield f"Node {member.node_id} is tied with {others}: their data differs. See docs/runbooks/node-damaged.md"
         elif status.disk.full:
             free = format_size(status.disk.free_bytes)
             reserved = format_size(status.disk.reserve_bytes)
@@ -233,6 +244,37 @@ def release_space(output: Output, node_id: int, cluster: str) -> None:
     else:
         text = f"No views or checkpoints are holding space on node {node_id}."
     output.print_result(response, text)
+
+
+@nodes_group.command("resolve-tie", cls=MutatingCommand)
+@_node_id_argument
+@add_yes_option
+@cluster_option
+@pass_output
+def resolve_tie(output: Output, node_id: int, cluster: str) -> None:
+    """Name the node whose data is correct, if replicas differ and there is no majority.
+
+    $ quiesce nodes resolve-tie 2
+
+    The nodes that differ from NODE_ID replace their data with a copy of its data. They keep their old stores for 24
+    hours. The command needs no quorum, and does not affect later ties. To find out which node is correct, see
+    docs/runbooks/node-damaged.md.
+    """
+    client = connect_cluster(cluster)
+    output.confirm_change(lambda: _describe_tie_resolution(client, node_id))
+    overruled_nodes = client.admin.resolve_tie(node_id)
+    output.print_result(
+        {"node_id": node_id, "overruled_nodes": overruled_nodes},
+        f"The data on {format_node_ids(overruled_nodes)} will be replaced with the data of node {node_id}. "
+        "To follow the repair: quiesce status",
+    )
+
+
+def _describe_tie_resolution(client: Client, node_id: int) -> str:
+    """Return the confirmation prompt for naming the correct node. Raises UnknownNode."""
+    tied_nodes = client.admin.status(node_id).repair.tied_nodes
+    others = format_node_ids(tied_nodes) if tied_nodes else "any node that is tied with it"
+    return f"This declares that the data on node {node_id} is correct, and overwrites the data on {others}."
 
 
 @nodes_group.command(name="transfer-leader", cls=MutatingCommand)
