@@ -17,10 +17,9 @@ def record_comparisons(replicas: ReplicaReports, node_id: int, members: Set[int]
     """Record the agreements and ties that the reports show, and drop the records that no longer matter."""
     if provenance.store_id != replicas.find_store_id(node_id):
         return
-    other_members = members - {node_id}
     for source, origin in list(provenance.origins.items()):
         _record_agreements(replicas, node_id, origin)
-        if all(_has_agreed(replicas, member, origin) for member in other_members):
+        if _have_all_agreed(replicas, members | {node_id}, origin.index):
             del provenance.origins[source]
 
     for other_id, tie in list(provenance.ties.items()):
@@ -60,8 +59,10 @@ def _record_agreements(replicas: ReplicaReports, node_id: int, origin: Provenanc
             origin.agreed_stores[other_id] = report.provenance.store_id
 
 
-def _has_agreed(replicas: ReplicaReports, member: int, origin: Provenance.Origin) -> bool:
-    return member in origin.agreed_stores and origin.agreed_stores[member] == replicas.find_store_id(member)
+def _have_all_agreed(replicas: ReplicaReports, members: Set[int], min_index: int) -> bool:
+    """Return whether all members agreed at one comparison. Every later store descends from that common state."""
+    digests = [set(replicas.reports.get(member, ReplicaReport()).digests.items()) for member in members]
+    return any(index >= min_index for index, _ in set.intersection(*digests))
 
 
 def _is_tie_over(replicas: ReplicaReports, node_id: int, other_id: int, tie: Provenance.Tie) -> bool:

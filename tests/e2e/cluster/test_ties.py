@@ -67,6 +67,7 @@ def write_past_log_retention(cluster: Cluster, client: Client, absent_node: int)
         return all(client.admin.status(node).first_log_index > last_index + 5 for node in running_nodes)
 
     until(write_and_check, _TIMEOUT_S, "the logs are compacted")
+    client.drop_database("filler")
 
 
 def wait_for_tie(cluster: Cluster, client: Client, node: int, tied_nodes: list[int]) -> None:
@@ -139,6 +140,7 @@ def test_lost_node_is_replaced_only_after_the_tie_is_resolved(cluster: Cluster, 
     assert client.admin.replace_node(3).replacements
 
 
+@pytest.mark.long
 def test_returning_voter_gets_no_store_during_a_tie(cluster: Cluster, client: Client) -> None:
     expected = contents(client)
     write_past_log_retention(cluster, client, absent_node=3)
@@ -188,6 +190,7 @@ def test_copy_of_a_wrong_leader_outvotes_nobody(cluster: Cluster, client: Client
     assert restored_contents(cluster, job["snapshot_id"]) == expected
 
 
+@pytest.mark.long
 def test_copy_is_a_witness_once_the_third_replica_has_agreed(cluster: Cluster, client: Client) -> None:
     expected = contents(client)
     write_past_log_retention(cluster, client, absent_node=3)

@@ -62,6 +62,13 @@ MUTANTS = (
         changes={"self._list_voters(ReplicaReport.HEALTH_VERIFIED)": "self._list_voters(*_HEALTHY)"},
     ),
     Mutant(
+        "copy-is-a-witness",
+        breaks="a wrong store and its copy overwrite the only correct replica",
+        kill="pytest tests/unit/nodes/test_witnesses.py -k descendants",
+        where="quiesce_core.server.majority:count_witnesses",
+        changes={"if not group & origins": "if True"},
+    ),
+    Mutant(
         "repairing-node-campaigns",
         breaks="a node without a store becomes the leader",
         kill=_SIMULATION,
@@ -379,8 +386,8 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "a-tie-is-published",
         breaks="a snapshot is published although no majority of the replicas confirms it",
         kill="pytest tests/unit/coordinator/backup/test_verification.py -k refused_without_majority",
-        where="quiesce_coordinator.jobs.backup.replicas:_find_majority_digest",
-        changes={"2 * count > votes.total()": "2 * count >= votes.total()"},
+        where="quiesce_core.server.majority:can_overrule",
+        changes={"> voter_count": ">= voter_count"},
     ),
     Mutant(
         "old-record-stays-in-the-checksum",

@@ -151,7 +151,7 @@ class Provenance(_message.Message):
     @_builtins.property
     def origins(self) -> _containers.MessageMap[_builtins.str, Global___Provenance.Origin]:
         """By the store id of the source. The key `unknown` means that the store may descend from any other store. An origin
-        is dropped once the stores of all members have agreed.
+        is dropped once all members have agreed at one comparison.
         """
 
     @_builtins.property

@@ -18,6 +18,7 @@ from dev.harness.archives import read_timeline
 from dev.harness.waiting import async_until
 from quiesce import delete, errors, reasons
 from quiesce.internal.v1.peer_pb2 import Command, Outcome
+from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce.v1.changes_pb2 import Change
@@ -408,6 +409,32 @@ async def test_tie_archives_nothing_until_the_third_node_returns(three_nodes: Lo
         await archive_all(three_nodes)
     assert three_nodes.read_archived() == []
     three_nodes.listeners[2].is_reachable = True
+    await archive_all(three_nodes)
+    assert three_nodes.read_archived() == three_nodes.changes
+
+
+def mark_as_copies(cluster: LoggingCluster, *nodes: int) -> None:
+    """Give the stores of these nodes a common origin, as a state transfer does."""
+    shared = Provenance(origins={"source": Provenance.Origin(index=cluster.index)})
+    for node in nodes:
+        cluster.log.replicas[node].state.provenance.update(lambda provenance: provenance.MergeFrom(shared))
+
+
+@pytest.mark.promise("P17", fault="a state transfer has copied a replica that has diverged")
+async def test_copy_of_a_wrong_replica_confirms_nothing(three_nodes: LoggingCluster) -> None:
+    await archive_all(three_nodes)
+    mark_as_copies(three_nodes, 1, 3)
+    right, wrong = (entries.write(entries.create("V", text=text)) for text in ("right", "wrong"))
+    three_nodes.log.append(right, diverged={1: [wrong], 3: [wrong]})
+    with raises_error(reasons.no_majority_agrees):
+        await archive_all(three_nodes)
+    assert three_nodes.read_archived() == []
+
+
+async def test_archive_continues_with_a_store_and_its_copy_if_nobody_contradicts(three_nodes: LoggingCluster) -> None:
+    mark_as_copies(three_nodes, 1, 3)
+    three_nodes.disconnect(2)
+    three_nodes.write(3)
     await archive_all(three_nodes)
     assert three_nodes.read_archived() == three_nodes.changes
 

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from quiesce import reasons
 from quiesce.errors import DamagedStore, Unavailable, is_error
 from quiesce.internal.v1.checkpoints_pb2 import ComputeContentIdRequest, ContentIdProgress
+from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.v1.backup_job_pb2 import BackupReport, CreateBackupRequest
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce_coordinator.jobs.backup.cluster import ReplicaVerification
@@ -73,6 +74,21 @@ def test_snapshot_is_refused_without_majority() -> None:
         assert outcome(judgement) == (False, (), ())
         assert judgement.refusal is not None
         assert "no majority" in judgement.refusal.message()
+
+
+def test_copy_of_a_store_breaks_no_tie() -> None:
+    source = Provenance(store_id="1/a", origins={"1/a": Provenance.Origin(index=5)})
+    copy = Provenance(store_id="3/a", origins=source.origins)
+    third = ReplicaContentId(2, B, provenance=Provenance(store_id="2/a"))
+    others = [third, ReplicaContentId(3, A, provenance=copy)]
+    assert outcome(compare(1, A, others, provenance=source)) == (False, (), ())
+    assert outcome(compare(1, A, others[1:], provenance=source)) == (True, (), (1, 3)), "nobody contradicts"
+
+    source.ties[2].store_id = "2/a"
+    assert outcome(compare(1, A, others[1:], provenance=source)) == (False, (), ()), "node 2 is known to differ"
+
+    copy.origins["1/a"].agreed_stores[2] = "2/a"
+    assert outcome(compare(1, A, others, provenance=source)) == (True, (2,), (1, 3))
 
 
 def test_unresponsive_replica_is_noted_and_does_not_block() -> None:
