@@ -92,7 +92,7 @@ def read_remedies(report: HealthReport, kind: ConditionKind) -> str:
 
 def assert_node_is_correct(client: Client, node: int, expected: object) -> None:
     client.admin.transfer_leadership(node)
-    assert not client.admin.status(node).repair.tied_nodes
+    assert not client.admin.status(node).proto.repair.tied_nodes
     assert all(contents(client) == expected for _ in range(6))
 
 

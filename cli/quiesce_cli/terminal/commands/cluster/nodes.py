@@ -272,7 +272,7 @@ def resolve_tie(output: Output, node_id: int, cluster: str) -> None:
 
 def _describe_tie_resolution(client: Client, node_id: int) -> str:
     """Return the confirmation prompt for naming the correct node. Raises UnknownNode."""
-    tied_nodes = client.admin.status(node_id).repair.tied_nodes
+    tied_nodes = client.admin.status(node_id).proto.repair.tied_nodes
     others = format_node_ids(tied_nodes) if tied_nodes else "any node that is tied with it"
     return f"This declares that the data on node {node_id} is correct, and overwrites the data on {others}."
 
