@@ -94,6 +94,10 @@ LIMITS = {
     "SystemState.checksums": 20,
     "ChecksumsEntry.value": 16,
     "RepairStatus.repairs": 13,
+    # One for each store that was copied while a member was down.
+    "Provenance.origins": 20,
+    "Provenance.ties": NODES,
+    "Origin.agreed_stores": NODES,
     "RepairStatus.tied_nodes": 7,
     "ResolveTieResponse.overruled_nodes": NODES,
     "MemberList.replacements": 500,

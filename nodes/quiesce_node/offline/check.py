@@ -40,7 +40,8 @@ from quiesce_node.raft.startup import RecoveredLog, align_log_with_store
 from quiesce_node.store import SnapshotReader, keys
 from quiesce_node.store.engine import CHANGES, INDEXES, META, PAGES, RECORDS, SCHEMA, Engine
 from quiesce_node.store.metadata import StoreState, load_state
-from quiesce_node.store.store import find_current_directory
+from quiesce_node.store.provenance import PROVENANCE_FILE, read_provenance
+from quiesce_node.store.store import StoreFileSystem, find_current_directory
 from quiesce_node.worker.walk import compute_store_content_id
 
 # Counters and pages must be read before the records that are compared with them, and records before index entries.
@@ -121,6 +122,12 @@ def _check_store(data: DataDirectory, result: DirectoryCheckResult, progress: Pr
         if other.is_dir() and other != directory:
             findings.add_note(f"{other}: left over from a crash; it will be removed at the next start")
     result.files = check_store_files(directory, findings)
+    try:
+        read_provenance(directory, StoreFileSystem())
+    except OSError as error:
+        findings.add_note(f"{directory / PROVENANCE_FILE}: {error.strerror}; the node will write it again")
+    except MalformedObject as error:
+        findings.add(directory / PROVENANCE_FILE, str(error))
     with findings.collect_errors(directory):
         check_wal(directory, findings, strict_wal=False)
     state = _check_store_content(directory, result, result.content, strict_wal=False, progress=progress)

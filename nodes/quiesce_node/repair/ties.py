@@ -19,6 +19,8 @@ def record_comparisons(replicas: ReplicaReports, node_id: int, members: Set[int]
         return
     for source, origin in list(provenance.origins.items()):
         _record_agreements(replicas, node_id, origin)
+        for former_member in set(origin.agreed_stores) - members:
+            del origin.agreed_stores[former_member]
         if _have_all_agreed(replicas, members | {node_id}, origin.index):
             del provenance.origins[source]
 

@@ -16,7 +16,7 @@ from google.protobuf import json_format
 
 from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce_core.server.majority import UNKNOWN_ORIGIN
-from quiesce_core.snapshot.containers import seal_json, unseal_json
+from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json
 from quiesce_node.store.store import Store, StoreFileSystem
 
 PROVENANCE_FILE = "PROVENANCE"
@@ -63,7 +63,6 @@ class ProvenanceFile:
 
     def _load(self) -> Provenance:
         directory = self._store.engine.directory
-        path = directory / PROVENANCE_FILE
         applied_index, _ = self._store.state.applied
         if not applied_index:
             # A new store shares nothing with others.
@@ -71,13 +70,22 @@ class ProvenanceFile:
             write_provenance(directory, provenance, self._files)
         else:
             try:
-                provenance = json_format.ParseDict(unseal_json(self._files.read_text(path).encode()), Provenance())
-            except (OSError, ValueError, json_format.ParseError) as error:
-                _log.warning("could not read the store's provenance", path=str(path), error=str(error))
+                provenance = read_provenance(directory, self._files)
+            except (OSError, MalformedObject) as error:
+                _log.warning("could not read the store's provenance", directory=str(directory), error=str(error))
                 provenance = Provenance(origins={UNKNOWN_ORIGIN: Provenance.Origin(index=applied_index)})
         # A store that replaces another one always gets a new directory name.
         provenance.store_id = f"{self._node_id}/{directory.name}"
         return provenance
+
+
+def read_provenance(directory: Path, files: StoreFileSystem) -> Provenance:
+    """Return the provenance of the store in a RocksDB directory. Raises OSError or MalformedObject."""
+    try:
+        document = unseal_json(files.read_text(directory / PROVENANCE_FILE).encode())
+        return json_format.ParseDict(document, Provenance())
+    except (UnicodeError, json_format.ParseError) as error:
+        raise MalformedObject(str(error)) from error
 
 
 def write_provenance(directory: Path, provenance: Provenance, files: StoreFileSystem) -> None:

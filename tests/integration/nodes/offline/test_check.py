@@ -24,8 +24,9 @@ from quiesce_node.offline.check import DirectoryCheckResult, check_data_director
 from quiesce_node.offline.check_files import NON_DATA_FILES, Findings, check_raft_log
 from quiesce_node.store import CheckpointReader, Store, StoreLoader, keys
 from quiesce_node.store.engine import META, PAGES, Batch, Engine
+from quiesce_node.store.provenance import PROVENANCE_FILE, read_provenance
 from quiesce_node.store.rocksdb_files import check_manifest
-from quiesce_node.store.store import find_current_directory
+from quiesce_node.store.store import StoreFileSystem, find_current_directory
 from quiesce_node.worker.walk import compute_store_content_id
 from tests.support.errors import raises_error
 from tests.support.nodes.damages import INCONSISTENCIES, alter_store, flip_bit, set_row
@@ -308,6 +309,8 @@ def test_bit_flips_in_node_metadata_files(killed: KilledNode, tmp_path: Path) ->
             find_current_directory(path.parent)
         elif path.name == "log_position":
             data.read_log_position()
+        elif path.name == PROVENANCE_FILE:
+            read_provenance(path.parent, StoreFileSystem())
         else:
             read_identity(node)
         return False
@@ -316,6 +319,7 @@ def test_bit_flips_in_node_metadata_files(killed: KilledNode, tmp_path: Path) ->
     assert {path.name.rstrip("0123456789") for path in small} == {
         "CURRENT",
         "MANIFEST-",
+        PROVENANCE_FILE,
         "identity.json",
         "log_position",
     }
