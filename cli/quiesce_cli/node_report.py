@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from quiesce import reasons
 from quiesce.errors import QuiesceError, is_error
-from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, Member, NodeStatus
+from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, SERVING_STATE_SERVING, Member, NodeStatus
 from quiesce_cli.json_forms import format_enum
 
 
@@ -28,6 +28,14 @@ class NodeReport:
 def build_node_reports(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) -> list[NodeReport]:
     """Return a report for each member. Lag is measured against the highest commit index that any node reported."""
     commit_index = max((status.commit_index for _, status in statuses if isinstance(status, NodeStatus)), default=0)
+    # Only the leader reports this. A node that gets no entries may not know yet that it is missing any.
+    lagging_ids = {
+        member.node_id
+        for _, status in statuses
+        if isinstance(status, NodeStatus)
+        for member in status.members
+        if member.lag_ms
+    }
 
     def build_report(member: Member, status: NodeStatus | QuiesceError) -> NodeReport:
         if isinstance(status, QuiesceError) and is_error(status, reasons.node_repairing):
@@ -36,6 +44,8 @@ def build_node_reports(statuses: Sequence[tuple[Member, NodeStatus | QuiesceErro
             return NodeReport(member.node_id, member.address, error=status.message())
         role = "learner" if member.learner else format_enum(status, "role")
         serving = format_enum(status, "serving")
+        if status.serving == SERVING_STATE_SERVING and member.node_id in lagging_ids:
+            serving = "lagging"
         if status.serving == SERVING_STATE_AWAITING_RESTORE:
             # Lag would be meaningless: the node has no log yet, and a restored cluster's log starts a billion entries
             # after its snapshot.

@@ -31,8 +31,12 @@ SCHEMA_CHANGE_WORK = WRITE_WORK
 UNAPPLIED_WORK = WRITE_WORK
 # Seconds that the leader delays a proposal from a user whose writes keep the state machine busy.
 APPLY_DELAY_S = 5
-# A node reports that it is not ready if committed entries are waiting and none was applied for this many seconds.
-APPLY_STALL_S = 10
+# A read is late if it waits this many seconds for its node to catch up with the leader.
+LATE_READ_S = 1
+# A node reports that it is not ready after all its reads have been late for this many seconds.
+NOT_READY_AFTER_S = 10
+# A node is ready again after none of its reads has been late for this many seconds.
+READY_AFTER_S = 3
 # Seconds that an open stream may continue while the cluster cannot revalidate the user's token.
 STREAM_GRACE_S = 600
 # Flow control window for file uploads: the bytes that a client may send before the coordinator acknowledges them.

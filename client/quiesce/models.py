@@ -742,6 +742,10 @@ class Member(Model[node_pb2.Member], message=node_pb2.Member):
         nobackup: ``bool``. If true, backups never use this node. Each node reports `nobackup` and `backup_priority`
             only for itself.
         internal_port: ``int``. The port for peer traffic, or 0 if unknown. Set only in responses.
+        lag: ``timedelta``. How long the member takes to store the leader's entries, if that is 10 s or more. Otherwise
+            0. Reported only by the leader.
+        not_ready: ``bool``. The member lags or is not ready, so clients should read from other nodes. Each node reports
+            this for itself, and the leader also for the others.
     """
 
     node_id: int
@@ -752,6 +756,8 @@ class Member(Model[node_pb2.Member], message=node_pb2.Member):
     learner: bool
     nobackup: bool
     internal_port: int
+    lag: timedelta
+    not_ready: bool
 
 
 class MemberList(Model[node_pb2.MemberList], message=node_pb2.MemberList):
@@ -828,7 +834,8 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
         cluster_id: ``str``. Empty while the node is waiting for a restore, or for the other initial members.
         address: ``str``.
         role: ``Literal['unspecified', 'follower', 'candidate', 'leader']``.
-        serving: ``Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore']``.
+        serving: ``Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore', 'not
+            ready']``.
         term: ``int``.
         leader_id: ``int``. 0 if no leader is known.
         commit_index: ``int``.
@@ -873,13 +880,14 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
             knows.
         replication: ``Replication | None``.
         repair: ``RepairStatus | None``.
+        readiness: ``Readiness | None``.
     """
 
     node_id: int
     cluster_id: str
     address: str
     role: Literal['unspecified', 'follower', 'candidate', 'leader']
-    serving: Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore']
+    serving: Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore', 'not ready']
     term: int
     leader_id: int
     commit_index: int
@@ -914,6 +922,7 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
     state_transfers: list[StateTransferStatus]
     replication: Replication | None
     repair: RepairStatus | None
+    readiness: Readiness | None
 
 
 class OpenStatement(Model[changes_pb2.OpenStatement], message=changes_pb2.OpenStatement):
@@ -1235,6 +1244,23 @@ class ReadableSnapshot(Model[snapshot_records_pb2.ReadableSnapshot], message=sna
     complete: bool
     requested_by: str
     label: str
+
+
+class Readiness(Model[node_pb2.Readiness], message=node_pb2.Readiness):
+    """Whether a node can answer a linearizable read in time. This is independent of drains.
+
+    Attributes:
+        problem: ``str``. Why the node is not ready, for display. Empty if it is ready.
+        read_delay: ``timedelta``. How long a linearizable read currently waits for the node to catch up with the
+            leader. It rises several seconds before the node stops being ready. After a read has timed out, avoid the
+            node until this delay is short again.
+        apply_rate: ``int``. The bytes of log entries that the node applied per second, averaged over 10 s. On the
+            leader, this is the rate at which clients write.
+    """
+
+    problem: str
+    read_delay: timedelta
+    apply_rate: int
 
 
 class RecordVersion(Model[history_pb2.RecordVersion], message=history_pb2.RecordVersion):
@@ -2021,12 +2047,13 @@ class StateChange(Model[node_pb2.StateChange], message=node_pb2.StateChange):
     """A change of the serving state, for display.
 
     Attributes:
-        state: ``Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore']``.
+        state: ``Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore', 'not
+            ready']``.
         at: ``datetime | None``. The time on the node's clock.
         reason: ``str``.
     """
 
-    state: Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore']
+    state: Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore', 'not ready']
     at: datetime | None
     reason: str
 

@@ -114,6 +114,7 @@ from quiesce_node.serving.control import ServingControl
 from quiesce_node.serving.gate import GateState, ServingGate
 from quiesce_node.serving.leadership import NodeLeadership
 from quiesce_node.serving.proposals import LogClock, Proposer
+from quiesce_node.serving.readiness import ReadinessMonitor
 from quiesce_node.state import ReplicatedState
 from quiesce_node.store.engine import FULL_WORKSPACE_BYTES, close_on_error
 from quiesce_node.store.store import StoreFileSystem
@@ -461,6 +462,7 @@ class RunningNode:
             state=self._state,
             proposals=self._proposals,
             leadership=self._leadership,
+            readiness=ReadinessMonitor(self._consensus, config.election_timeout / 1000),
             set_health=self._set_health,
         )
         self._create_disk_upkeep()
@@ -552,7 +554,6 @@ class RunningNode:
             compactor=self._compactor,
             consensus=self._consensus,
             leadership=self._leadership,
-            serving_control=self._serving_control,
             count_dropped_databases=lambda: self._state.store.state.dropped_databases,
             change_log_limit_bytes=change_log_limit_bytes,
         )
@@ -564,8 +565,8 @@ class RunningNode:
             refuses_writes=self._free_space.refuses_writes,
         )
 
-        # This cannot be a constructor argument, because the free space monitor depends on `ServingControl`, which
-        # depends on the proposer. It is set before the node accepts any call.
+        # This cannot be a constructor argument, because the free space monitor is created after the proposer.
+        # It is set before the node accepts any call.
         self._proposals.admit_command = self._free_space.admit_command
         # RocksDB holds the GIL while it writes, so a write to a frozen file system would hang the whole process.
         self._state.before_write = data.wait_while_frozen
@@ -649,8 +650,8 @@ class RunningNode:
         databases = DatabasesService(calls, reads, proposals, scheduler)
         databases_pb2_grpc.add_DatabasesServicer_to_server(databases, clients)
         database_recovery_pb2_grpc.add_DatabaseRecoveryServicer_to_server(databases, clients)
-        self._tokens = UserTokens(reads, self._state, self._config.first_admin_token_hash)
-        users = UsersService(calls, self._tokens, proposals, self._state)
+        tokens = UserTokens(reads, self._state, self._consensus.barrier_timer, self._config.first_admin_token_hash)
+        users = UsersService(calls, tokens, proposals, self._state)
         users_pb2_grpc.add_UsersServicer_to_server(users, clients)
         audit = AuditService(calls, reads, proposals)
         audit_pb2_grpc.add_AuditServicer_to_server(audit, clients)
@@ -668,8 +669,8 @@ class RunningNode:
         change_log_pb2_grpc.add_ChangeLogServicer_to_server(changes, clients)
 
         if server.authorizer is not None:
-            server.authorizer.authenticate_user = self._tokens.authenticate
-            server.authorizer.find_cached_user = self._tokens.find_cached_caller
+            server.authorizer.authenticate_user = tokens.authenticate
+            server.authorizer.find_cached_user = tokens.find_cached_caller
 
         # These calls use a separate pool, so that a client at its request limit can still discover the members.
         node_pb2_grpc.add_NodeServicer_to_server(self._node_service, server.grpc)
@@ -755,7 +756,6 @@ class RunningNode:
             self._address_reconciler.run(self._consensus, self._proposals),
             self._node_service.members.raise_level_when_supported(),
             self._index_builder.run(),
-            self._tokens.confirm_periodically(),
             self._forward_audit_entries(),
             self._create_first_admin(),
             self._become_voter(),

@@ -327,6 +327,7 @@ _STATE_TEXTS = {
     ServingState.SERVING_STATE_DRAINING: "being drained",
     ServingState.SERVING_STATE_DRAINED: "drained",
     ServingState.SERVING_STATE_CATCHING_UP: "catching up with the log",
+    ServingState.SERVING_STATE_NOT_READY: "not ready",
     ServingState.SERVING_STATE_AWAITING_RESTORE: "waiting for a restore",
 }
 _DRAINED: Collection[int] = (ServingState.SERVING_STATE_DRAINING, ServingState.SERVING_STATE_DRAINED)

@@ -26,6 +26,7 @@ from quiesce.client.routing import (
     DrainReported,
     MembersReported,
     NodeFailed,
+    NodeLeaderless,
     NodeNotLeading,
     NodeNotServing,
     NodeResponded,
@@ -60,6 +61,8 @@ from quiesce.v1.records_pb2 import READ_CONSISTENCY_LINEARIZABLE
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
 ATTEMPT_TIMEOUT_S = 2.0
+# The client avoids a node whose reads wait longer than this for it to catch up with the leader.
+MAX_READ_DELAY_S = 0.5
 # A call avoids a failed leader for this long, because the other nodes are probably electing a new one.
 ELECTION_WAIT_S = 5.0
 # Added to the error of a rejected retry, because the rejection does not prove that earlier attempts had no effect.
@@ -90,7 +93,8 @@ class CallDispatcher:
         self.connections = ConnectionPool(credentials)
         self.router = Router(seeds, self._random)
         self.tracker = PrimaryTracker(self.router, self.connections, self._move_to if follow_primary else None)
-        self.discovery = Discovery(self.router, self.connections, self.tracker)
+        max_read_delay_s = min(MAX_READ_DELAY_S, _compute_first_attempt_timeout_s(attempt_timeout_s, timeout_s) / 2)
+        self.discovery = Discovery(self.router, self.connections, self.tracker, max_read_delay_s)
         self._slots = {target: asyncio.Semaphore(CLIENT_REQUESTS) for target in RoutingTarget}
         # The node that will receive the currently queued batch of reads.
         self._batch_address: str | None = None
@@ -161,6 +165,8 @@ class CallDispatcher:
                     now_s = time.monotonic()
                     read_s = now_s - attempts.started_s if target is RoutingTarget.SERVING else 0.0
                     self.router.handle_event(NodeResponded(address, read_s), now_s)
+                    if read_s > self.discovery.max_read_delay_s:
+                        self.discovery.check_slow_node(address)
                     return response
         finally:
             slots.release()
@@ -366,6 +372,11 @@ MAX_BACKOFF_S = 1.0
 MIN_ATTEMPT_S = 0.05
 
 
+def _compute_first_attempt_timeout_s(attempt_timeout_s: float, call_timeout_s: float) -> float:
+    """Return the timeout of a call's first attempt, which leaves time for two more."""
+    return min(attempt_timeout_s, call_timeout_s / 3)
+
+
 def is_unanswered(error: QuiesceError) -> bool:
     """Whether the error only means that no response was received."""
     return isinstance(error, Unavailable | DeadlineExceeded | OutcomeUnknown)
@@ -391,7 +402,9 @@ def to_routing_event(address: str, error: QuiesceError) -> RoutingEvent:
     match error:
         case NotLeader():
             return NodeNotLeading(address, error.fields.get("leader_address", ""))
-        case NoLeader() | OutcomeUnknown():
+        case NoLeader():
+            return NodeLeaderless(address)
+        case OutcomeUnknown():
             return NodeNotLeading(address, "")
         case OutOfService():
             return NodeNotServing(address)
@@ -479,7 +492,7 @@ class RetryState:
             QuiesceError: no time is left.
         """
         remaining_s = self.check_remaining_s(now_s)
-        base_timeout_s = min(self.attempt_timeout_s, self.timeout_s / 3)
+        base_timeout_s = _compute_first_attempt_timeout_s(self.attempt_timeout_s, self.timeout_s)
         self.attempt_shortened = remaining_s < base_timeout_s
         if self.idempotency is Idempotency.NOT_IDEMPOTENT:
             # The call cannot be retried after a lost response, so this attempt gets all of the remaining time.
@@ -563,9 +576,15 @@ IDLE_S = 30.0
 
 
 class Discovery:
-    """Keeps the router informed about the cluster's members and which of them are serving."""
+    """Keeps the router informed about the cluster's members and which of them are serving.
 
-    def __init__(self, router: Router, connections: ConnectionPool, tracker: PrimaryTracker) -> None:
+    A node is avoided while it reports that its reads wait for more than `max_read_delay_s`.
+    """
+
+    def __init__(
+        self, router: Router, connections: ConnectionPool, tracker: PrimaryTracker, max_read_delay_s: float
+    ) -> None:
+        self.max_read_delay_s = max_read_delay_s
         self._tracker = tracker
         self._router = router
         self._random = router.random
@@ -573,6 +592,7 @@ class Discovery:
         self._seeds = list(router.seeds)
         self._discover_task: asyncio.Task[QuiesceError | None] | None = None
         self._probe_task: asyncio.Task[None] | None = None
+        self._slow_node_task: asyncio.Task[None] | None = None
         self._drain_watch_task: asyncio.Task[None] | None = None
         # Set while `_drain_watch_task` is running, once its initial request for the member list has finished.
         self._drain_known = asyncio.Event()
@@ -700,9 +720,26 @@ class Discovery:
         if self._probe_task is None or self._probe_task.done():
             self._probe_task = asyncio.create_task(self._probe_blocked_nodes())
 
+    def check_slow_node(self, address: str) -> None:
+        """After a slow read, ask its node in the background whether it lags. The read may simply have been large."""
+        if not self._connections.is_closed and (self._slow_node_task is None or self._slow_node_task.done()):
+            self._slow_node_task = asyncio.create_task(self._block_node_if_lagging(address))
+
+    async def _block_node_if_lagging(self, address: str) -> None:
+        with contextlib.suppress(QuiesceError):
+            if not self._is_usable(await self._connections.call(address, rpc.Node.GetStatus(), PROBE_TIMEOUT_S)):
+                self._router.handle_event(NodeNotServing(address), time.monotonic())
+                self.start_probing()
+
+    def _is_usable(self, status: node_pb2.NodeStatus) -> bool:
+        # A node stays in service for some seconds after its reads have become slow.
+        is_prompt = status.readiness.read_delay_ms <= self.max_read_delay_s * 1000
+        return is_prompt and status.serving == node_pb2.SERVING_STATE_SERVING
+
     async def stop(self) -> None:
         """Cancel the background tasks. The next call starts them again, possibly in another event loop."""
-        await cancel_tasks(self._discover_task, self._probe_task, self._drain_watch_task)
+        await cancel_tasks(self._discover_task, self._probe_task, self._slow_node_task, self._drain_watch_task)
+        self._slow_node_task = None
         self._discover_task = None
         self._probe_task = None
         self._drain_watch_task = None
@@ -771,6 +808,11 @@ class Discovery:
         self._router.handle_event(
             DrainReported(member_list.drained_node_id, member_list.applied_index), self._refreshed_s
         )
+        # No error would reveal such a node to a client that sends only stale reads.
+        unready = {member.address for member in member_list.members if member.not_ready}
+        for address in unready.difference(self._router.list_blocked_nodes(self._refreshed_s)):
+            self._router.handle_event(NodeNotServing(address), self._refreshed_s)
+            self.start_probing()
 
     async def _probe_blocked_nodes(self) -> None:
         """Probe the nodes that the router is avoiding, at growing intervals, until none is left."""
@@ -802,7 +844,7 @@ class Discovery:
         except QuiesceError:
             self._router.handle_event(NodeFailed(address), time.monotonic())
             return
-        if status.serving == node_pb2.SERVING_STATE_SERVING:
+        if self._is_usable(status):
             self._router.mark_serving(address)
         else:
             self._router.handle_event(NodeNotServing(address), time.monotonic())

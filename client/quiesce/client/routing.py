@@ -80,12 +80,21 @@ class NodeNotLeading:
 
 @dataclass(frozen=True, slots=True)
 class NodeNotServing:
-    """A node rejected a call because it is drained or is waiting for a restore."""
+    """A node is drained, is not ready, or is waiting for a restore."""
 
     address: str
 
 
-RoutingEvent = MembersReported | DrainReported | NodeResponded | NodeFailed | NodeNotLeading | NodeNotServing
+@dataclass(frozen=True, slots=True)
+class NodeLeaderless:
+    """A node rejected a call because it knows no leader, so it can neither write nor answer a linearizable read."""
+
+    address: str
+
+
+RoutingEvent = (
+    MembersReported | DrainReported | NodeResponded | NodeFailed | NodeNotLeading | NodeNotServing | NodeLeaderless
+)
 _NO_DRAIN = DrainReported(node_id=0, log_index=0)
 
 
@@ -182,9 +191,15 @@ class Router:
             case NodeNotLeading(address, leader):
                 self._follow_leader_hint(address, leader)
             case NodeNotServing(address):
-                if peer := self._peers.get(address):
-                    peer.failed_until = 0.0
-                    peer.not_serving_until = now_s + BLOCK_S
+                self._block_reads(address, now_s)
+            case NodeLeaderless(address):
+                self._follow_leader_hint(address, "")
+                self._block_reads(address, now_s)
+
+    def _block_reads(self, address: str, now_s: float) -> None:
+        if peer := self._peers.get(address):
+            peer.failed_until = 0.0
+            peer.not_serving_until = now_s + BLOCK_S
 
     def forget_members(self) -> None:
         """Reset to the seeds when switching clusters, because node ids and log indexes are specific to one cluster."""
@@ -224,16 +239,26 @@ class Router:
             if spares_leader and len(candidates) > 1:
                 candidates = [address for address in candidates if address != self.leader]
         if not candidates:
-            # All nodes are blocked. Pick the untried node that was blocked first, because it may have recovered.
-            candidates = [
-                min(self._peers, key=lambda address: (address in tried, self._peers[address].get_blocked_until(target)))
-            ]
+            candidates = [self._choose_blocked_node(target, now_s, tried)]
 
         untried = [address for address in candidates if address not in tried]
         if not untried:
             return None
         self._round_robin_index += 1
         return untried[self._round_robin_index % len(untried)]
+
+    def _choose_blocked_node(self, target: RoutingTarget, now_s: float, tried: Collection[str]) -> str:
+        """Choose a node although all nodes are blocked, for example because the cluster has no quorum.
+
+        A reachable node is preferred, because it can still answer stale reads. Among equals, the node that was blocked
+        first is the most likely to have recovered.
+        """
+
+        def rank_node(address: str) -> tuple[bool, bool, float]:
+            peer = self._peers[address]
+            return address in tried, peer.failed_until > now_s, peer.get_blocked_until(target)
+
+        return min(self._peers, key=rank_node)
 
     def _update_members(self, members: Iterable[tuple[int, str]], leader_id: int) -> None:
         addresses = {node_id: address for node_id, address in members if address}

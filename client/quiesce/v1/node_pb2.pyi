@@ -58,6 +58,10 @@ class _ServingStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ServingS
     """
     SERVING_STATE_AWAITING_RESTORE: _ServingState.ValueType  # 5
     """The node is waiting for a restore."""
+    SERVING_STATE_NOT_READY: _ServingState.ValueType  # 6
+    """The node lags or has no contact with a leader: see `NodeStatus.readiness`. It still answers the reads that it can,
+    but clients should use other nodes.
+    """
 
 class ServingState(_ServingState, metaclass=_ServingStateEnumTypeWrapper): ...
 
@@ -74,6 +78,10 @@ keeps responding in the meantime.
 """
 SERVING_STATE_AWAITING_RESTORE: ServingState.ValueType  # 5
 """The node is waiting for a restore."""
+SERVING_STATE_NOT_READY: ServingState.ValueType  # 6
+"""The node lags or has no contact with a leader: see `NodeStatus.readiness`. It still answers the reads that it can,
+but clients should use other nodes.
+"""
 Global___ServingState: _TypeAlias = ServingState  # noqa: Y015
 
 class _RestoreStep:
@@ -164,6 +172,7 @@ class NodeStatus(_message.Message):
     STATE_TRANSFERS_FIELD_NUMBER: _builtins.int
     REPLICATION_FIELD_NUMBER: _builtins.int
     REPAIR_FIELD_NUMBER: _builtins.int
+    READINESS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.str
     """Empty while the node is waiting for a restore, or for the other initial members."""
@@ -254,6 +263,8 @@ class NodeStatus(_message.Message):
     def replication(self) -> _changes_pb2.Replication: ...
     @_builtins.property
     def repair(self) -> Global___RepairStatus: ...
+    @_builtins.property
+    def readiness(self) -> Global___Readiness: ...
     def __init__(
         self,
         *,
@@ -296,14 +307,49 @@ class NodeStatus(_message.Message):
         state_transfers: _abc.Iterable[Global___StateTransferStatus] | None = ...,
         replication: _changes_pb2.Replication | None = ...,
         repair: Global___RepairStatus | None = ...,
+        readiness: Global___Readiness | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["backup_lease", b"backup_lease", "change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "disk_latency", b"disk_latency", "maintenance_lease", b"maintenance_lease", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup_lease", b"backup_lease", "change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "disk_latency", b"disk_latency", "maintenance_lease", b"maintenance_lease", "readiness", b"readiness", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "backup_lease", b"backup_lease", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "disk_latency", b"disk_latency", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "maintenance_lease", b"maintenance_lease", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "backup_lease", b"backup_lease", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "disk_latency", b"disk_latency", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "maintenance_lease", b"maintenance_lease", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "readiness", b"readiness", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeStatus: _TypeAlias = NodeStatus  # noqa: Y015
+
+@_typing.final
+class Readiness(_message.Message):
+    """Whether a node can answer a linearizable read in time. This is independent of drains."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    READ_DELAY_MS_FIELD_NUMBER: _builtins.int
+    APPLY_RATE_FIELD_NUMBER: _builtins.int
+    problem: _builtins.str
+    """Why the node is not ready, for display. Empty if it is ready."""
+    read_delay_ms: _builtins.int
+    """How long a linearizable read currently waits for the node to catch up with the leader. It rises several seconds
+    before the node stops being ready. After a read has timed out, avoid the node until this delay is short again.
+    """
+    apply_rate: _builtins.int
+    """The bytes of log entries that the node applied per second, averaged over 10 s. On the leader, this is the rate at
+    which clients write.
+    """
+    def __init__(
+        self,
+        *,
+        problem: _builtins.str = ...,
+        read_delay_ms: _builtins.int = ...,
+        apply_rate: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["apply_rate", b"apply_rate", "problem", b"problem", "read_delay_ms", b"read_delay_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Readiness: _TypeAlias = Readiness  # noqa: Y015
 
 @_typing.final
 class RepairStatus(_message.Message):
@@ -794,6 +840,8 @@ class Member(_message.Message):
     LEARNER_FIELD_NUMBER: _builtins.int
     NOBACKUP_FIELD_NUMBER: _builtins.int
     INTERNAL_PORT_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
+    NOT_READY_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     address: _builtins.str
     """host:port for clients. In requests that create or restore members, `host:port@internal` sets the internal port,
@@ -810,6 +858,14 @@ class Member(_message.Message):
     """If true, backups never use this node. Each node reports `nobackup` and `backup_priority` only for itself."""
     internal_port: _builtins.int
     """The port for peer traffic, or 0 if unknown. Set only in responses."""
+    lag_ms: _builtins.int
+    """How long the member takes to store the leader's entries, if that is 10 s or more. Otherwise 0. Reported only by
+    the leader.
+    """
+    not_ready: _builtins.bool
+    """The member lags or is not ready, so clients should read from other nodes. Each node reports this for itself, and
+    the leader also for the others.
+    """
     def __init__(
         self,
         *,
@@ -821,10 +877,12 @@ class Member(_message.Message):
         learner: _builtins.bool = ...,
         nobackup: _builtins.bool = ...,
         internal_port: _builtins.int = ...,
+        lag_ms: _builtins.int = ...,
+        not_ready: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_active", b"_active", "_match_index", b"_match_index", "active", b"active", "match_index", b"match_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_active", b"_active", "_match_index", b"_match_index", "active", b"active", "address", b"address", "backup_priority", b"backup_priority", "internal_port", b"internal_port", "learner", b"learner", "match_index", b"match_index", "nobackup", b"nobackup", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_active", b"_active", "_match_index", b"_match_index", "active", b"active", "address", b"address", "backup_priority", b"backup_priority", "internal_port", b"internal_port", "lag_ms", b"lag_ms", "learner", b"learner", "match_index", b"match_index", "nobackup", b"nobackup", "node_id", b"node_id", "not_ready", b"not_ready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__active: _TypeAlias = _typing.Literal["active"]  # noqa: Y015
     _WhichOneofArgType__active: _TypeAlias = _typing.Literal["_active", b"_active"]  # noqa: Y015

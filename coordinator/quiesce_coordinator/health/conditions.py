@@ -50,6 +50,14 @@ class ConditionKind(StrEnum):
     # for a node that lost its data and is waiting for `quiesce nodes replace`. Severity: error. Subject: node. See
     # docs/runbooks/node-lost.md.
     NODE_DOWN = "node-down", Topic.MEMBERS
+    # The node cannot answer reads in time, or takes 10 s or more to store the leader's entries. If it applies entries
+    # more slowly than clients write them, the condition gives both rates. Severity: error; warning for a learner,
+    # unless it is falling further behind. Subject: node. See docs/guide/membership.md#a-node-that-lags.
+    NODE_LAGGING = "node-lagging", Topic.MEMBERS
+    # The failure of one more voter would stop all writes, because other voters are down, lagging, damaged or being
+    # replaced, or because there are only two. This is not reported for a cluster with a single voter. Severity:
+    # warning. See docs/guide/membership.md#fault-tolerance.
+    NO_FAULT_TOLERANCE = "no-fault-tolerance", Topic.MEMBERS
     # The node is not serving clients: an operator drained it, a backup has kept it drained for 6 hours, or it has been
     # catching up for over a minute. Severity: warning. Subject: node. See docs/guide/membership.md#maintenance.
     NODE_NOT_SERVING = "node-not-serving", Topic.MEMBERS

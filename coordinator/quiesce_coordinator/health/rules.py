@@ -31,6 +31,7 @@ from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus, SpaceHolder, 
 from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_coordinator.health.conditions import Condition, Severity
 from quiesce_coordinator.health.conditions import ConditionKind as Kind
+from quiesce_coordinator.health.lag_rules import check_fault_tolerance, find_lag
 from quiesce_coordinator.health.standby_rules import check_demotion, check_expected_standbys, check_standby
 from quiesce_coordinator.health.state import OBSERVER, ClockOffset, HealthState, compute_clock_skews, get_cluster_levels
 from quiesce_coordinator.health.store_rules import check_stores, has_tie, list_diverged_nodes
@@ -152,32 +153,37 @@ def _build_wrong_cluster_condition(error: WrongCluster) -> Condition:
 
 
 def _check_members(state: HealthState) -> Iterator[Condition]:
-    """Yield conditions for nodes that are down, have a slow disk, cannot reach the leader, or are not serving."""
+    """Yield conditions for nodes that are down, have a slow disk, cannot reach the leader, lag, or are not serving."""
     if state.cluster_error is not None:
         # `_check_cluster` reports this once, rather than for each node.
         return
     diverged = list_diverged_nodes(state)
-    # A deposed leader may not know that it was replaced, so use the one with the highest term.
-    leaders = [status for node, status in state.statuses.items() if status.leader_id == node]
-    leader = max(leaders, key=lambda status: status.term, default=NodeStatus())
+    leader = state.leader
     silent_members = {member.node_id: member for member in leader.members if not member.active}
 
     for member, status in state.nodes:
         node = member.node_id
         if (transfer := _find_state_transfer(state, leader, node)) is not None:
             yield _build_transfer_condition(transfer)
+        # A node applies nothing during a state transfer, so its lag is not worth a second condition.
+        lag_condition = find_lag(state, member, status) if isinstance(status, NodeStatus) and transfer is None else None
         if isinstance(status, QuiesceError):
             yield from _check_unavailable_node(state, node, member.address, status)
         elif disk_condition := _find_slow_disk(status, is_silent=node in silent_members):
             yield disk_condition
+            if disk_condition.severity is _WARNING and lag_condition is not None:
+                yield lag_condition
         elif node in silent_members and node != leader.node_id:
             yield Condition(
                 Kind.NODE_DOWN,
                 str(node),
                 _ERROR,
                 f"Node {node} is running, but the leader (node {leader.node_id}) cannot reach it.",
-                f"Open port {silent_members[node].internal_port} of node {node} to the other nodes.",
+                f"Open port {silent_members[node].internal_port} of node {node} to the other nodes, and make sure that "
+                f"node {node} can reach their internal ports too.",
             )
+        elif lag_condition is not None:
+            yield lag_condition
         elif node not in diverged and state.has_leader and transfer is None:
             # Divergence, a missing leader and a state transfer have conditions of their own, which explain more.
             yield from _check_serving(status)
@@ -1028,6 +1034,7 @@ _RULES = (
     check_demotion,
     *_BACKUP_RULES,
     _check_members,
+    check_fault_tolerance,
     check_stores,
     _check_disks,
     _check_repositories,

@@ -140,6 +140,13 @@ class HealthState:
         return max((ChangePosition.from_message(change_log.last) for change_log in change_logs), default=None)
 
     @property
+    def leader(self) -> NodeStatus:
+        """The status of the Raft leader. It is empty if no leader responded."""
+        # A deposed leader may not know that it was replaced, so use the one with the highest term.
+        leaders = [status for node, status in self.statuses.items() if status.leader_id == node]
+        return max(leaders, key=lambda status: status.term, default=NodeStatus())
+
+    @property
     def has_leader(self) -> bool:
         """Whether any node reported a Raft leader."""
         return any(status.leader_id for status in self.statuses.values())

@@ -106,7 +106,7 @@ class NodeService(
             maintenance_lease=leases.maintenance,
             backup_lease=leases.backup,
             log_time_ms=log_time_ms,
-            members=self.members.build_member_list().members,
+            members=self._build_member_list().members,
             version=__version__,
             restored_by=self.identity.restored_by,
             checkpoints=self.data.list_checkpoint_epochs(),
@@ -134,13 +134,24 @@ class NodeService(
             replication=self.state.store.state.replication,
             scrub=self.get_scrub_status(),
             repair=self.get_repair_status(),
+            readiness=self.serving_control.readiness.get_status(),
             state_transfers=self.consensus.list_state_transfers(),
         )
+
+    def _build_member_list(self) -> node_pb2.MemberList:
+        """Return the members, with what this node knows about their readiness."""
+        member_list = self.members.build_member_list()
+        lags_s = self.serving_control.readiness.find_lagging_members()
+        unready = self.serving_control.readiness.find_unready_members()
+        for member in member_list.members:
+            member.lag_ms = round(lags_s.get(member.node_id, 0) * 1000)
+            member.not_ready = member.node_id in unready
+        return member_list
 
     async def ListMembers(self, _request: node_pb2.ListMembersRequest, context: Context) -> node_pb2.MemberList:
         """Return the cluster members. The leader also reports their replication progress."""
         self.calls.check_cluster_id(context)
-        return self.members.build_member_list()
+        return self._build_member_list()
 
     async def WatchDrain(self, request: node_pb2.WatchDrainRequest, context: Context) -> node_pb2.MemberList:
         """Long poll: return the members once the drained node differs from the requested one, or after `wait_ms`."""
@@ -149,7 +160,7 @@ class NodeService(
             raise self.calls.build_not_serving_error()
         wait_s = min(request.wait_ms / 1000, get_remaining_timeout_s(context))
         await self.serving_control.wait_for_drain_change(request.drained_node_id, wait_s)
-        return self.members.build_member_list()
+        return self._build_member_list()
 
     async def TransferLeadership(
         self, request: node_pb2.TransferLeadershipRequest, context: Context
@@ -264,6 +275,8 @@ class NodeService(
         # The leader may acknowledge the checkpoint command before this node has applied it.
         pause_s = _FIRST_LAG_POLL_S
         while (entries_behind := request.log_index - self.consensus.get_status().applied_index) > 0:
+            if problem := self.serving_control.readiness.problem:
+                raise self.calls.build_not_serving_error(problem)
             if pause_s == _POLL_INTERVAL_S:
                 yield checkpoints_pb2.SnapshotProgress(entries_behind=entries_behind)
             await asyncio.sleep(pause_s)
@@ -385,6 +398,7 @@ class NodeService(
                     calendar_ms=min(log_time_ms, self.proposals.calendar_ms()),
                     keep_serving=keep_serving,
                     diverged=list_diverged_members(self.state.store.state),
+                    unready=self.serving_control.readiness.find_unready_members(),
                 )
                 return
             except ClusterDegraded:
@@ -414,6 +428,11 @@ def build_node_metrics(status: NodeStatus) -> list[Metric]:
             ["state"],
         ),
         build_unlabeled_gauge("node_drained", "1 if the node is drained for a backup or maintenance.", is_drained),
+        build_unlabeled_gauge(
+            "node_read_delay_seconds",
+            "How long a linearizable read waits for the node to catch up with the leader.",
+            status.readiness.read_delay_ms / 1000,
+        ),
         build_unlabeled_gauge("raft_leads", "1 if the node is the leader.", status.role == NODE_ROLE_LEADER),
         build_unlabeled_gauge("raft_has_leader", "1 if the node has a leader.", status.leader_id != 0),
         build_unlabeled_gauge("raft_term", "Current term.", status.term),

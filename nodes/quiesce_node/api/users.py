@@ -8,14 +8,11 @@ check tokens in memory.
 
 from __future__ import annotations
 
-import asyncio
 import base64
-import math
 import os
 import re
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
@@ -37,6 +34,7 @@ from quiesce_core.server.calls import Context, get_forwarded_host, get_peer_host
 from quiesce_core.server.log_in_delays import LogInDelays, LogInSource
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, EvictableBlock, Pool, Principal
 from quiesce_node.api.views import ViewProvider
+from quiesce_node.raft.timing import BarrierTimer
 from quiesce_node.serving.calls import ClientCalls, get_remaining_timeout_s
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
@@ -63,29 +61,23 @@ _HASH_WAIT_S = 10.0
 _TOKEN_REFRESH_TIMEOUT_S = 2.0
 # A partitioned node misses revocations, so it trusts its tokens only for this long after its last read barrier.
 TOKEN_TRUST_S = 10.0
-_TOKEN_CONFIRM_INTERVAL_S = 2.0
 
 
 class UserTokens:
     """Resolves tokens to users for the server's `Authorizer`, using an in-memory index of the replicated accounts."""
 
-    def __init__(self, reads: ViewProvider, state: ReplicatedState, first_admin_token_hash: str = "") -> None:
+    def __init__(
+        self, reads: ViewProvider, state: ReplicatedState, barriers: BarrierTimer, first_admin_token_hash: str = ""
+    ) -> None:
         self._reads = reads
         self._state = state
+        # The readiness monitor starts barriers regularly, so calls rarely have to wait for one.
+        self._barriers = barriers
         self._first_admin_token_hash = first_admin_token_hash
         # The accounts from which `_tokens` was built.
         self._cached_accounts: Mapping[str, Account] = {}
         # Maps a token hash to its caller and its expiry time in milliseconds (0 if it never expires).
         self._tokens: dict[str, tuple[Caller, int]] = {}
-        # This node has applied all changes that were acknowledged before this monotonic time.
-        self._confirmed_at_s = -math.inf
-
-    async def confirm_periodically(self) -> None:
-        """Confirm regularly that this node is up to date, so that calls need not wait for it. Run until cancelled."""
-        while True:
-            await asyncio.sleep(_TOKEN_CONFIRM_INTERVAL_S)
-            with suppress(QuiesceError):
-                await self._catch_up(TOKEN_TRUST_S)
 
     async def authenticate(self, token: str, confirmed: bool) -> Caller:
         """Return the user that a token belongs to.
@@ -99,10 +91,11 @@ class UserTokens:
         caller = self.find_cached_caller(token, confirmed)
         if caller is None:
             try:
-                await self._catch_up(_TOKEN_REFRESH_TIMEOUT_S)
+                view = await self._reads.open_view(records_pb2.READ_CONSISTENCY_LINEARIZABLE, _TOKEN_REFRESH_TIMEOUT_S)
             except QuiesceError:
                 # Do not reject the token, because another node may accept it.
                 raise NoLeader from None
+            view.close()
             if hash_token(token) == self._first_admin_token_hash and not self._state.store.state.is_first_admin_closed:
                 # The cluster has just started, and its leader is about to create this user. Let the client retry.
                 raise NoLeader
@@ -113,15 +106,8 @@ class UserTokens:
 
     def find_cached_caller(self, token: str, confirmed: bool) -> Caller | None:
         """Return the user that a token belongs to, or None if this node must first catch up with the leader."""
-        is_outdated = confirmed and time.monotonic() - self._confirmed_at_s > TOKEN_TRUST_S
+        is_outdated = confirmed and time.monotonic() - self._barriers.confirmed_at_s > TOKEN_TRUST_S
         return None if is_outdated else self._look_up_token(token)
-
-    async def _catch_up(self, timeout_s: float) -> None:
-        """Wait until this node has applied all changes that were acknowledged before this call."""
-        started_s = time.monotonic()
-        view = await self._reads.open_view(records_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s)
-        view.close()
-        self._confirmed_at_s = max(self._confirmed_at_s, started_s)
 
     def _look_up_token(self, token: str) -> Caller | None:
         accounts = self._state.store.state.accounts

@@ -17,13 +17,12 @@ from pathlib import Path
 import structlog
 
 from quiesce import reasons
-from quiesce.errors import NotApplied, QuiesceError
+from quiesce.errors import NotApplied
 from quiesce.text import format_node_ids, format_size
 from quiesce_node.disk.compactor import Compactor
 from quiesce_node.disk.watermark import Watermark
 from quiesce_node.raft import Consensus
 from quiesce_node.raft.peers import DiskState
-from quiesce_node.serving.control import ServingControl
 from quiesce_node.serving.leadership import NodeLeadership
 
 _SLOW_INTERVAL_S = 1.0
@@ -51,7 +50,6 @@ class FreeSpaceMonitor:
         compactor: Compactor,
         consensus: Consensus,
         leadership: NodeLeadership,
-        serving_control: ServingControl,
         count_dropped_databases: Callable[[], int],
         change_log_limit_bytes: int = 0,
     ) -> None:
@@ -61,7 +59,6 @@ class FreeSpaceMonitor:
         self._compactor = compactor
         self._consensus = consensus
         self._leadership = leadership
-        self._serving_control = serving_control
         self._count_dropped_databases = count_dropped_databases
         # Reported to the peers, because the lowest limit among the voters applies. 0 means that none is reported.
         self._change_log_limit_bytes = change_log_limit_bytes
@@ -168,7 +165,6 @@ class FreeSpaceMonitor:
         while True:
             if self._watermark.full and not await self._release_state_transfers():
                 await self._leadership.step_down(_CONSENSUS_TIMEOUT_S)
-                await self._stop_serving_if_behind()
             await asyncio.sleep(_SLOW_INTERVAL_S)
 
     async def _release_state_transfers(self) -> bool:
@@ -228,10 +224,3 @@ class FreeSpaceMonitor:
             _log.warning("disk full: writes are refused", **fields)
         else:
             _log.info("enough free space: writes are accepted again", **fields)
-
-    async def _stop_serving_if_behind(self) -> None:
-        """Stop serving if this node can no longer follow the log. Until then it continues to serve reads."""
-        try:
-            await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
-        except QuiesceError:
-            self._serving_control.suspend_until_caught_up("the disk is full")

@@ -35,6 +35,7 @@ def check_can_drain(
     calendar_ms: int = 0,
     keep_serving: bool = False,
     diverged: Collection[int] = (),
+    unready: Collection[int] = (),
 ) -> None:
     """Check that the requested kind of lease is free, and that the cluster can spare the node to be drained.
 
@@ -48,11 +49,12 @@ def check_can_drain(
         calendar_ms: the wall-clock time, used to show the expiry in the error. 0 means that it equals log time.
         keep_serving: the node will not be drained, so the health of the voters is not checked.
         diverged: the nodes whose stores differ from the majority.
+        unready: the members that cannot answer reads in time.
 
     Raises:
         UnknownNode: the node is not a voter.
         LeaseInUse: another lease of that kind exists.
-        ClusterDegraded: a voter is unreachable, lagging, repairing or diverged, or no other node could serve.
+        ClusterDegraded: a voter is unreachable, lagging, not ready, repairing or diverged, or no other could serve.
     """
     if node_id not in voters:
         raise reasons.unknown_node(node_id=node_id, known=", ".join(map(str, sorted(voters))))
@@ -72,6 +74,8 @@ def check_can_drain(
             raise ClusterDegraded(detail=f"node {voter_id} is repairing its store")
         if not voter.active:
             raise ClusterDegraded(detail=f"node {voter_id} is not responding")
+        if voter_id != node_id and voter_id in unready:
+            raise ClusterDegraded(detail=f"node {voter_id} is not ready")
         lag = last_index - voter.match
         if lag > max_lag:
             raise ClusterDegraded(detail=f"node {voter_id} is {lag} entries behind the leader (the limit is {max_lag})")

@@ -147,7 +147,7 @@ class Applier:
         self._deferred: list[_QueueItem] = []
         # Running totals. Their difference is the backlog, which `max_bytes` limits.
         self._submitted_bytes = 0
-        self._applied_bytes = 0
+        self.applied_bytes = 0
         # Call `wake` once this index is applied.
         self._wake_index = _NEVER
         # Whether the Raft thread is waiting for the backlog to shrink.
@@ -168,11 +168,11 @@ class Applier:
 
     def can_accept_entries(self) -> bool:
         """Return whether more entries may be submitted. If not, `wake` is called as soon as they may."""
-        if self._submitted_bytes - self._applied_bytes < self._max_bytes:
+        if self._submitted_bytes - self.applied_bytes < self._max_bytes:
             return True
         self._capacity_awaited = True
         # The applier may have finished the last batch just before the flag was set.
-        return self._submitted_bytes == self._applied_bytes
+        return self._submitted_bytes == self.applied_bytes
 
     def submit(self, entries: Sequence[CommittedEntry], size_bytes: int) -> None:
         """Queue the next committed entries, whose total size is `size_bytes`. Called on the Raft thread."""
@@ -258,7 +258,7 @@ class Applier:
             if start < len(entries):
                 self._apply_entries(entries[start:])
 
-        self._applied_bytes += size
+        self.applied_bytes += size
         if self.applied >= self._wake_index or self._capacity_awaited:
             self._capacity_awaited = False
             self._wake()

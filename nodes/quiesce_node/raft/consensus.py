@@ -64,7 +64,7 @@ from quiesce_node.raft.node import (
 from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.peers import Peers, PeerService
 from quiesce_node.raft.startup import recover_raft_state
-from quiesce_node.raft.timing import OperationTimer
+from quiesce_node.raft.timing import BarrierTimer, OperationTimer
 from quiesce_node.raft.transport import PeerHandlers
 
 _log = structlog.get_logger(__name__)
@@ -150,6 +150,7 @@ class Consensus:
         # The readers whose barrier has not started yet.
         self._next_readers: set[asyncio.Future[int]] = set()
         self._active_barriers = 0
+        self.barrier_timer = BarrierTimer()
 
         self._leader_change_event = asyncio.Event()
         # The event loop time at which the link to each peer last failed.
@@ -504,13 +505,23 @@ class Consensus:
         if self._next_readers and self._active_barriers < _MAX_BARRIERS:
             readers = self._next_readers
             self._next_readers = set()
-            self._active_barriers += 1
-            self._post(WaitingReader(readers))
+            self._post_barrier(readers)
+
+    def start_read_barrier(self) -> None:
+        """Start a barrier that no reader waits for, so that `barrier_timer` gets a new measurement."""
+        if self._running and self._active_barriers < _MAX_BARRIERS:
+            self._post_barrier(set())
+
+    def _post_barrier(self, readers: set[asyncio.Future[int]]) -> None:
+        self._active_barriers += 1
+        self.barrier_timer.record_start()
+        self._post(WaitingReader(readers))
 
     def _release_readers(self, barriers: Sequence[object], index: int) -> None:
         """Wake the readers of the completed `barriers` with the applied `index`, and start the next barrier."""
         for readers in cast("Sequence[set[asyncio.Future[int]]]", barriers):
             self._active_barriers -= 1
+            self.barrier_timer.record_completion()
             for reader in readers:
                 if not reader.done():
                     reader.set_result(index)
@@ -681,6 +692,11 @@ class Consensus:
     def apply_timer(self) -> OperationTimer:
         """The timer for applying entries."""
         return self._applier.timer
+
+    @property
+    def applied_bytes(self) -> int:
+        """The total size of the entries that this node has applied since it started."""
+        return self._applier.applied_bytes
 
     def probe_disk(self) -> None:
         """Append a no-op record to the log, so that `fsync_timer` gets a new measurement."""

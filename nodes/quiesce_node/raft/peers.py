@@ -50,7 +50,7 @@ _BACKPRESSURE_POLL_S = 0.005
 
 
 class DiskState(NamedTuple):
-    """The disk state that a node sends along with its Raft messages. `RaftBatch` documents the fields."""
+    """The disk state and readiness that a node sends with its Raft messages. `RaftBatch` documents the fields."""
 
     disk_full: bool = False
     refuses_writes: bool = False
@@ -59,6 +59,7 @@ class DiskState(NamedTuple):
     change_log_limit: int = 0
     fsync_ms: int = 0
     disk_slow: bool = False
+    not_ready: bool = False
 
 
 class Peers:
@@ -422,6 +423,7 @@ class PeerService:
                     batch.change_log_limit,
                     batch.fsync_ms,
                     batch.disk_slow,
+                    batch.not_ready,
                 )
                 self._peers.record_contact(sender, address, batch.clock_ms, disk_state)
                 if batch.HasField("replica"):

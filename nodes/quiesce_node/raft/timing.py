@@ -1,8 +1,9 @@
-"""Times the blocking operations of the Raft and applier threads, so that the event loop can detect slow or hung I/O."""
+"""Times log writes, the applier and read barriers, so that the event loop can detect a slow or hung node."""
 
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from bisect import bisect_left
 from collections import deque
@@ -83,6 +84,41 @@ class OperationTimer:
         bounds = (*map(str, BUCKETS_S), "+Inf")
         buckets = list(zip(bounds, accumulate(self._buckets), strict=True))
         return HistogramMetricFamily(name, help_text, buckets=buckets, sum_value=self._total_s)
+
+
+class BarrierTimer:
+    """Records when read barriers start and complete. They complete in order. Used only on the event loop."""
+
+    def __init__(self) -> None:
+        # This node has applied every write that was acknowledged before this monotonic time.
+        self.confirmed_at_s = -math.inf
+        self._pending_starts_s: deque[float] = deque()
+        self._last_duration_s = 0.0
+
+    def record_start(self) -> None:
+        """Record that a barrier has started."""
+        self._pending_starts_s.append(time.monotonic())
+
+    def record_completion(self) -> None:
+        """Record that the oldest pending barrier has completed."""
+        self.confirmed_at_s = self._pending_starts_s.popleft()
+        self._last_duration_s = time.monotonic() - self.confirmed_at_s
+
+    @property
+    def has_completed_barrier(self) -> bool:
+        """Whether any barrier has completed yet."""
+        return self.confirmed_at_s > -math.inf
+
+    @property
+    def delay_s(self) -> float:
+        """The duration of the last completed barrier, or the age of the oldest pending one if that is longer."""
+        pending_s = time.monotonic() - self._pending_starts_s[0] if self._pending_starts_s else 0.0
+        return max(pending_s, self._last_duration_s)
+
+    @property
+    def idle_s(self) -> float:
+        """How long ago the last barrier started, or 0 if one is pending."""
+        return 0.0 if self._pending_starts_s else time.monotonic() - self.confirmed_at_s
 
 
 def build_timing_metrics(fsync_timer: OperationTimer, apply_timer: OperationTimer) -> list[Metric]:

@@ -3,7 +3,7 @@
 A node is drained while the replicated state contains a lease that drains it: hard for maintenance, or softly for a
 backup. This module turns lease changes into gate events, and executes the resulting effects. It also moves leadership
 away from a drained node, and advances log time so that leases expire. A diverged node is drained without a lease. A
-node whose applier has stalled serves no reads until it has caught up.
+node that is not ready (readiness.py) fails its health checks, and the leader then ends a backup's drain of any other.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ import structlog
 
 from quiesce.errors import QuiesceError
 from quiesce.internal.v1 import peer_pb2
-from quiesce.limits import APPLY_STALL_S
+from quiesce.v1.node_pb2 import ReleaseLeaseRequest
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.gate import (
-    ApplyStallDetector,
     CaughtUp,
     FellBehind,
     LeaseEnded,
     LeaseGranted,
+    ReadinessChanged,
     ServingEffect,
     ServingEvent,
     ServingTick,
@@ -34,6 +34,7 @@ from quiesce_node.serving.gate import (
 )
 from quiesce_node.serving.leadership import NodeLeadership
 from quiesce_node.serving.proposals import Proposer
+from quiesce_node.serving.readiness import ReadinessMonitor
 from quiesce_node.state import ReplicatedState
 from quiesce_node.store.metadata import NO_LEASES, Leases
 
@@ -65,11 +66,13 @@ class ServingControl:
         state: ReplicatedState,
         proposals: Proposer,
         leadership: NodeLeadership,
+        readiness: ReadinessMonitor,
         set_health: Callable[[bool], Awaitable[None]],
     ) -> None:
         """Set up the controller that takes this node out of service, for example during a drain, and brings it back."""
         # The cluster's leases as of the last refresh. They may be on other nodes.
         self.leases = NO_LEASES
+        self.readiness = readiness
         self._node_id = consensus.node_id
         self._gate = calls.gate
         self._cancel_reads = calls.cancel_reads
@@ -85,7 +88,6 @@ class ServingControl:
         self._catch_up_task: asyncio.Task[None] | None = None
         # What drains this node, or None if the node is not drained.
         self._drain: LeaseGranted | None = None
-        self._stall_detector = ApplyStallDetector()
         # The reason why each component is blocking reads, or "" if it is not.
         self._obstacles: dict[str, str] = {}
 
@@ -118,15 +120,11 @@ class ServingControl:
         self._drain_changed.set()
         self._drain_changed.clear()
 
-    def suspend_until_caught_up(self, reason: str) -> None:
-        """Stop serving reads until this node has caught up again."""
-        self._step_gate(FellBehind(reason))
-
     def set_obstacle(self, component: Literal["disk", "store"], obstacle: str) -> None:
         """Stop serving reads, even after catching up, until this is called again with an empty `obstacle`."""
         self._obstacles[component] = obstacle
         if obstacle:
-            self.suspend_until_caught_up(obstacle)
+            self._step_gate(FellBehind(obstacle))
 
     def stop_serving(self) -> None:
         """Permanently reject new reads, because the daemon is stopping."""
@@ -139,7 +137,7 @@ class ServingControl:
         reported_serving: bool | None = None
         while True:
             self.refresh_lease()
-            self._suspend_if_stalled()
+            self._check_readiness()
             self._step_gate(ServingTick())
             if self._gate.is_open is not reported_serving:
                 reported_serving = self._gate.is_open
@@ -151,13 +149,14 @@ class ServingControl:
                 continue
             self._wake.clear()
 
-    def _suspend_if_stalled(self) -> None:
-        status = self._consensus.get_status()
-        now_s = asyncio.get_running_loop().time()
-        applied_index = status.applied_index
-        commit_index = status.commit_index
-        if self._stall_detector.is_stalled(applied_index=applied_index, commit_index=commit_index, now_s=now_s):
-            self.suspend_until_caught_up(f"it has been stuck at log index {applied_index} for {APPLY_STALL_S} s")
+    def _check_readiness(self) -> None:
+        """Pass this node's readiness to the gate and to the other nodes."""
+        self.readiness.check()
+        problem = self.readiness.problem
+        self._step_gate(ReadinessChanged(problem))
+        peers = self._consensus.peers
+        if peers.disk_state.not_ready != bool(problem):
+            peers.report_disk_state(peers.disk_state._replace(not_ready=bool(problem)))
 
     def refresh_lease(self) -> None:
         """Stop or resume serving client reads, to match the replicated state.
@@ -229,6 +228,7 @@ class ServingControl:
             else:
                 # The newly applied entries may contain a lease.
                 self.refresh_lease()
+                self._check_readiness()
                 self._step_gate(CaughtUp(attempt))
                 return
 
@@ -238,9 +238,21 @@ class ServingControl:
             if any(self.leases) and self._consensus.is_leader:
                 try:
                     await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, advance_clock=peer_pb2.AdvanceClock())
+                    await self._end_backup_drain_if_degraded()
                 except QuiesceError as error:
-                    _log.info("could not advance log time", error=str(error))
+                    _log.info("could not update the leases", error=str(error))
             await asyncio.sleep(self._compute_next_advance_delay_s())
+
+    async def _end_backup_drain_if_degraded(self) -> None:
+        """Return the node that a backup has drained to service if another voter is not ready. The backup continues."""
+        lease = self.leases.backup
+        if lease is None or lease.keep_serving:
+            return
+        other_voters = set(self._consensus.get_status().voters) - {lease.node_id}
+        if unready := self.readiness.find_unready_members() & other_voters:
+            _log.warning("ending the drain for a backup, because other nodes are not ready", nodes=sorted(unready))
+            release = ReleaseLeaseRequest(epoch=lease.epoch)
+            await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, release_lease=release)
 
     def _compute_next_advance_delay_s(self) -> float:
         """Return the seconds until the next advance, shortened if necessary so that a lease expires on time."""

@@ -2,13 +2,13 @@
 
     CATCHING_UP --caught up--> SERVING --lease granted--> DRAINING --reads done--> DRAINED --lease ended--> CATCHING_UP
 
-A node that can no longer follow the log also goes from SERVING to CATCHING_UP. A node always returns to service through
-CATCHING_UP, so it never serves before it has applied the entries that it missed. The states match `ServingState` in
-proto/quiesce/v1/node.proto.
+A node with a faulty disk or store also goes from SERVING to CATCHING_UP. It always returns to service through
+CATCHING_UP, so it never serves before it has applied the entries that it missed. While a node cannot answer reads in
+time (readiness.py), NOT_READY replaces SERVING. The states match `ServingState` in proto/quiesce/v1/node.proto.
 
 The state determines where clients should send new calls: health checks only pass in SERVING. `ServingGate.admits_reads`
-determines whether a read that does arrive is served. The two differ only because of soft drains, which backups use.
-A soft drain neither cancels nor rejects reads, so the node is DRAINED immediately. A hard drain rejects new reads, and
+determines whether a read that does arrive is served. The two differ in NOT_READY, and in the soft drain of a backup.
+Neither cancels or rejects reads, so a softly drained node is DRAINED immediately. A hard drain rejects new reads, and
 cancels running reads after a grace period. See docs/decisions/0091-a-backup-drains-softly.md.
 """
 
@@ -19,7 +19,6 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from quiesce.limits import APPLY_STALL_S
 from quiesce.v1 import node_pb2
 
 _MAX_STATE_CHANGES = 64
@@ -32,6 +31,7 @@ class GateState(enum.IntEnum):
     DRAINING = node_pb2.SERVING_STATE_DRAINING
     DRAINED = node_pb2.SERVING_STATE_DRAINED
     CATCHING_UP = node_pb2.SERVING_STATE_CATCHING_UP
+    NOT_READY = node_pb2.SERVING_STATE_NOT_READY
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +63,13 @@ class FellBehind:
 
 
 @dataclass(frozen=True, slots=True)
+class ReadinessChanged:
+    """`problem` is why this node cannot answer reads in time, or an empty string if it can again."""
+
+    problem: str
+
+
+@dataclass(frozen=True, slots=True)
 class Stopping:
     """The daemon is stopping. The gate never opens again."""
 
@@ -72,7 +79,7 @@ class ServingTick:
     """A periodic event that lets the gate check its grace period."""
 
 
-ServingEvent = LeaseGranted | LeaseEnded | CaughtUp | FellBehind | Stopping | ServingTick
+ServingEvent = LeaseGranted | LeaseEnded | CaughtUp | FellBehind | ReadinessChanged | Stopping | ServingTick
 
 
 class ServingEffect(enum.Enum):
@@ -105,6 +112,7 @@ class ServingGate:
         # Whether a read may begin. Only a successful catch-up sets it.
         self.admits_reads = False
         self._soft = False
+        self._readiness_problem = ""
         self.state_changes: deque[node_pb2.StateChange] = deque(maxlen=_MAX_STATE_CHANGES)
         self._clock_ms = clock_ms
         self._monotonic = monotonic
@@ -143,6 +151,8 @@ class ServingGate:
                 return self._handle_caught_up(attempt)
             case FellBehind(reason):
                 return self._handle_fell_behind(reason)
+            case ReadinessChanged(problem):
+                return self._handle_readiness_changed(problem)
             case ServingTick():
                 return self._handle_tick()
 
@@ -184,8 +194,27 @@ class ServingGate:
         self.admits_reads = True
         if self.state is not GateState.CATCHING_UP:
             return []
-        self._enter_state(GateState.SERVING, "caught up")
-        return [ServingEffect.START_SERVING]
+        return self._resume_serving_if_ready()
+
+    def _handle_readiness_changed(self, problem: str) -> list[ServingEffect]:
+        if problem == self._readiness_problem:
+            return []
+        self._readiness_problem = problem
+        if self.state is GateState.NOT_READY:
+            return self._resume_serving_if_ready()
+        if self.state is GateState.SERVING:
+            self._enter_state(GateState.NOT_READY, problem)
+            return [ServingEffect.STOP_SERVING]
+        return []
+
+    def _resume_serving_if_ready(self) -> list[ServingEffect]:
+        if not self._readiness_problem:
+            self._enter_state(GateState.SERVING, "caught up")
+            return [ServingEffect.START_SERVING]
+        # The problem's description can change often, and must not push older states out of `state_changes`.
+        if self.state is not GateState.NOT_READY:
+            self._enter_state(GateState.NOT_READY, self._readiness_problem)
+        return []
 
     def _handle_fell_behind(self, reason: str) -> list[ServingEffect]:
         if not self.admits_reads:
@@ -230,22 +259,3 @@ class ServingGate:
         self.state = state
         self.reason = reason
         self.state_changes.append(node_pb2.StateChange(state=state.value, at_ms=self._clock_ms(), reason=reason))
-
-
-class ApplyStallDetector:
-    """Detects that the applier is making no progress even though committed entries are waiting."""
-
-    def __init__(self) -> None:
-        # The applied index at the last check, or None if no entries were waiting.
-        self._waiting_at_index: int | None = None
-        self._waiting_since_s = 0.0
-
-    def is_stalled(self, *, applied_index: int, commit_index: int, now_s: float) -> bool:
-        """Record the current indexes, and return whether the applier has been stuck at one index for APPLY_STALL_S."""
-        if applied_index >= commit_index:
-            self._waiting_at_index = None
-            return False
-        if self._waiting_at_index != applied_index:
-            self._waiting_at_index = applied_index
-            self._waiting_since_s = now_s
-        return now_s - self._waiting_since_s >= APPLY_STALL_S

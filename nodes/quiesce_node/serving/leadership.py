@@ -74,7 +74,7 @@ class NodeLeadership:
     async def hand_over(self, timeout_s: float, *, below: Handicap = Handicap.DIVERGED, leaving: bool = False) -> int:
         """Transfer leadership to a reachable voter whose handicap is less than `below`. Return the new leader's id.
 
-        The voter with the smallest handicap is preferred, then the one with the longest log, then the lowest id.
+        A ready voter is preferred, then the smallest handicap, then the longest log, then the lowest id.
 
         Raises:
             ClusterDegraded: no other node can become the leader.
@@ -89,7 +89,13 @@ class NodeLeadership:
         candidates = [node_id for node_id, handicap in handicaps.items() if handicap < below]
         if not candidates:
             raise ClusterDegraded(detail="no other node can take over as the leader")
-        target_id = min(candidates, key=lambda node_id: (handicaps[node_id], -voters[node_id].match, node_id))
+        # A voter can have the whole log and still be far behind in applying it, which would stall all writes.
+        unready = {
+            node_id for node_id, report in self._consensus.peers.get_voter_disk_states().items() if report.not_ready
+        }
+        target_id = min(
+            candidates, key=lambda node_id: (node_id in unready, handicaps[node_id], -voters[node_id].match, node_id)
+        )
         return await self._consensus.transfer_leadership(target_id, timeout_s=timeout_s, leaving=leaving)
 
     async def hand_over_to(self, target_id: int, timeout_s: float) -> int:

@@ -130,7 +130,7 @@ class HAProxy:
     def servers(self) -> dict[int, dict[str, str]]:
         """Return the statistics of each node. `stot` counts its connections. Empty: HAProxy does not listen yet."""
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.statistics_port)) as connection:
-            connection.sendall(b"show stat -1 4 -1\n")
+            connection.sendall(b"show stat quiesce 4 -1\n")
             with connection.makefile() as lines:
                 return {int(row["svname"].removeprefix("node-")): row for row in csv.DictReader(lines)}
         return {}

@@ -82,9 +82,9 @@ def test_writes_resume_after_disks_fill_singly_and_together(cluster: Cluster, pe
 
         def caught_out() -> bool:
             status = cluster.status(follower, asking)
-            return status is not None and status.serving == node_pb2.SERVING_STATE_CATCHING_UP
+            return status is not None and status.serving == node_pb2.SERVING_STATE_NOT_READY
 
-        until(caught_out, 30, "the follower serves no reads: it cannot follow")
+        until(caught_out, 30, "the follower is not ready, because it cannot follow")
         advanced(writers)
         assert f"Node {follower} has a full disk" in quiesce("nodes", "--cluster", cluster.addresses).error
         status = cluster.status(follower, asking)

@@ -224,6 +224,44 @@ def suspend_node(site: Production) -> Case:
     site.start(node)
 
 
+@provokes(ConditionKind.NO_FAULT_TOLERANCE)
+def stop_one_of_three_voters(site: Production) -> Case:
+    node = get_host(site, 2).daemons["node"]
+    node.stop()
+    condition = yield
+    assert "node 2 is unreachable" in condition.detail
+    site.start(node)
+
+
+@provokes(ConditionKind.NODE_LAGGING, "3")
+def stall_applier(site: Production) -> Case:
+    host = get_host(site, 3)
+    flag = host.root / "stalled-applier"
+    host.daemons["node"].stop()
+    add_startup_code(host, "node", _STALLED_APPLIER.format(flag=str(flag)))
+    site.start(host.daemons["node"])
+    flag.touch()
+    with site.connect_application() as client:
+        client.create_database("stalled")
+        client.drop_database("stalled")
+    condition = yield
+    assert "processor and disk" in condition.remedy
+    flag.unlink()
+
+
+_STALLED_APPLIER = """
+import os, time
+from quiesce_node.state import ReplicatedState
+
+def apply(*arguments, apply_entries=ReplicatedState.apply):
+    while os.path.exists({flag!r}):
+        time.sleep(0.1)
+    return apply_entries(*arguments)
+
+ReplicatedState.apply = apply
+"""
+
+
 @provokes(ConditionKind.NODE_NOT_SERVING, "2")
 def drain_node(site: Production) -> Case:
     if site.run_json("nodes")["nodes"][1]["role"] == "leader":

@@ -162,6 +162,6 @@ def test_node_with_a_stalled_apply_is_alive_but_not_ready(tmp_path: Path, monkey
         until(held.exists, 60, "the apply stands still")
         until(lambda: probe(metrics, "/readyz") == 503 and not is_healthy(), 50, "the node is not ready")
         assert probe(metrics, "/livez") == 200
-        assert "it has been stuck at log index" in cluster.nodes[1].tail(200)
+        assert "it is behind in applying the log" in cluster.nodes[1].tail(200)
         held.unlink()
         until(lambda: probe(metrics, "/readyz") == 200 and is_healthy(), 60, "the node is ready again")

@@ -20,7 +20,7 @@ from quiesce.v1.records_pb2 import OpenSessionRequest, WriteRequest, WriteRespon
 from quiesce.v1.records_pb2_grpc import RecordsStub
 from quiesce_core.schema import write_budget
 from quiesce_node.raft import Consensus
-from quiesce_node.serving import gate
+from quiesce_node.serving import readiness
 from quiesce_node.state import ReplicatedState, user_work
 from tests.support.errors import raises_error
 from tests.support.nodes.whole_node import run_node
@@ -45,7 +45,9 @@ async def test_burst_is_throttled_and_stalled_node_is_not_ready(
 ) -> None:
     monkeypatch.setattr(write_budget, "WRITE_WORK", 1_000_000)
     monkeypatch.setattr(user_work, "UNAPPLIED_WORK", 5_000_000)
-    monkeypatch.setattr(gate, "APPLY_STALL_S", 0.3)
+    for name in ("NOT_READY_AFTER_S", "READY_AFTER_S", "IDLE_BARRIER_INTERVAL_S"):
+        monkeypatch.setattr(readiness, name, 0.2)
+    monkeypatch.setattr(readiness, "LEADERLESS_ELECTION_TIMEOUTS", 0)
     async with (
         run_node(tmp_path / "node", monkeypatch) as (node, address),
         AsyncClient(address, insecure=True, timeout=60) as client,

@@ -572,7 +572,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a node that is cut off accepts a revoked token",
         kill="pytest tests/unit/nodes/api/test_users.py -k cut_off",
         where="quiesce_node.api.users:UserTokens.find_cached_caller",
-        changes={"time.monotonic() - self._confirmed_at_s > TOKEN_TRUST_S": "False"},
+        changes={"time.monotonic() - self._barriers.confirmed_at_s > TOKEN_TRUST_S": "False"},
     ),
     Mutant(
         "every-certificate-of-the-authority-is-a-daemon",

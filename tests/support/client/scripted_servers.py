@@ -111,6 +111,7 @@ class ScriptedNode:
         self.before: dict[str, list[Fault]] = {}
         self.after: dict[str, list[Fault]] = {}
         self.serving = node_pb2.SERVING_STATE_SERVING
+        self.read_delay_ms = 0
         self.batches = 3
         # How many answers `Combine` leaves out next.
         self.dropped = 0
@@ -302,6 +303,7 @@ class NodeService(_Services, node_pb2_grpc.NodeServicer):
 
     async def GetStatus(self, request: Any, context: Any) -> node_pb2.NodeStatus:  # noqa: N802
         status = node_pb2.NodeStatus(node_id=self._node.node_id, serving=self._node.serving)
+        status.readiness.read_delay_ms = self._node.read_delay_ms
         return await self._unary("GetStatus", context, lambda: status)
 
 

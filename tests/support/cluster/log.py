@@ -14,6 +14,7 @@ from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
 from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_node.raft.node import ConsensusStatus, PeerProgress
 from quiesce_node.raft.peers import DiskState
+from quiesce_node.raft.timing import BarrierTimer
 from tests.support.cluster.network import Listener
 from tests.support.nodes.entries import Replica, entry
 from tests.support.virtual_time import JumpingLoop
@@ -71,6 +72,8 @@ class InstantConsensus:
         self.node_id = node_id
         self._on_applied = on_applied
         self.peers = InstantPeers(log)
+        self.barrier_timer = BarrierTimer()
+        self.applied_bytes = 0
         self.list_state_transfers = list
 
     @property
@@ -105,6 +108,9 @@ class InstantConsensus:
 
     async def await_read_barrier(self, *, timeout_s: float) -> int:
         return self._log.replicas[self.node_id].state.applied[0]
+
+    def start_read_barrier(self) -> None:
+        """Do nothing, because barriers take no time."""
 
     async def transfer_leadership(self, target: int, **_: object) -> int:
         self.check_can_propose()

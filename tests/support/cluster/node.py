@@ -39,6 +39,7 @@ from quiesce_node.serving.control import ServingControl
 from quiesce_node.serving.gate import CaughtUp, GateState, ServingGate
 from quiesce_node.serving.leadership import NodeLeadership
 from quiesce_node.serving.proposals import LogClock, Proposer
+from quiesce_node.serving.readiness import ReadinessMonitor
 from quiesce_node.store.index_sort import BATCH_BYTES
 from quiesce_node.worker.runner import CheckpointWorkers
 from tests.support.cluster.network import Services
@@ -128,6 +129,7 @@ class NodeServices(Services):
         shared["leadership"] = NodeLeadership(self._consensus, state)
         self._control = ServingControl(
             calls=calls,
+            readiness=ReadinessMonitor(self._consensus, election_timeout_s=1.0),
             set_health=lambda _: asyncio.sleep(0),
             **shared,
         )

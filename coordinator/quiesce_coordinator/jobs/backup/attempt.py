@@ -762,6 +762,8 @@ class BackupAttempt:
                     outcome = "stays drained for maintenance"
                 elif status.disk_latency.slow:
                     outcome = "is no longer drained, but its disk is slow"
+                elif status.readiness.problem:
+                    outcome = f"is not ready: {status.readiness.problem}"
                 else:
                     outcome = "serves again"
                 self._runner.add_event(f"node {backup.node_id} {outcome}")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median_low
 
@@ -27,6 +27,8 @@ from quiesce.errors import (
     is_error,
 )
 from quiesce.internal.v1.checkpoints_pb2 import ComputeContentIdRequest, ContentIdProgress
+from quiesce.limits import LATE_READ_S
+from quiesce.text import format_duration
 from quiesce.v1.node_pb2 import (
     NODE_ROLE_LEADER,
     SERVING_STATE_CATCHING_UP,
@@ -170,6 +172,12 @@ def _build_replica_status(
     elif not is_leader and member.HasField("active") and not member.active:
         detail = "is reachable, but has no contact with the leader"
         transient = True
+    elif response.readiness.problem:
+        detail = f"is not ready: {response.readiness.problem}"
+        # A node whose reads are on time again returns within seconds. So do all nodes, once the leader has recovered.
+        transient = response.readiness.read_delay_ms < LATE_READ_S * 1000 or bool(leader.readiness.problem)
+    elif member.lag_ms:
+        detail = f"is {format_duration(member.lag_ms / 1000)} behind the leader"
     else:
         healthy = True
         serving = response.serving == SERVING_STATE_SERVING
@@ -230,11 +238,12 @@ def is_in_maintenance(status: NodeStatus) -> bool:
 
 def has_returned(status: NodeStatus) -> bool:
     """Return whether a replica is back in service, as far as the backup is concerned."""
-    return status.serving == SERVING_STATE_SERVING or status.disk_latency.slow or is_in_maintenance(status)
+    has_other_obstacle = status.disk_latency.slow or bool(status.readiness.problem) or is_in_maintenance(status)
+    return status.serving == SERVING_STATE_SERVING or has_other_obstacle
 
 
 async def await_serving(nodes: DaemonAdmin, node_id: int) -> NodeStatus:
-    """Poll a node until it serves clients again, unless a slow disk or maintenance prevents that. Return its status.
+    """Poll a node until it serves clients again, or has another reason not to. Return its status.
 
     Transient errors are tolerated for `UNREACHABLE_GRACE_S`. There is no other deadline, because the caller cancels
     the wait when the step times out or the lease is lost.
@@ -260,6 +269,9 @@ async def await_serving(nodes: DaemonAdmin, node_id: int) -> NodeStatus:
 PROGRESS_POLL_S = 0.5
 # The delay between retries. Retrying is worthwhile, because a node keeps its checkpoint across a restart.
 RETRY_PAUSE_S = 0.5
+# Once a majority has confirmed a snapshot, the other nodes have this long to begin their response. A healthy node needs
+# milliseconds, and the health check reports a node as down after the same time.
+STRAGGLER_GRACE_S = 5.0
 
 
 class ReplicaVerification:
@@ -273,6 +285,7 @@ class ReplicaVerification:
         nodes: the admin client for the cluster.
         node_ids: the nodes to ask.
         request: selects the checkpoint and the databases.
+        majority: the number of voters that form a majority of the cluster.
         stall_s: a node is ignored after this many seconds without progress.
         on_progress: called whenever a node makes progress.
     """
@@ -283,11 +296,13 @@ class ReplicaVerification:
         node_ids: Sequence[int],
         request: ComputeContentIdRequest,
         *,
+        majority: int,
         stall_s: float,
         on_progress: Callable[[], None] = lambda: None,
     ) -> None:
         self._nodes = nodes
         self._request = request
+        self._majority = majority
         self._stall_s = stall_s
         self._node_ids = node_ids
         self._on_progress = on_progress
@@ -300,7 +315,7 @@ class ReplicaVerification:
         """
         if not snapshot.mismatched:
             self._request.digests_suffice = True
-            results = await self._ask_nodes(timeout_s)
+            results = await self._ask_nodes(snapshot, timeout_s)
             if not any(_contradicts(result, snapshot) for result in results):
                 # Matching digests count as a confirmation of the snapshot's content id.
                 return tuple(
@@ -308,31 +323,54 @@ class ReplicaVerification:
                     for result in results
                 )
         self._request.digests_suffice = False
-        return await self._ask_nodes(math.inf)
+        return await self._ask_nodes(snapshot, math.inf)
 
-    async def _ask_nodes(self, timeout_s: float) -> tuple[ReplicaContentId, ...]:
-        """Query all nodes concurrently. Nodes that do not finish within `timeout_s` get a partial result."""
+    async def _ask_nodes(self, snapshot: ReplicaContentId, timeout_s: float) -> tuple[ReplicaContentId, ...]:
+        """Query all nodes concurrently. Nodes that do not finish within `timeout_s` get a partial result.
+
+        Nodes that have not responded at all get only STRAGGLER_GRACE_S once a majority has confirmed `snapshot`.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         last_progress = dict(self._progress)
         tasks = {node: asyncio.create_task(self._request_content_id(node)) for node in self._node_ids}
         pending = set(tasks.values())
+        grace_deadline = math.inf
         try:
             while pending and (remaining_s := deadline - loop.time()) > 0:
                 _, pending = await asyncio.wait(pending, timeout=min(PROGRESS_POLL_S, remaining_s))
                 if self._progress != last_progress:
                     last_progress = dict(self._progress)
                     self._on_progress()
+                if not self._is_confirmed_by_majority(snapshot, tasks):
+                    continue
+                grace_deadline = min(grace_deadline, loop.time() + STRAGGLER_GRACE_S)
+                is_any_working = any(node in self._progress for node, task in tasks.items() if task in pending)
+                if loop.time() >= grace_deadline and not is_any_working:
+                    break
             return tuple(self._build_result(node, task) for node, task in tasks.items())
         finally:
             for task in pending:
                 task.cancel()
             await asyncio.gather(*pending, return_exceptions=True)
 
+    def _is_confirmed_by_majority(
+        self, snapshot: ReplicaContentId, tasks: Mapping[int, asyncio.Task[ReplicaContentId]]
+    ) -> bool:
+        """Return whether the snapshot's own node and the nodes that have confirmed it so far form a majority."""
+        results = [self._build_result(node, task) for node, task in tasks.items() if task.done()]
+        if self._request.digests_suffice:
+            confirmations = sum(_has_vote(result) and not _contradicts(result, snapshot) for result in results)
+        else:
+            confirmations = sum(_has_vote(result) and result.content_id == snapshot.content_id for result in results)
+        return not snapshot.mismatched and 1 + confirmations >= self._majority
+
     def _build_result(self, node_id: int, task: asyncio.Task[ReplicaContentId]) -> ReplicaContentId:
         progress = self._progress.get(node_id, ContentIdProgress())
         if task.done():
             result = task.result()
+        elif node_id not in self._progress:
+            result = ReplicaContentId(node_id, reason="it did not respond in time")
         else:
             reason = f"it timed out after reading {progress.pages_done} of {progress.pages_total} pages"
             result = ReplicaContentId(node_id, reason=reason)

@@ -153,7 +153,10 @@ class BackupLease:
             return
 
         if not in_maintenance:
-            reason = self._return_reason or "its drain was released or expired during the backup"
+            reason = (
+                self._return_reason
+                or "its drain expired, or was ended by an operator or because another node was not ready"
+            )
         elif progress.drained:
             reason = describe_maintenance(progress.maintenance_lease)
         else:

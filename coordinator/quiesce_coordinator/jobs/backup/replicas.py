@@ -27,7 +27,7 @@ class ReplicaStatus:
     """A voter of the cluster, as the coordinator sees it."""
 
     node_id: int
-    # The node responded, and the leader has heard from it recently.
+    # The node responded and is ready, and the leader has heard from it recently.
     healthy: bool
     serving: bool
     match_index: int = 0

@@ -168,6 +168,7 @@ async def confirm_with_replicas(
         ComputeContentIdRequest(
             epoch=backup.epoch, databases=backup.request.databases, rate_limit=backup.request.rate_limit
         ),
+        majority=backup.replicas // 2 + 1,
         # Give up on a slow node before the whole step times out.
         stall_s=stall_s / 2,
         on_progress=runner.report_progress,

@@ -58,7 +58,7 @@ spec:
         # /livez succeeds even while the node is waiting for its peers or restoring.
         startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, failureThreshold: 720}
         livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
-        # Fails while the node has no data, or is drained for a backup.
+        # Fails while the node has no data, is drained, lags, or has no leader. Without a quorum it fails on all nodes.
         readinessProbe: {httpGet: {path: /readyz, port: metrics}, periodSeconds: 2, timeoutSeconds: 5}
         terminationMessagePolicy: FallbackToLogsOnError
         resources:
@@ -88,7 +88,8 @@ spec:
       accessModes: [ReadWriteOnce]
       resources: {requests: {storage: 50Gi}}
 ---
-# Gives each pod its own DNS name, even before it is ready.
+# Gives each pod its own DNS name, even before it is ready. The daemons and `quiesce status` use these names, so they
+# reach the nodes without a quorum too.
 apiVersion: v1
 kind: Service
 metadata: {name: quiesce-nodes}

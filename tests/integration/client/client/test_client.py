@@ -19,6 +19,7 @@ from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.client import AsyncClient, AsyncCoordinator, Client, writes
 from quiesce.client import calls as calls_module
+from quiesce.client.calls import MAX_READ_DELAY_S
 from quiesce.client.connections import ConnectionPool
 from quiesce.client.loop_thread import LoopThread, run_coroutine
 from quiesce.client.results import WriteResult
@@ -44,7 +45,7 @@ from quiesce.limits import RECORD_BYTES
 from quiesce.records import RID, create
 from quiesce.v1 import jobs_pb2, jobs_pb2_grpc, node_pb2, policies_pb2, policies_pb2_grpc, records_pb2
 from quiesce_core.server.server import RpcServer
-from tests.support.client.scripted_servers import NodeService, ScriptedServers, drop_response, hang, refuse
+from tests.support.client.scripted_servers import Fault, NodeService, ScriptedServers, drop_response, hang, refuse
 from tests.support.errors import raises_error
 from tests.support.sampling import examples
 
@@ -104,6 +105,32 @@ async def test_reads_avoid_drained_node_until_it_serves_again(cluster: ScriptedS
         return calls(cluster, "Get")[1] > 1
 
     await async_until(read_reaches_the_node)
+
+
+@pytest.mark.parametrize("fault", [refuse(NoLeader()), hang(1.2 * MAX_READ_DELAY_S)], ids=["no leader", "slow answer"])
+async def test_serving_node_is_avoided_while_its_reads_are_late(
+    cluster: ScriptedServers, client: AsyncClient, fault: Fault
+) -> None:
+    lagging = cluster.nodes[1]
+    lagging.before["Get"] = [fault]
+    lagging.read_delay_ms = 60_000
+
+    async def read_and_count(method: str) -> int:
+        await client.database("d").get([])
+        return lagging.calls.count(method)
+
+    async def was_probed(times: int) -> bool:
+        return await read_and_count("GetStatus") >= times
+
+    async def is_used_again() -> bool:
+        return await read_and_count("Get") > reads_before
+
+    await async_until(lambda: was_probed(2))
+    reads_before = lagging.calls.count("Get")
+    await async_until(lambda: was_probed(4))
+    assert lagging.calls.count("Get") == reads_before
+    lagging.read_delay_ms = 0
+    await async_until(is_used_again)
 
 
 async def test_write_with_lost_response_is_retried_and_applied_once(

@@ -412,3 +412,12 @@ def test_leader_reads_during_a_drain_if_the_follower_does_not() -> None:
     assert router.choose_node(RoutingTarget.SERVING, 1, tried={B}) == A
     router.handle_event(NodeFailed(B), 1)
     assert router.choose_node(RoutingTarget.SERVING, 1, is_short_read=True) == A
+
+
+def test_reachable_node_is_preferred_when_no_node_is_ready() -> None:
+    router = Router([A, B, C], Random(1))
+    router.handle_event(NodeFailed(A), 0)
+    router.handle_event(NodeNotServing(B), 1)
+    router.handle_event(NodeNotServing(C), 2)
+    assert router.choose_node(RoutingTarget.SERVING, 3) == B
+    assert router.choose_node(RoutingTarget.SERVING, 3, tried=[B, C]) == A

@@ -208,7 +208,7 @@ class NodesWithChecksums:
 
     async def verify(self, held: Held, timeout_s: float = 5.0) -> tuple[bool, tuple[int, ...], tuple[int, ...]]:
         snapshot = ReplicaContentId(2, mismatched=not held.content_id, **held._asdict())
-        verification = ReplicaVerification(self, (1, 3), ComputeContentIdRequest(epoch=1), stall_s=1.0)
+        verification = ReplicaVerification(self, (1, 3), ComputeContentIdRequest(epoch=1), majority=2, stall_s=1.0)
         return outcome(compare_replicas(snapshot, await verification.collect_results(snapshot, timeout_s)))
 
 
@@ -226,7 +226,7 @@ async def collect_content_ids(
 ) -> dict[int, ReplicaContentId]:
     assert cluster.lease is not None
     request = ComputeContentIdRequest(epoch=cluster.lease.epoch)
-    verification = ReplicaVerification(cluster.async_client.admin, (1, 3), request, stall_s=stall_s)
+    verification = ReplicaVerification(cluster.async_client.admin, (1, 3), request, majority=2, stall_s=stall_s)
     snapshot = ReplicaContentId(2, NOTHING, checksum=digest_tallies({}), definitions_digest=digest_definitions([]))
     results = await verification.collect_results(snapshot, within_s)
     return {result.node_id: result for result in results}
@@ -254,7 +254,34 @@ async def test_verification_does_not_wait_for_stuck_node(cluster: BackupCluster)
     cluster.hooks["compute_content_id"] = lambda node_id, _: node_id == 3 and hang()
     results = await collect_content_ids(cluster, within_s=0.3)
     assert results[1].content_id
-    assert "timed out after reading" in results[3].reason
+    assert results[3].reason == "it did not respond in time"
+
+
+class NodesThatRespondLate(NodesWithChecksums):
+    def __init__(self, delays_s: dict[int, float]) -> None:
+        super().__init__({1: SOUND, 3: SOUND})
+        self._delays_s = delays_s
+
+    async def compute_content_id(
+        self, node_id: int, request: ComputeContentIdRequest, *, idle_s: float = 60.0
+    ) -> AsyncIterator[ContentIdProgress]:
+        await asyncio.sleep(self._delays_s[node_id])
+        async for progress in super().compute_content_id(node_id, request, idle_s=idle_s):
+            yield progress
+
+
+@pytest.mark.parametrize(
+    ("delays_s", "confirmed"),
+    [
+        pytest.param({1: 0, 3: 2}, (1, 2, 3), id="a short delay is tolerated"),
+        pytest.param({1: 0, 3: 20}, (1, 2), id="a majority does not wait for a straggler"),
+        pytest.param({1: 20, 3: 21}, (1, 2, 3), id="a minority does wait"),
+    ],
+)
+async def test_wait_for_silent_node_is_short_once_a_majority_has_confirmed(
+    delays_s: dict[int, float], confirmed: tuple[int, ...]
+) -> None:
+    assert await NodesThatRespondLate(delays_s).verify(SOUND, timeout_s=30) == (True, (), confirmed)
 
 
 async def test_equal_digests_confirm_a_snapshot_and_no_node_reads() -> None:

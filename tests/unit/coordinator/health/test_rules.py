@@ -217,7 +217,8 @@ def test_maintenance_is_a_condition_also_during_a_backup() -> None:
 def test_disk_is_blamed_if_it_explains_a_silent_node(disk: dict[str, Any], expected: str) -> None:
     leader = NodeStatus(leader_id=1, node_id=1, serving=SERVING_STATE_SERVING, members=[Member(node_id=2)])
     nodes = [(Member(node_id=1), leader), (Member(node_id=2), NodeStatus(node_id=2, disk_latency=disk))]
-    assert [condition.summary for condition in find_problems(nodes=nodes).values()] == [expected]
+    conditions = find_problems(nodes=nodes).values()
+    assert [condition.summary for condition in conditions if condition.subject == "2"] == [expected]
 
 
 def test_closed_internal_port_is_named() -> None:

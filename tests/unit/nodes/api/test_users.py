@@ -53,6 +53,7 @@ from quiesce_node.api import users
 from quiesce_node.api.databases import filter_visible_databases
 from quiesce_node.api.users import UsersService
 from quiesce_node.api.views import ViewProvider
+from quiesce_node.raft.timing import BarrierTimer
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import Replica, command
 from tests.support.nodes.records_node import FakeCallContext
@@ -306,10 +307,12 @@ async def test_node_that_is_cut_off_stops_trusting_its_tokens(monkeypatch: pytes
     node: Any = AccountsInMemory(User(name="ada", roles=[ROLE_ADMIN], tokens=[{"id": hash_token("secret")}]))
     now_s = 0.0
     has_majority = True
+    barriers = BarrierTimer()
 
     async def open_view(*_: object) -> io.BytesIO:
         if not has_majority:
             raise NoLeader
+        barriers.confirmed_at_s = now_s
         return io.BytesIO()
 
     async def is_admitted(method: str) -> bool:
@@ -322,7 +325,7 @@ async def test_node_that_is_cut_off_stops_trusting_its_tokens(monkeypatch: pytes
 
     monkeypatch.setattr(users, "time", SimpleNamespace(monotonic=lambda: now_s))
     node.open_view, guard = open_view, Authorizer(lambda: b"")
-    guard.authenticate_user = users.UserTokens(node, node).authenticate
+    guard.authenticate_user = users.UserTokens(node, node, barriers).authenticate
     assert await is_admitted("Records/Scan")
     now_s = users.TOKEN_TRUST_S
     has_majority = False

@@ -13,7 +13,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from quiesce import reasons
-from quiesce.errors import DeadlineExceeded, InvalidConfiguration, NotApplied, NotLeader, is_error
+from quiesce.errors import InvalidConfiguration, NotApplied, NotLeader, is_error
 from quiesce.internal.v1.peer_pb2 import Outcome
 from quiesce.records import create_blob
 from quiesce.v1.node_pb2 import ClusterLevel, StateTransferStatus
@@ -36,29 +36,19 @@ FULL = DiskState(disk_full=True)
 
 
 class FakeNode(ScriptedConsensus):
-    """Also stands for the serving control and the state transfers of node 1."""
+    """Also stands for the state transfers of node 1."""
 
     def __init__(self, voters: int = 3, down: Iterable[int] = ()) -> None:
         super().__init__(voters)
         self.progress |= dict.fromkeys(down, PeerProgress(0, active=False))
         self.state_transfers = self
         self.receivers: list[int] = []
-        self.behind = False
-        self.fallen: list[str] = []
         self.proposed: list[str] = []
         self.transfers: list[str] = []
 
     def check_can_propose(self) -> None:
         if not self.is_leader:
             raise self.build_not_leader_error()
-
-    def suspend_until_caught_up(self, reason: str) -> None:
-        self.fallen.append(reason)
-
-    async def await_read_barrier(self, *, timeout_s: float) -> int:
-        if self.behind:
-            raise DeadlineExceeded(operation="the read barrier", seconds=timeout_s)
-        return 5
 
     async def propose(self, command, *, timeout_s: float) -> Outcome:
         self.proposed.append(command.WhichOneof("command"))
@@ -93,7 +83,6 @@ def make_monitor(
         consensus=node,  # type: ignore[arg-type]
         compactor=Mock(list_blocking_state_transfers=lambda: list(node.transfers)),
         count_dropped_databases=lambda: 1,
-        serving_control=node,  # type: ignore[arg-type]
     )
     return node, mark, watch
 
@@ -121,7 +110,7 @@ async def run_monitor_once(watch: FreeSpaceMonitor) -> None:
 async def test_monitor_does_nothing_with_enough_free_space() -> None:
     node, _, watch = make_monitor(5000)
     await run_monitor_once(watch)
-    assert (node.leader_id, node.fallen, node.priority, find_refusal(watch)) == (1, [], 0, None)
+    assert (node.leader_id, node.priority, find_refusal(watch)) == (1, 0, None)
 
 
 @in_virtual_time
@@ -131,7 +120,6 @@ async def test_full_leader_transfers_leadership_to_node_with_free_space() -> Non
     await run_monitor_once(watch)
     assert node.leader_id == 2
     assert node.priority < 0
-    assert node.fallen == []
 
 
 @in_virtual_time
@@ -161,15 +149,6 @@ async def test_leadership_is_not_transferred_to_drained_node() -> None:
     node.set_state(drained=2)
     await run_monitor_once(watch)
     assert node.leader_id == 1
-
-
-@in_virtual_time
-async def test_full_follower_that_falls_behind_stops_serving() -> None:
-    node, _, watch = make_monitor(100)
-    node.leader_id = 2
-    node.behind = True
-    await run_monitor_once(watch)
-    assert node.fallen == ["the disk is full"]
 
 
 @pytest.mark.parametrize(

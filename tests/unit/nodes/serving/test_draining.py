@@ -15,6 +15,7 @@ from quiesce_node.serving.gate import (
     GateState,
     LeaseEnded,
     LeaseGranted,
+    ReadinessChanged,
     ServingEffect,
     ServingGate,
     ServingTick,
@@ -143,6 +144,32 @@ def test_stop_or_hard_drain_after_soft_drain_refuses_and_cancels_reads(event):
     assert gate.step(ServingTick()) == [ServingEffect.CANCEL_READS]
 
 
+def test_node_that_is_not_ready_fails_health_checks_but_admits_reads():
+    gate, _ = make_serving_gate()
+    assert gate.step(ReadinessChanged("no leader")) == [ServingEffect.STOP_SERVING]
+    assert gate.state is GateState.NOT_READY
+    assert gate.try_begin_read()
+    assert gate.step(ReadinessChanged("no entries")) == []
+    assert gate.step(ReadinessChanged("")) == [ServingEffect.START_SERVING]
+
+
+def test_end_of_a_drain_does_not_open_the_gate_of_a_node_that_is_not_ready():
+    gate, _ = make_serving_gate()
+    gate.step(LeaseGranted(7, "backup", soft=True))
+    gate.step(ReadinessChanged("no leader"))
+    gate.step(LeaseEnded())
+    assert gate.step(CaughtUp(gate.catch_up_attempt)) == []
+    assert gate.state is GateState.NOT_READY
+
+
+def test_readiness_does_not_end_a_drain():
+    gate, _ = make_serving_gate()
+    gate.step(ReadinessChanged("no leader"))
+    gate.step(LeaseGranted(7, "new disk"))
+    assert gate.step(ReadinessChanged("")) == []
+    assert not gate.try_begin_read()
+
+
 def test_lease_end_without_lease_is_ignored():
     gate, _ = make_serving_gate()
     assert gate.step(LeaseEnded()) == []
@@ -214,7 +241,7 @@ def test_soft_drains_never_refuse_or_cancel_reads(events):
 HEALTHY = {1: PeerProgress(100, True), 2: PeerProgress(100, True), 3: PeerProgress(95, True)}
 
 
-def check(node_id=2, voters=HEALTHY, lease=None, last_index=100, keep_serving=False):
+def check(node_id=2, voters=HEALTHY, lease=None, last_index=100, keep_serving=False, unready=()):
     check_can_drain(
         node_id,
         voters=voters,
@@ -223,12 +250,19 @@ def check(node_id=2, voters=HEALTHY, lease=None, last_index=100, keep_serving=Fa
         lease=lease,
         log_time_ms=1_000,
         keep_serving=keep_serving,
+        unready=unready,
     )
 
 
 def test_any_node_of_healthy_cluster_can_be_drained():
     for node_id in HEALTHY:
         check(node_id)
+
+
+def test_drain_is_refused_while_another_voter_is_not_ready():
+    with pytest.raises(ClusterDegraded, match="node 3 is not ready"):
+        check(2, unready=[3])
+    check(3, unready=[3])
 
 
 def test_drain_of_unknown_node_is_refused():

@@ -13,9 +13,8 @@ import pytest
 from quiesce import reasons
 from quiesce.errors import DeadlineExceeded, suppress_errors
 from quiesce.internal.v1.peer_pb2 import Command, Outcome
-from quiesce.limits import APPLY_DELAY_S, APPLY_STALL_S, MEBIBYTE
+from quiesce.limits import APPLY_DELAY_S, MEBIBYTE
 from quiesce.v1.node_pb2 import ClusterLevel
-from quiesce_node.serving.gate import ApplyStallDetector
 from quiesce_node.serving.pacing import ProposalPacer
 from quiesce_node.serving.proposals import Proposer
 from tests.support.errors import raises_error
@@ -190,12 +189,3 @@ async def test_commands_without_a_budget_go_one_at_a_time(kind: str) -> None:
     command = dict[str, Any]({kind: {}})
     await asyncio.gather(*(proposals.propose(timeout_s=10, **command) for _ in range(3)))
     assert started_s == [0, 1, 2]
-
-
-def test_apply_is_stalled_only_while_entries_wait_at_one_index() -> None:
-    detector = ApplyStallDetector()
-    looks = [(5, 5), (5, 5), (5, 9), (6, 9), (6, 9), (9, 9)]
-    assert [
-        detector.is_stalled(applied_index=applied, commit_index=committed, now_s=number * APPLY_STALL_S)
-        for number, (applied, committed) in enumerate(looks)
-    ] == [False, False, False, False, True, False]

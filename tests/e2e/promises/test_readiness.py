@@ -1,0 +1,26 @@
+"""A replica that is cut off leaves the rotation. tests/e2e/cluster/test_lagging_nodes.py has the other faults."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from dev.harness.links import LinkedCluster
+from tests.support.e2e.people import make_database
+from tests.support.e2e.readiness import check_leaves_rotation, check_returns, receives_reads
+
+pytestmark = pytest.mark.timeout(300)
+
+
+@pytest.mark.promise("P27", fault="a follower is cut off from its peers")
+def test_isolated_follower_leaves_the_rotation_and_returns(tmp_path: Path) -> None:
+    with LinkedCluster(tmp_path, metrics=True) as cluster, cluster.client() as client:
+        [rid] = make_database(client, 1)
+        follower = cluster.followers()[0]
+        assert receives_reads(cluster, client, follower, rid)
+
+        cluster.links.isolate(follower)
+
+        assert check_leaves_rotation(cluster, client, follower, rid)["kind"] == "node-down"
+        check_returns(cluster, client, follower, rid)
