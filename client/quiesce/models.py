@@ -881,6 +881,7 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
         replication: ``Replication | None``.
         repair: ``RepairStatus | None``.
         readiness: ``Readiness | None``.
+        vote_delay: ``VoteDelay | None``. Unset if the node votes normally.
     """
 
     node_id: int
@@ -923,6 +924,7 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
     replication: Replication | None
     repair: RepairStatus | None
     readiness: Readiness | None
+    vote_delay: VoteDelay | None
 
 
 class OpenStatement(Model[changes_pb2.OpenStatement], message=changes_pb2.OpenStatement):
@@ -2277,6 +2279,21 @@ class VerifyProgress(Model[snapshots_pb2.VerifyProgress], message=snapshots_pb2.
     bytes_read: int
     done: bool
     repository_wait: RepositoryWait | None
+
+
+class VoteDelay(Model[node_pb2.VoteDelay], message=node_pb2.VoteDelay):
+    """After a power failure has cut off the end of its log, a node votes only for the most up-to-date log among the
+    voters, until it has caught up with a leader.
+
+    Attributes:
+        awaited_node_ids: ``list[int]``. The voters that have not reported where their logs end, and that the node is
+            still waiting for.
+        longest_log_node_id: ``int``. The reachable node with the most up-to-date log, or 0 if no reported log is ahead
+            of this node's log.
+    """
+
+    awaited_node_ids: list[int]
+    longest_log_node_id: int
 
 
 class WholeDatabaseReport(Model[recovery_job_pb2.WholeDatabaseReport], message=recovery_job_pb2.WholeDatabaseReport):

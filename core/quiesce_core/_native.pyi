@@ -50,6 +50,13 @@ class Status:
     voters: list[int]
     learners: list[int]
     changing: bool
+    vote_delay: VoteDelayStatus | None
+
+@final
+class VoteDelayStatus:
+    silent_voters: list[int]
+    is_overdue: bool
+    longest_log_node: int
 
 @final
 class RaftCore:
@@ -98,7 +105,7 @@ class RaftCore:
     def report_unreachable(self, node_id: int) -> None: ...
     def transfer_leader(self, to: int) -> None: ...
     def forbid_campaigns(self) -> None: ...
-    def set_vote_delayed(self, delayed: bool) -> None: ...
+    def delay_vote(self, timeout_ticks: int) -> None: ...
     def encode_tail(self, index: int, earlier_bytes: int) -> list[tuple[int, int, bytes]]: ...
     def build_snapshot_message(
         self, to: int, position: tuple[int, int], data: bytes, voters: list[int], learners: list[int]

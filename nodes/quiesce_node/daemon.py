@@ -143,6 +143,7 @@ async def run_daemon(config: NodeConfig) -> None:
         InvalidConfiguration, AddressInUse, DirectoryInUse, DirectoryNotEmpty: startup failed; nothing was written.
         DamagedLog, DamagedStore, DiskFailed: the disk is damaged or reports errors.
         PeersUnreachable: there was no leader within the configured time.
+        LogRolledBack, WritesLost: this node, or the rest of the cluster, has lost acknowledged entries.
         NodeRemoved: the node was removed from its cluster, or its id was used by a removed node.
         NodeIdTaken, WrongCluster: the node cannot join the configured cluster.
         DataDirectoryTooOld: an older version wrote the data directory; nothing was written.

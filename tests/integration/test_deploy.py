@@ -64,7 +64,7 @@ def test_a_unit_starts_its_daemon_with_its_file(project_root: Path, daemon: str)
 def test_a_node_is_not_restarted_if_an_operator_must_act_first() -> None:
     final = {error.name for error in list_error_kinds() if error.exit_code in (2, 8, 10) and error.scope is Scope.NODE}
     of_data = {"DamagedLog", "DamagedStore", "DiskFailed", "DirectoryNotEmpty", "DirectoryLost", "LogRolledBack"}
-    of_data |= {"DatabaseNotRestored", "DataDirectoryTooOld", "StandbyOutdated"}
+    of_data |= {"DatabaseNotRestored", "DataDirectoryTooOld", "StandbyOutdated", "WritesLost"}
     assert final == {"InvalidConfiguration", "NodeBelowLevel", "NodeRemoved", "UpgradeRequired", *of_data}
 
 

@@ -47,7 +47,7 @@ def node_repairing(*, node_id: object, cause: object, step: object) -> None: ...
     message="The node at {address} failed with error {cause}, and is waiting to be replaced.",
     remedy="Use another node. To replace the failed node, see `quiesce nodes replace --help`.",
 )
-def awaiting_replacement(*, address: object, cause: object) -> None: ...
+def awaiting_replacement(*, address: object, cause: object, lost_entries: object = "") -> None: ...
 
 
 @define_error(
@@ -250,6 +250,19 @@ def directory_lost(*, path: object, node_id: object, witness: object, cluster_id
     "`quiesce nodes` shows a leader, then restart the container with an empty volume. It will join as a new node.",
 )
 def log_rolled_back(*, node_id: object, last: object, leader_id: object, acknowledged: object) -> None: ...
+
+
+@define_error(
+    QuiesceError,
+    Status.DATA_LOSS,
+    scope=Scope.NODE,
+    message="The cluster has lost acknowledged writes. Node {node_id} has log entries {first} to {last}, but the other "
+    "nodes elected a leader without them, because a disk had lost its copy. Node {node_id} has stopped, and has kept "
+    "its files.",
+    remedy="To read the lost writes, stop the node and run `quiesce nodes salvage` on its data directory. Then replace "
+    "the node with `quiesce nodes replace {node_id}`. See docs/runbooks/node-damaged.md#writes-were-lost",
+)
+def writes_lost(*, node_id: object, first: object, last: object) -> None: ...
 
 
 @define_error(

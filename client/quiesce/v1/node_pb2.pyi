@@ -173,6 +173,7 @@ class NodeStatus(_message.Message):
     REPLICATION_FIELD_NUMBER: _builtins.int
     REPAIR_FIELD_NUMBER: _builtins.int
     READINESS_FIELD_NUMBER: _builtins.int
+    VOTE_DELAY_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.str
     """Empty while the node is waiting for a restore, or for the other initial members."""
@@ -265,6 +266,10 @@ class NodeStatus(_message.Message):
     def repair(self) -> Global___RepairStatus: ...
     @_builtins.property
     def readiness(self) -> Global___Readiness: ...
+    @_builtins.property
+    def vote_delay(self) -> Global___VoteDelay:
+        """Unset if the node votes normally."""
+
     def __init__(
         self,
         *,
@@ -308,14 +313,45 @@ class NodeStatus(_message.Message):
         replication: _changes_pb2.Replication | None = ...,
         repair: Global___RepairStatus | None = ...,
         readiness: Global___Readiness | None = ...,
+        vote_delay: Global___VoteDelay | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["backup_lease", b"backup_lease", "change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "disk_latency", b"disk_latency", "maintenance_lease", b"maintenance_lease", "readiness", b"readiness", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup_lease", b"backup_lease", "change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "disk_latency", b"disk_latency", "maintenance_lease", b"maintenance_lease", "readiness", b"readiness", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub", "vote_delay", b"vote_delay"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "backup_lease", b"backup_lease", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "disk_latency", b"disk_latency", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "maintenance_lease", b"maintenance_lease", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "readiness", b"readiness", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "backup_lease", b"backup_lease", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "disk_latency", b"disk_latency", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "maintenance_lease", b"maintenance_lease", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "readiness", b"readiness", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version", "vote_delay", b"vote_delay"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeStatus: _TypeAlias = NodeStatus  # noqa: Y015
+
+@_typing.final
+class VoteDelay(_message.Message):
+    """After a power failure has cut off the end of its log, a node votes only for the most up-to-date log among the voters,
+    until it has caught up with a leader.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AWAITED_NODE_IDS_FIELD_NUMBER: _builtins.int
+    LONGEST_LOG_NODE_ID_FIELD_NUMBER: _builtins.int
+    longest_log_node_id: _builtins.int
+    """The reachable node with the most up-to-date log, or 0 if no reported log is ahead of this node's log."""
+    @_builtins.property
+    def awaited_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The voters that have not reported where their logs end, and that the node is still waiting for."""
+
+    def __init__(
+        self,
+        *,
+        awaited_node_ids: _abc.Iterable[_builtins.int] | None = ...,
+        longest_log_node_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited_node_ids", b"awaited_node_ids", "longest_log_node_id", b"longest_log_node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VoteDelay: _TypeAlias = VoteDelay  # noqa: Y015
 
 @_typing.final
 class Readiness(_message.Message):

@@ -44,11 +44,12 @@ class ConditionKind(StrEnum):
     # The nodes are unreachable, reject the caller's credentials, or are waiting for a restore. Severity: error. See
     # docs/runbooks/site-lost.md.
     CLUSTER_UNREACHABLE = "cluster-unreachable", Topic.MEMBERS
-    # The cluster has lost its quorum and cannot accept writes. Severity: error. See docs/runbooks/majority-lost.md.
+    # The cluster has lost its quorum and cannot accept writes, or a node delays its vote after a power failure.
+    # Severity: error. See docs/runbooks/majority-lost.md.
     NO_LEADER = "no-leader", Topic.MEMBERS
     # A node did not respond to the coordinator within 5 s, or is not responding to the leader. This is also reported
-    # for a node that lost its data and is waiting for `quiesce nodes replace`. Severity: error. Subject: node. See
-    # docs/runbooks/node-lost.md.
+    # for a node that lost its data and is waiting for `quiesce nodes replace`, or that stopped because it has writes
+    # that the cluster has lost. Severity: error. Subject: node. See docs/runbooks/node-lost.md.
     NODE_DOWN = "node-down", Topic.MEMBERS
     # The node cannot answer reads in time, or takes 10 s or more to store the leader's entries. If it applies entries
     # more slowly than clients write them, the condition gives both rates. Severity: error; warning for a learner,

@@ -34,7 +34,13 @@ from quiesce_coordinator.health.conditions import ConditionKind as Kind
 from quiesce_coordinator.health.lag_rules import check_fault_tolerance, find_lag
 from quiesce_coordinator.health.standby_rules import check_demotion, check_expected_standbys, check_standby
 from quiesce_coordinator.health.state import OBSERVER, ClockOffset, HealthState, compute_clock_skews, get_cluster_levels
-from quiesce_coordinator.health.store_rules import check_stores, has_tie, list_diverged_nodes
+from quiesce_coordinator.health.store_rules import (
+    build_lost_writes_condition,
+    check_stores,
+    explain_vote_delay,
+    has_tie,
+    list_diverged_nodes,
+)
 from quiesce_coordinator.health.upkeep_rules import check_upkeep
 from quiesce_coordinator.health.window_rules import check_inventories, check_windows, format_run_command
 from quiesce_coordinator.jobs.backup.queue import is_requested
@@ -130,7 +136,7 @@ def _check_cluster(state: HealthState) -> Iterator[Condition]:
             remedy = "Log in with `quiesce users login`."
         yield Condition(Kind.CLUSTER_UNREACHABLE, "", _ERROR, summary, remedy, detail=_get_error_detail(error))
     elif not state.has_leader:
-        yield Condition(
+        yield explain_vote_delay(state) or Condition(
             Kind.NO_LEADER,
             "",
             _ERROR,
@@ -196,6 +202,8 @@ def _check_unavailable_node(state: HealthState, node: int, address: str, error: 
         return
     if is_error(error, reasons.awaiting_restore):
         yield _build_unfinished_restore_condition(state, node)
+    elif is_error(error, reasons.awaiting_replacement) and error.fields.get("lost_entries"):
+        yield build_lost_writes_condition(node, error.fields["lost_entries"])
     elif is_error(error, reasons.awaiting_replacement):
         yield _build_lost_node_condition(state, node, error)
     else:

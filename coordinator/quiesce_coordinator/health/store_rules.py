@@ -53,6 +53,46 @@ def check_stores(state: HealthState) -> Iterator[Condition]:
             yield _build_diverged_condition(member.node_id, "")
 
 
+def build_lost_writes_condition(node: int, lost_entries: str) -> Condition:
+    """Return the condition of a node that has stopped with WritesLost. `lost_entries` is a range of log indexes."""
+    return Condition(
+        Kind.NODE_DOWN,
+        str(node),
+        Severity.ERROR,
+        f"The cluster has lost acknowledged writes, and node {node} has stopped because it still has them.",
+        "To read the lost writes, stop the node and run `quiesce nodes salvage` on its data directory. Then replace "
+        f"the node. See {_RUNBOOK}#writes-were-lost",
+        detail=f"The other nodes elected a leader without log entries {lost_entries}",
+    )
+
+
+def explain_vote_delay(state: HealthState) -> Condition | None:
+    """Return the condition of a cluster without a leader, if a node with a cut log is withholding its vote."""
+    repairing_nodes = {member.node_id for member, answer in state.nodes if is_error(answer, reasons.node_repairing)}
+    for node, status in state.statuses.items():
+        cause = f"Node {node} may have lost the end of its log"
+        if longest_log_node := status.vote_delay.longest_log_node_id:
+            detail = f"{cause}, so it votes only for a log as up to date as the log of node {longest_log_node}"
+            if longest_log_node in repairing_nodes:
+                detail += ", which cannot lead during its repair"
+            remedy = (
+                f"Make sure that node {longest_log_node} and the other nodes can reach each other. If there is still "
+                f"no leader after a minute, you can accept the loss of the writes that only node {longest_log_node} "
+                "has: stop it, copy its data directory, and start it again once the others have elected a leader."
+            )
+        elif status.vote_delay.awaited_node_ids:
+            awaited_nodes = " and ".join(f"node {voter}" for voter in status.vote_delay.awaited_node_ids)
+            detail = f"{cause}, so it delays its vote until it hears from {awaited_nodes}"
+            remedy = f"Start {awaited_nodes} now. Otherwise, the latest writes may be lost when the delay expires."
+        else:
+            continue
+        summary = "The cluster has no leader, because an election could lose acknowledged writes."
+        return Condition(
+            Kind.NO_LEADER, "", Severity.ERROR, summary, f"{remedy} See {_RUNBOOK}#a-cut-log", detail=detail
+        )
+    return None
+
+
 def _build_repairing_condition(refusal: QuiesceError) -> Condition:
     node = refusal.fields["node_id"]
     return Condition(

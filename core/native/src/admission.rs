@@ -7,6 +7,7 @@
 //!
 //! These checks are independent of the transport, which decides who may connect, and as which node.
 
+use std::cmp::Ordering;
 use std::collections::HashSet;
 
 use raft::eraftpb::{EntryType, Message, MessageType, Snapshot};
@@ -24,9 +25,11 @@ const MAX_CONTEXT_BYTES: usize = 64;
 pub enum Admission {
     Accept,
     Refuse,
-    /// A leader's heartbeat commits entries that are missing from this node's log. See
-    /// `RaftCore::claim`.
+    /// A leader's heartbeat commits entries that are missing from this node's log, or its append
+    /// contradicts entries that are committed here. See `RaftCore::claim`.
     Claim,
+    /// A follower acknowledges an entry that this log does not contain.
+    Mismatch,
 }
 
 /// Decides whether raft-rs may process a message that the transport received from node `sender`.
@@ -67,7 +70,13 @@ pub fn admit(raft: &Raft<LogView>, sender: u64, message: &mut Message) -> Admiss
     // then, a response to either action cannot be genuine.
     let is_persisted = log.persisted == last_index;
     let is_valid = match kind {
-        MsgAppend => may_lead && is_consecutive(message),
+        MsgAppend => {
+            let is_valid = may_lead && is_consecutive(message);
+            if is_valid && message.term >= raft.term && contradicts_committed(raft, message) {
+                return Admission::Claim;
+            }
+            is_valid
+        }
         MsgHeartbeat => {
             if may_lead && message.term >= raft.term && message.commit > last_index {
                 return Admission::Claim;
@@ -76,9 +85,14 @@ pub fn admit(raft: &Raft<LogView>, sender: u64, message: &mut Message) -> Admiss
         }
         MsgAppendResponse if !is_current_term => true,
         MsgAppendResponse if message.reject => !is_stale_rejection(raft, message),
-        MsgAppendResponse => message.index <= last_index,
+        MsgAppendResponse if !is_verified_match(raft, message) => return Admission::Mismatch,
+        MsgAppendResponse => true,
         MsgHeartbeatResponse => true,
         MsgRequestVote | MsgRequestPreVote => message.log_term < message.term,
+        // See `elections::send_missing_entries`.
+        MsgRequestPreVoteResponse if !message.entries.is_empty() => {
+            sender_is_voter && message.reject && is_consecutive(message)
+        }
         MsgRequestVoteResponse | MsgRequestPreVoteResponse => is_persisted,
         MsgTimeoutNow => sender_is_leader && is_persisted,
         MsgReadIndex => {
@@ -96,6 +110,63 @@ pub fn admit(raft: &Raft<LogView>, sender: u64, message: &mut Message) -> Admiss
         Admission::Accept
     } else {
         Admission::Refuse
+    }
+}
+
+/// Whether an append shows that the sender's log lacks an entry that is committed here.
+///
+/// raft-rs would acknowledge an append below the commit index without comparing any terms.
+fn contradicts_committed(raft: &Raft<LogView>, append: &Message) -> bool {
+    let log = &raft.raft_log;
+    let base_index = log.first_index() - 1;
+    // Terms never decrease along a log, so the nearest committed entry that is still in this log
+    // limits the term of an entry outside that range.
+    let contradicts = |index: u64, term: u64| {
+        let nearest_index = index.clamp(base_index, log.committed);
+        let nearest_term = log.term(nearest_index).unwrap_or(term);
+        match index.cmp(&nearest_index) {
+            Ordering::Less => term > nearest_term,
+            Ordering::Equal => term != nearest_term,
+            Ordering::Greater => term < nearest_term,
+        }
+    };
+    contradicts(append.index, append.log_term)
+        || append
+            .entries
+            .iter()
+            .any(|entry| contradicts(entry.index, entry.term))
+}
+
+/// Adds the term of the acknowledged entry to each outgoing acknowledgement, for `is_verified_match`.
+pub fn add_acknowledged_terms(raft: &mut Raft<LogView>) {
+    let log = &raft.r.raft_log;
+    for message in &mut raft.msgs {
+        if message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject {
+            message.log_term = log.term(message.index).unwrap_or(0);
+        }
+    }
+}
+
+/// Whether an acknowledged entry is the entry that this log has at the same index.
+///
+/// A follower answers an append below its commit index by acknowledging its commit index, which the
+/// append did not cover. A compacted index cannot be compared, but it commits nothing either.
+fn is_verified_match(raft: &Raft<LogView>, acknowledgement: &Message) -> bool {
+    let log = &raft.raft_log;
+    let index = acknowledgement.index;
+    index + 1 < log.first_index()
+        || (index <= log.last_index() && log.match_term(index, acknowledgement.log_term))
+}
+
+/// Makes the leader probe a follower where their logs differ, so that the follower notices it too.
+pub fn probe_at_mismatch(raft: &mut Raft<LogView>, acknowledgement: &Message) {
+    let index = acknowledgement.index.min(raft.raft_log.last_index());
+    if raft.state != StateRole::Leader {
+        return;
+    }
+    if let Some(progress) = raft.mut_prs().get_mut(acknowledgement.from) {
+        progress.become_probe();
+        progress.next_idx = progress.next_idx.max(index + 1);
     }
 }
 

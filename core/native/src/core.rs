@@ -4,16 +4,20 @@
 //! persist and messages to send. Once the batch is on disk, the caller calls `advance`. "Snapshot" in
 //! raft-rs's names means a state transfer, not a backup. Only one thread may use a core at a time.
 
+use std::collections::BTreeMap;
+
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList};
 use raft::eraftpb::{ConfState, Entry, HardState, Message, MessageType};
 use raft::{Config, RawNode, ReadOnlyOption, StateRole};
 
-use crate::admission::{admit, is_plausible_term, Admission};
+use crate::admission::{
+    add_acknowledged_terms, admit, is_plausible_term, probe_at_mismatch, Admission,
+};
 use crate::configuration;
 use crate::convert;
-use crate::elections::{tick_without_campaign, VoteDelay};
+use crate::elections::{self, MissingEntries, VoteDelay};
 use crate::flow_control::{step_without_resending, FlowControl, StallDetector, RAFT_WINDOW};
 use crate::ready::{LightReady, Ready};
 use crate::status::Status;
@@ -30,6 +34,8 @@ pub struct RaftCore {
     claim: Option<(u64, u64, u64)>,
     may_campaign: bool,
     vote_delay: Option<VoteDelay>,
+    /// On a node that must not campaign: the next entry that each candidate lacks.
+    candidate_next_indexes: BTreeMap<u64, u64>,
     flow_control: FlowControl,
     stall_detector: StallDetector,
 }
@@ -104,6 +110,7 @@ impl RaftCore {
             claim: None,
             may_campaign: true,
             vote_delay: None,
+            candidate_next_indexes: BTreeMap::new(),
             flow_control: FlowControl::new(max_inflight_msgs, max_inflight_bytes),
             stall_detector: StallDetector::default(),
         })
@@ -113,11 +120,23 @@ impl RaftCore {
     /// return.
     fn tick(&mut self) -> bool {
         self.stall_detector.tick();
+        if self.node.raft.state == StateRole::Leader {
+            self.vote_delay = None;
+        }
+        if let Some(delay) = &mut self.vote_delay {
+            delay.tick(&self.node.raft);
+        }
         if !self.may_campaign {
-            tick_without_campaign(&mut self.node.raft);
+            elections::tick_without_campaign(&mut self.node.raft);
             return true;
         }
-        self.node.tick()
+        let has_timed_out = self.node.tick();
+        let raft = &mut self.node.raft;
+        if has_timed_out && raft.state == StateRole::Follower {
+            // raft-rs does not campaign while a committed membership change is not applied yet.
+            elections::report_log_end(raft);
+        }
+        has_timed_out
     }
 
     /// Permanently stops this node from starting elections. It still stores entries and votes.
@@ -125,9 +144,10 @@ impl RaftCore {
         self.may_campaign = false;
     }
 
-    /// While the vote is delayed, this node votes only for the most complete log; see `VoteDelay`.
-    fn set_vote_delayed(&mut self, delayed: bool) {
-        self.vote_delay = delayed.then(VoteDelay::default);
+    /// Makes this node vote only for the most up-to-date log, until a leader has sent it all
+    /// committed entries. It waits `timeout_ticks` for unreachable voters. See `VoteDelay`.
+    fn delay_vote(&mut self, timeout_ticks: usize) {
+        self.vote_delay = Some(VoteDelay::new(timeout_ticks));
     }
 
     /// Processes encoded messages from a peer. Returns how many were rejected.
@@ -141,20 +161,24 @@ impl RaftCore {
             let admission = admit(&self.node.raft, sender, &mut message);
             if admission == Admission::Claim {
                 let last = self.node.raft.raft_log.last_index();
-                self.claim = Some((sender, message.commit, last));
+                let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
+                let acknowledged = if is_heartbeat { message.commit } else { 0 };
+                self.claim = Some((sender, acknowledged, last));
             }
-            let accepted = admission == Admission::Accept
-                && self.obeys_election_limits(&message)
-                && self.accept(message).is_ok();
+            if admission == Admission::Mismatch {
+                probe_at_mismatch(&mut self.node.raft, &message);
+            }
+            let accepted = admission == Admission::Accept && self.step_within_limits(message);
             refused += usize::from(!accepted);
         }
         refused
     }
 
-    /// Returns and clears the last claim, which suggests that this node lost log entries.
+    /// Returns and clears the last claim, which suggests that a disk has lost log entries.
     ///
     /// The result is (sender, index, last index). The sender claims to be the leader, and that this
-    /// node acknowledged the log up to `index`, although the local log ended at `last index`.
+    /// node acknowledged the log up to `index`, although the local log ended at `last index`. If
+    /// `index` is 0, the sender's log contradicts the entries that are committed here.
     ///
     /// Only the leader itself can confirm a claim, because the message may be forged or damaged.
     fn claim(&mut self) -> Option<(u64, u64, u64)> {
@@ -240,6 +264,7 @@ impl RaftCore {
             return Ok(None);
         }
         let commit_first = self.commit_first();
+        add_acknowledged_terms(&mut self.node.raft);
         let mut ready = self.node.ready();
         let plain = Ready::from_raft(py, &mut ready, commit_first)?;
         self.pending = Some(ready);
@@ -312,6 +337,11 @@ impl RaftCore {
                 }
             }
         }
+        if raft.leader_id != raft::INVALID_ID {
+            self.candidate_next_indexes.clear();
+        }
+        next_indexes.extend(self.candidate_next_indexes.values());
+        awaited_indexes.extend(self.candidate_next_indexes.values());
         let view = self.node.mut_store();
         view.retain_fetched(&next_indexes);
         awaited_indexes
@@ -467,19 +497,41 @@ impl RaftCore {
     }
 
     fn status(&self) -> Status {
-        Status::from_raft(&self.node)
+        Status::from_raft(&self.node, self.vote_delay.as_ref())
     }
 }
 
 impl RaftCore {
-    fn obeys_election_limits(&mut self, message: &Message) -> bool {
-        if message.get_msg_type() == MessageType::MsgTimeoutNow {
-            return self.may_campaign;
+    /// Processes an admitted message under the rules of `elections`. Returns whether it was accepted.
+    fn step_within_limits(&mut self, mut message: Message) -> bool {
+        let raft = &mut self.node.raft;
+        let mut is_allowed = true;
+        if let Some(delay) = &mut self.vote_delay {
+            is_allowed = delay.admit(raft, &message);
+            if elections::proves_log_complete(raft, &message) {
+                self.vote_delay = None;
+            }
         }
-        match &mut self.vote_delay {
-            Some(delay) => delay.admit(&self.node.raft, message),
-            None => true,
+        if !self.may_campaign {
+            if elections::is_from_shorter_log(raft, &message) {
+                // If the entries are only on disk, `plan_fetch` reads them for the next request.
+                self.candidate_next_indexes
+                    .insert(message.from, message.index + 1);
+                elections::send_missing_entries(raft, &message);
+                return true;
+            }
+            is_allowed &= message.get_msg_type() != MessageType::MsgTimeoutNow;
         }
+        if !is_allowed {
+            return false;
+        }
+        let missing_entries = MissingEntries::take_from(&mut message);
+        let accepted = self.accept(message).is_ok();
+        // Append only now, because the message may have raised the term to the term of its entries.
+        if let Some(entries) = missing_entries {
+            entries.append_to(&mut self.node.raft);
+        }
+        accepted
     }
 
     /// Passes a peer's message to raft-rs, with two optimizations that save messages.

@@ -73,6 +73,8 @@ mod _native {
     #[pymodule_export]
     use super::delta::{apply_delta, encode_delta, segment_signature};
     #[pymodule_export]
+    use super::elections::VoteDelayStatus;
+    #[pymodule_export]
     use super::elements::MessageShape;
     #[pymodule_export]
     use super::export::{cut_records, maybe_dated, maybe_untyped_links, KnownRecords, RecordTexts};

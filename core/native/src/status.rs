@@ -5,6 +5,7 @@ use raft::{ProgressState, RawNode};
 
 use crate::configuration;
 use crate::convert;
+use crate::elections::{VoteDelay, VoteDelayStatus};
 use crate::view::LogView;
 
 #[pyclass(frozen, get_all, module = "quiesce_core._native")]
@@ -25,11 +26,13 @@ pub struct Status {
     learners: Vec<u64>,
     /// On the leader: whether a membership change must wait.
     changing: bool,
+    /// None unless the vote is delayed.
+    vote_delay: Option<VoteDelayStatus>,
 }
 
 impl Status {
     /// Copies the current state of a node. All lists are sorted by node id.
-    pub fn from_raft(node: &RawNode<LogView>) -> Self {
+    pub fn from_raft(node: &RawNode<LogView>, vote_delay: Option<&VoteDelay>) -> Self {
         let status = node.status();
         let mut progress = Vec::new();
         if let Some(tracker) = status.progress {
@@ -56,6 +59,7 @@ impl Status {
             voters: conf.voters,
             learners: conf.learners,
             changing: configuration::is_change_pending(&node.raft),
+            vote_delay: vote_delay.map(|delay| delay.get_status(&node.raft)),
         }
     }
 }

@@ -135,6 +135,7 @@ class NodeService(
             scrub=self.get_scrub_status(),
             repair=self.get_repair_status(),
             readiness=self.serving_control.readiness.get_status(),
+            vote_delay=status.vote_delay,
             state_transfers=self.consensus.list_state_transfers(),
         )
 

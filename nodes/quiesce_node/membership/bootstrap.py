@@ -111,6 +111,7 @@ def confirm_identity(config: NodeConfig, data: DataDirectory, identity: NodeIden
     Raises:
         NodeRemoved: the node was removed from its cluster.
         LogRolledBack: an earlier run found that acknowledged entries are missing from the log.
+        WritesLost: an earlier run found that the cluster has lost entries that this node committed.
         InvalidConfiguration: the configuration specifies a different node, or a different cluster and addresses.
     """
     data.finish_initialization()

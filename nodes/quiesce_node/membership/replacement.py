@@ -37,7 +37,7 @@ from quiesce_node.serving.calls import start_rejecting_server
 # This environment variable carries the cause across the restart. Unlike a file, it does not outlive the process, so a
 # later start tries the data again, for example after an operator has mounted the right disk.
 _CAUSE_VARIABLE = "QUIESCE_REPLACEMENT_CAUSE"
-_CAUSES = (DamagedStore, reasons.damaged_log, reasons.log_rolled_back, reasons.directory_lost)
+_CAUSES = (DamagedStore, reasons.damaged_log, reasons.log_rolled_back, reasons.writes_lost, reasons.directory_lost)
 _POLL_INTERVAL_S = 0.5
 _GRACE_S = 0.5
 _RESTART_TIMEOUT_S = 10.0
@@ -102,9 +102,12 @@ async def serve_until_replaced(config: NodeConfig, data: DataDirectory, server: 
         DiskFailed, NodeBelowLevel: the successor cannot be created.
     """
     _log.error("waiting for an operator to replace this node", cause=cause.name, error=str(cause))
-    # Callers cannot be authenticated here, so they only get the name of the error. The details are in the log.
+    # Callers cannot be authenticated here, so they only get the name of the error, and the log indexes of any lost
+    # writes. The details are in the log.
+    lost_entries = f"{cause.fields['first']} to {cause.fields['last']}" if is_error(cause, reasons.writes_lost) else ""
     await start_rejecting_server(
-        server, lambda: reasons.awaiting_replacement(address=config.advertise, cause=cause.name)
+        server,
+        lambda: reasons.awaiting_replacement(address=config.advertise, cause=cause.name, lost_entries=lost_entries),
     )
     try:
         identity = await wait_for_successor(config, may_restore=is_error(cause, reasons.directory_lost))

@@ -40,7 +40,8 @@ _MANY_KEYS = 64
 # Limits that cache to about 20 MiB.
 _MAX_VERIFIED_HASHES = 1 << 18
 _STATE_KEYS = (
-    keys.APPLIED, keys.CLOCK, keys.MEMBERSHIP, keys.LEVEL, keys.FORMAT, keys.NEXT_DATABASE, keys.AUDIT, keys.DIVERGED,
+    keys.APPLIED, keys.TERMS,
+    keys.CLOCK, keys.MEMBERSHIP, keys.LEVEL, keys.FORMAT, keys.NEXT_DATABASE, keys.AUDIT, keys.DIVERGED,
     keys.CHANGE_LOG, keys.REPLICATION, keys.BACKUP_LEASE, keys.MAINTENANCE_LEASE, keys.FIRST_ADMIN_CLOSED,
 )  # fmt: skip
 _END_KEY = get_prefix_end(b"")

@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 from quiesce import reasons
 from quiesce.addresses import to_client_address
 from quiesce.client.connections import ConnectionPool
-from quiesce.errors import QuiesceError
+from quiesce.errors import QuiesceError, is_error
 from quiesce.internal.v1.peer_pb2 import LogEntry, Membership
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1.node_pb2 import NodeStatus
@@ -29,6 +29,7 @@ from quiesce_core.snapshot.lineage import generate_cluster_id
 from quiesce_node.data_directory import DataDirectory, NodeIdentity, require_identity, write_identity
 from quiesce_node.offline.check_files import ReadOnlyDisk, read_entries_after
 from quiesce_node.raft import INDEX_STEP, CommittedEntry, initialise_log
+from quiesce_node.raft.disk import read_rollback_marker
 from quiesce_node.raft.log import LogPosition
 from quiesce_node.raft.startup import RecoveredLog, align_log_with_store, recover_log
 from quiesce_node.state import ReplicatedState
@@ -156,6 +157,8 @@ class Survivor:
     entries: Sequence[CommittedEntry]
     # Its records were found to differ from the majority, or its store is marked as damaged.
     diverged: bool
+    # It stopped with WritesLost, so it has writes that its cluster, which is still running, has lost.
+    has_lost_writes: bool
 
     @property
     def peer_addresses(self) -> Mapping[int, str]:
@@ -219,6 +222,7 @@ def read_survivor(directory: Path) -> Survivor:
         term=max(hard_state.term, recovered.last_position.term),
         entries=entries,
         diverged=diverged or data.damage_marker.exists(),
+        has_lost_writes=is_error(read_rollback_marker(directory), reasons.writes_lost),
     )
 
 

@@ -18,7 +18,7 @@ import structlog
 from msgspec import Struct
 
 from quiesce.errors import DamagedStore
-from quiesce.internal.v1.peer_pb2 import Membership, Outcome
+from quiesce.internal.v1.peer_pb2 import Membership, Outcome, TermHistory
 from quiesce_node.raft.timing import OperationTimer
 
 
@@ -58,6 +58,11 @@ class StateMachine(Protocol):
 
         The returned object is never modified. Each change creates a new one.
         """
+        ...
+
+    @property
+    def term_history(self) -> TermHistory:
+        """The terms of the applied entries. Any thread may read it."""
         ...
 
     def apply(

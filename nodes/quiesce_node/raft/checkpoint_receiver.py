@@ -20,7 +20,7 @@ import structlog
 
 from quiesce import reasons
 from quiesce.errors import DamagedStore, DiskFailed, InvalidRequest, QuiesceError, is_error
-from quiesce.internal.v1.peer_pb2 import ReceivedState, StateChunk, StateInstalled, StateOffer
+from quiesce.internal.v1.peer_pb2 import ReceivedState, StateChunk, StateInstalled, StateOffer, TermHistory
 from quiesce.text import format_duration, format_size
 from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_core._native import describe_snapshot
@@ -79,6 +79,7 @@ class CheckpointReceiver:
 
     Args:
         directory: where the files are staged.
+        check_history: see `LostEntryGuard.check_history`.
         send_report: sends `report` to all peers.
     """
 
@@ -88,6 +89,7 @@ class CheckpointReceiver:
         node_id: int,
         directory: Path,
         get_position: Callable[[], ReceiverPosition],
+        check_history: Callable[[TermHistory], Awaitable[bool]],
         install: InstallCheckpoint,
         send_report: Callable[[], None],
         options: ConsensusOptions,
@@ -96,6 +98,7 @@ class CheckpointReceiver:
         self._node_id = node_id
         self._directory = directory
         self._get_position = get_position
+        self._check_history = check_history
         self._install = install
         self._send_report = send_report
         self._options = options
@@ -147,6 +150,9 @@ class CheckpointReceiver:
         """
         if offer.sender_id != sender:
             raise InvalidRequest(detail=f"node {sender} offered a checkpoint of node {offer.sender_id}")
+        # If this node has writes that the cluster has lost, it stops here, before the checkpoint can overwrite them.
+        if not await self._check_history(offer.history):
+            return ReceivedState(is_declined=True)
         self._check_not_installing()
         transfer = self._find_transfer(sender, offer.checkpoint_id)
         if offer.is_withdrawn and transfer is not None:

@@ -228,6 +228,7 @@ class CheckpointSender:
                 index=metadata.index,
                 replaced_checkpoint_id=order.replaced_checkpoint_id,
                 is_repair=order.is_repair,
+                history=self._state.term_history,
             )
             _log.info("checkpoint created", **_describe_offer(order.receiver_id, offer))
             header = StateChunk.Header(

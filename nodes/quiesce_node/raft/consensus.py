@@ -42,7 +42,7 @@ from quiesce.errors import (
     QuiesceError,
     Unavailable,
 )
-from quiesce.internal.v1.peer_pb2 import Command, LogEntry, Membership, Outcome
+from quiesce.internal.v1.peer_pb2 import Command, GetAcknowledgedResponse, LogEntry, Membership, Outcome, TermHistory
 from quiesce.limits import MEBIBYTE, MESSAGE_BYTES
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, NodeRole, StateTransferStatus
 from quiesce_core.server.shares import PRINCIPAL, SOLE_USER, CallerClass, Pool, Principal, Slot
@@ -189,6 +189,7 @@ class Consensus:
             directory=directory / "incoming",
             get_position=self._get_receiver_position,
             send_report=self.peers.probe_all,
+            check_history=self._check_history,
             install=self._install_checkpoint,
             options=self._options,
         )
@@ -202,7 +203,7 @@ class Consensus:
             on_replica_report=lambda peer, report: self._post(lambda: self._node.on_replica_report(peer, report)),
             on_transfer_report=self._on_transfer_report,
             options=self._options,
-            get_acknowledged_position=lambda node: self._node.get_acknowledged_position(node),  # noqa: PLW0108 - created by `start`
+            describe_acknowledged=self._describe_acknowledged,
         )
 
         # The number of the last older segment that `scrub_log` has verified.
@@ -752,8 +753,15 @@ class Consensus:
     def _query_acknowledged_index(self, leader: int) -> None:
         self.peers.query_acknowledged_index(
             leader,
-            lambda term, index: self._post(lambda: self._node.check_log_has_acknowledged_entries(leader, term, index)),
+            lambda response: self._post(lambda: self._node.lost_entries.check_leader_response(leader, response)),
         )
+
+    async def _check_history(self, history: TermHistory) -> bool:
+        return await self._run_on_raft_thread(lambda: self._node.lost_entries.check_history(history))
+
+    def _describe_acknowledged(self, node: int) -> GetAcknowledgedResponse:
+        term, index = self._node.get_acknowledged_position(node)
+        return GetAcknowledgedResponse(term=term, index=index, history=self._state.term_history)
 
     async def _install_checkpoint(self, directory: Path, message: bytes, index: int) -> bool:
         """Have the Raft thread install a received checkpoint. Return whether it was accepted."""

@@ -4,7 +4,8 @@ Tests replace `Disk` with an implementation that fails or loses data.
 
 If acknowledged entries turn out to be missing from the log, the node writes a rollback marker to its data directory,
 and never starts again. Without the marker, it would receive the missing entries from the next leader as if nothing had
-happened. In the meantime, it could help elect a leader that is missing committed entries.
+happened. In the meantime, it could help elect a leader that is missing committed entries. A node whose
+committed entries the cluster has lost writes the same marker, so that nothing overwrites the last copy of them.
 """
 
 from __future__ import annotations
@@ -155,28 +156,35 @@ def exit_with_error(error: BaseException) -> None:
 ROLLED_BACK_FILE = "rolled-back"
 
 
+def read_rollback_marker(directory: Path) -> QuiesceError | None:
+    """Return the LogRolledBack or WritesLost error that has stopped a node for good, or None if there is no marker."""
+    path = directory / ROLLED_BACK_FILE
+    if not path.exists():
+        return None
+    try:
+        marker = unseal_json(path.read_bytes())
+        is_cluster_loss = marker.get("reason") == reasons.writes_lost.reason
+        return (reasons.writes_lost if is_cluster_loss else reasons.log_rolled_back)(**marker["fields"])
+    except (OSError, MalformedObject, KeyError):
+        return reasons.build_error_from_reason(reasons.log_rolled_back.reason, {})
+
+
 def check_not_rolled_back(directory: Path) -> None:
     """Check that a data directory contains no rollback marker.
 
     Raises:
-        LogRolledBack: the marker exists. The error contains the details stored in it.
+        LogRolledBack, WritesLost: the marker exists. The error contains the details stored in it.
     """
-    path = directory / ROLLED_BACK_FILE
-    if not path.exists():
-        return
-    try:
-        fields = unseal_json(path.read_bytes())["fields"]
-    except (OSError, MalformedObject, KeyError):
-        fields = {}
-    raise reasons.log_rolled_back(**fields)
+    if (error := read_rollback_marker(directory)) is not None:
+        raise error
 
 
 def mark_rollback_and_exit(
     directory: Path, error: BaseException, before_exit: Callable[[BaseException], None] = lambda _: None
 ) -> None:
-    """Exit because of `error`. If the log was rolled back, write the rollback marker first."""
+    """Exit because of `error`. If acknowledged entries were lost, write the rollback marker first."""
     try:
-        if is_error(error, reasons.log_rolled_back):
+        if is_error(error, reasons.log_rolled_back, reasons.writes_lost):
             _write_rollback_marker(directory, error)
         before_exit(error)
     finally:
@@ -184,4 +192,4 @@ def mark_rollback_and_exit(
 
 
 def _write_rollback_marker(directory: Path, error: QuiesceError) -> None:
-    write_durably(directory / ROLLED_BACK_FILE, seal_json({"fields": error.fields}))
+    write_durably(directory / ROLLED_BACK_FILE, seal_json({"reason": error.reason, "fields": error.fields}))

@@ -26,11 +26,12 @@ from quiesce import reasons
 from quiesce.errors import OutcomeUnknown, QuiesceError
 from quiesce.internal.v1.peer_pb2 import Membership, ReplicaReport
 from quiesce.limits import MEBIBYTE
-from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NODE_ROLE_UNSPECIFIED, NodeRole
+from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NODE_ROLE_UNSPECIFIED, NodeRole, VoteDelay
 from quiesce_core._native import LightReady, RaftCore, Ready, Status, snapshot_members
 from quiesce_node.raft.applier import Applier, CheckpointMetadata, CommittedEntry
 from quiesce_node.raft.log import DurableLog, HardState, LogPosition, LogState, StoredEntry
 from quiesce_node.raft.log_cache import LogCache
+from quiesce_node.raft.lost_entries import LostEntryGuard, describe_vote_delay
 from quiesce_node.raft.membership import CoreMembership
 from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.read_barriers import ReadBarriers
@@ -88,7 +89,7 @@ class RaftEffects:
     on_leader_changed: Callable[[], None]
     # Probe every peer, to find out whether this node was removed from the cluster.
     probe_peers: Callable[[], None]
-    # Ask a leader how much of the log this node has acknowledged. `check_log_has_acknowledged_entries` gets the answer.
+    # Ask a leader how much of the log this node has acknowledged. `LostEntryGuard` gets the answer.
     query_acknowledged_index: Callable[[int], None]
     # Run a function that uses the disk on a worker thread. An exception from it is fatal.
     run_in_background: Callable[[Callable[[], None]], None]
@@ -128,6 +129,8 @@ class ConsensusStatus:
     learners: Sequence[int] = ()
     # Only on the leader. Includes the leader itself and the learners.
     peers: Mapping[int, PeerProgress] = field(default_factory=dict)
+    # None unless this node delays its vote.
+    vote_delay: VoteDelay | None = None
 
 
 # The first bytes of an encoded eraftpb.Message of type MsgAppend.
@@ -201,10 +204,6 @@ class RaftNode:
         self._retention = LogRetention(options)
         # Whether a log compaction is waiting for the store to be synced.
         self._sync_requested = False
-        # An index beyond the end of this log that a leader claims this node acknowledged, or 0.
-        self._claimed_index = 0
-        # The last index of this log when that claim arrived.
-        self._last_index_at_claim = 0
         # Above this size the log is checked at the next tick.
         self._size_check_threshold = options.compact_bytes
 
@@ -215,11 +214,7 @@ class RaftNode:
         # The last report from each node that is waiting for a new store.
         self._repair_requests: dict[int, ReplicaReport] = {}
 
-        # A node that lost acknowledged entries could help elect a leader that is missing committed writes.
-        self._is_vote_delayed = log.is_tail_lost()
-        if self._is_vote_delayed:
-            _log.warning("this node delays its vote, because its log may lack entries", max_s=options.vote_delay_s)
-            core.set_vote_delayed(True)
+        self.lost_entries = LostEntryGuard(node_id, core, log, options, effects.query_acknowledged_index)
         if not options.has_store:
             # A node that is waiting for a replacement store cannot apply entries, so it must not become the leader.
             core.forbid_campaigns()
@@ -274,7 +269,7 @@ class RaftNode:
             self.core.read_index(overdue)
         self.process_events(())
 
-        self._end_vote_delay_if_due()
+        self.lost_entries.track_vote_delay()
         self._fail_orphaned_proposals()
         self._cache.tick()
         if self._ticks % self._options.election_ticks == 0 or self.log.size > self._size_check_threshold:
@@ -366,7 +361,7 @@ class RaftNode:
         if ready.persisted_messages:
             self._effects.send(ready.persisted_messages)
         for index, context in ready.read_states:
-            self._barriers.record_read_index(context, index)
+            self._barriers.record_read_index(context, index, self._hard_state.term)
 
         # Tell the core that the batch is durable. This may commit entries and produce more messages.
         light_ready = self.core.advance()
@@ -418,7 +413,7 @@ class RaftNode:
         # Request the wake-up for the lowest awaited index before reading `applied`, so that it cannot be missed.
         self._applier.wake_when_applied(self._barriers.ready[0][0])
         applied = self._applier.applied
-        if readers := self._barriers.pop_ready_readers(applied):
+        if readers := self._barriers.pop_ready_readers(applied, self.core.term_at(applied) or 0):
             self._effects.release_readers(readers, applied)
         self._applier.wake_when_applied(self._barriers.ready[0][0] if self._barriers.ready else None)
 
@@ -434,12 +429,7 @@ class RaftNode:
                 continue
             accepted.append(message)
         self.core.step(sender, accepted)
-
-        # A leader claims that this node acknowledged entries that are not in its log. Ask the leader to confirm,
-        # because the message may be forged or damaged.
-        if (claim := self.core.claim()) is not None:
-            leader, self._claimed_index, self._last_index_at_claim = claim
-            self._effects.query_acknowledged_index(leader)
+        self.lost_entries.query_claim()
 
     def _will_log_shrink(self) -> bool:
         """Return whether the log in memory will shrink without new entries, once the store has caught up with it.
@@ -522,26 +512,6 @@ class RaftNode:
         self._report_applied_index()
         self.update_status()
 
-    def check_log_has_acknowledged_entries(self, leader: int, term: int, index: int) -> None:
-        """Check that the log still contains all entries up to `index`, which `leader` says this node acknowledged.
-
-        A later leader may legitimately truncate the log. So the response proves nothing if the leader's `term` is
-        older than this node's term.
-
-        Raises:
-            LogRolledBack: entries are missing.
-        """
-        status = self.core.status()
-        if self._last_index_at_claim < self._claimed_index <= index:
-            # The leader confirmed its claim. It may have resent the missing entries since, so use the old end.
-            last_index = self._last_index_at_claim
-        else:
-            last_index = status.last_index
-        if term >= status.term and index > last_index:
-            raise reasons.log_rolled_back(node_id=self.node_id, last=last_index, acknowledged=index, leader_id=leader)
-        self._claimed_index = 0
-        self._last_index_at_claim = 0
-
     # --- damaged disks: see docs/decisions/0190-a-node-repairs-its-store.md
 
     def on_replica_report(self, peer: int, report: ReplicaReport) -> None:
@@ -571,17 +541,6 @@ class RaftNode:
         self._advance_core()
         self._report_applied_index()
         self._cache.repair_segment(damaged_path, durable_index)
-
-    def _end_vote_delay_if_due(self) -> None:
-        """Resume normal voting once a leader is known, or `vote_delay_s` has passed since startup."""
-        is_overdue = self._ticks * self._options.tick_ms >= self._options.vote_delay_s * 1000
-        if not self._is_vote_delayed or not (self.status.leader or is_overdue):
-            return
-        if not self.status.leader:
-            _log.warning("voting although a voter is missing; writes stored only on that voter may be lost")
-        self._is_vote_delayed = False
-        self.core.set_vote_delayed(False)
-        self.log.clear_tail_lost()
 
     # --- periodic checks
 
@@ -705,6 +664,7 @@ class RaftNode:
             voters=status.voters,
             learners=status.learners,
             peers=peers,
+            vote_delay=describe_vote_delay(status),
         )
 
     def get_acknowledged_position(self, node: int) -> tuple[int, int]:

@@ -96,7 +96,7 @@ class ConsensusOptions:
     # A removed node waits at most this long until a majority of the others knows of its removal.
     removal_timeout_s: float = 30.0
 
-    # A node that may have lost the tail of its log delays its vote for at most this long.
+    # A node that may have lost the tail of its log waits this long for unreachable voters before it votes.
     vote_delay_s: float = 30.0
     # False during a repair: the node stores entries and votes, but applies nothing and never campaigns.
     has_store: bool = True

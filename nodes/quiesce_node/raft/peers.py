@@ -228,8 +228,8 @@ class Peers:
         for link in self._links.values():
             link.send_probe()
 
-    def query_acknowledged_index(self, leader: int, on_response: Callable[[int, int], None]) -> None:
-        """Ask a leader what this node has acknowledged. `on_response` gets (term, index).
+    def query_acknowledged_index(self, leader: int, on_response: Callable[[GetAcknowledgedResponse], None]) -> None:
+        """Ask a leader what this node has acknowledged, and what the leader has committed.
 
         The leader is called at its address in the membership. A failed query is not retried, because the leader will
         repeat its claim and trigger a new one. Only one query runs at a time.
@@ -238,16 +238,17 @@ class Peers:
             self._query_task = self._spawn_task(self._fetch_acknowledged_index(leader, on_response))
             self._query_task.add_done_callback(lambda _: setattr(self, "_query_task", None))
 
-    async def _fetch_acknowledged_index(self, leader: int, on_response: Callable[[int, int], None]) -> None:
-        """Ask `leader` to confirm its claim that this node acknowledged entries that are missing from its log.
+    async def _fetch_acknowledged_index(
+        self, leader: int, on_response: Callable[[GetAcknowledgedResponse], None]
+    ) -> None:
+        """Ask `leader` to confirm a message that contradicts this node's log.
 
-        `on_response` receives the leader's term and the acknowledged index. Failures are only logged. The final pause
-        limits the rate of queries.
+        Failures are only logged. The final pause limits the rate of queries.
         """
         address = self._members.get(leader)
         if address is None:
             _log.warning(
-                "a node that is not a member claims to be the leader, and reports missing entries in this log",
+                "a node that is not a member claims to be the leader, and contradicts this log",
                 node=leader,
             )
         else:
@@ -267,10 +268,10 @@ class Peers:
                     term=response.term,
                     index=response.index,
                 )
-                on_response(response.term, response.index)
+                on_response(response)
             except QuiesceError as error:
                 _log.warning(
-                    "the leader reports missing entries in this log, but could not confirm them",
+                    "the leader contradicts this log, but could not be asked to confirm it",
                     leader=leader,
                     error=str(error),
                 )
@@ -369,13 +370,13 @@ class PeerService:
         thread: RaftThread,
         checkpoints: CheckpointReceiver,
         options: ConsensusOptions,
-        get_acknowledged_position: Callable[[int], tuple[int, int]],
+        describe_acknowledged: Callable[[int], GetAcknowledgedResponse],
         on_replica_report: Callable[[int, ReplicaReport], None],
         on_transfer_report: Callable[[int, StateTransferStatus | None], None],
     ) -> None:
         """Set up the handlers for incoming calls from other nodes.
 
-        All callbacks take a node id. `get_acknowledged_position` returns (term, last index that it acknowledged).
+        Each callback takes a node id. `describe_acknowledged` answers that node's query about its log.
         """
         self._on_replica_report = on_replica_report
         self._on_transfer_report = on_transfer_report
@@ -386,7 +387,7 @@ class PeerService:
         self._thread = thread
         self.checkpoints = checkpoints
         self._options = options
-        self._get_acknowledged_position = get_acknowledged_position
+        self._describe_acknowledged = describe_acknowledged
         # The total size of the messages queued in the Raft thread's inbox since startup.
         self._received_bytes = 0
         self.handlers: PeerHandlers = {
@@ -482,8 +483,7 @@ class PeerService:
         """Return which entries the calling node has acknowledged to this leader."""
         self._check_caller(call.caller)
         await call.read_request(GetAcknowledgedRequest)
-        term, index = self._get_acknowledged_position(call.caller.from_node_id)
-        return GetAcknowledgedResponse(term=term, index=index)
+        return self._describe_acknowledged(call.caller.from_node_id)
 
     def _check_caller(self, caller: PeerHello) -> None:
         sender = caller.from_node_id

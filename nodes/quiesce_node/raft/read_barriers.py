@@ -3,6 +3,9 @@
 A read barrier makes a read linearizable. It is one round of Raft's ReadIndex protocol (dissertation, section 6.4): the
 leader confirms its leadership with a quorum and returns its commit index, and the reader waits until that index is
 applied locally.
+
+The reader also waits until an entry of the leader's term is applied. After a cluster has lost writes, a node may have
+applied the read index in a history that the leader does not share (section 5 of decision 0204).
 """
 
 from __future__ import annotations
@@ -32,8 +35,8 @@ class ReadBarriers:
         self._order = itertools.count()
         # Unanswered rounds by context, oldest first.
         self.rounds: dict[bytes, _ReadIndexRound] = {}
-        # A heap of (read index, tie-breaker, reader) for the answered rounds whose index is not applied yet.
-        self.ready: list[tuple[int, int, object]] = []
+        # A heap of (read index, term, tie-breaker, reader) for the answered rounds whose index is not applied yet.
+        self.ready: list[tuple[int, int, int, object]] = []
 
     def begin_round(self, reader: object, tick: int) -> bytes:
         """Start a round for a reader, and return the context to request."""
@@ -54,18 +57,21 @@ class ReadBarriers:
                 contexts.append(context)
         return contexts
 
-    def record_read_index(self, context: bytes, index: int) -> None:
-        """Record the read index returned for a round. It is also valid for all rounds that started earlier."""
+    def record_read_index(self, context: bytes, index: int, term: int) -> None:
+        """Record the read index returned for a round. It is also valid for all rounds that started earlier.
+
+        `term` is the term of the leader that answered, or any later term that this node has reached.
+        """
         if context in self.rounds:
             for earlier in list(self.rounds):
-                heapq.heappush(self.ready, (index, next(self._order), self.rounds.pop(earlier).reader))
+                heapq.heappush(self.ready, (index, term, next(self._order), self.rounds.pop(earlier).reader))
                 if earlier == context:
                     break
 
-    def pop_ready_readers(self, applied_index: int) -> list[object]:
-        """Remove and return the readers whose read index is at most `applied_index`."""
+    def pop_ready_readers(self, applied_index: int, applied_term: int) -> list[object]:
+        """Remove and return the readers whose read index and term the last applied entry has reached."""
         released = []
-        while self.ready and self.ready[0][0] <= applied_index:
-            _, _, reader = heapq.heappop(self.ready)
+        while self.ready and self.ready[0][0] <= applied_index and self.ready[0][1] <= applied_term:
+            _, _, _, reader = heapq.heappop(self.ready)
             released.append(reader)
         return released

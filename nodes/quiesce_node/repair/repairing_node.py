@@ -16,7 +16,7 @@ import structlog
 
 from quiesce import reasons
 from quiesce.errors import DamagedStore, QuiesceError
-from quiesce.internal.v1.peer_pb2 import ReplicaReport
+from quiesce.internal.v1.peer_pb2 import ReplicaReport, TermHistory
 from quiesce.text import format_size
 from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_core.daemon.process import report_ready_to_systemd
@@ -44,6 +44,7 @@ class MissingStore:
 
     applied = (0, 0)
     membership = None
+    term_history = TermHistory()
 
     def __init__(self, data: DataDirectory, files: StoreFileSystem, on_installed: Callable[[int], None]) -> None:
         self._data = data

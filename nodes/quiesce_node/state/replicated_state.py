@@ -17,7 +17,7 @@ from pathlib import Path
 from google.protobuf.message import DecodeError
 
 from quiesce.errors import DamagedStore
-from quiesce.internal.v1.peer_pb2 import DivergedNodes, Membership, Outcome
+from quiesce.internal.v1.peer_pb2 import DivergedNodes, Membership, Outcome, TermHistory
 from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel
 from quiesce_core.base.failpoints import hit_failpoint
@@ -117,6 +117,13 @@ class ReplicatedState:
     def membership(self) -> Membership | None:
         """The membership as of the last applied entry, or None if none has been replicated yet. Do not modify it."""
         return self.store.state.membership
+
+    @property
+    def term_history(self) -> TermHistory:
+        """The terms of the applied entries."""
+        state = self.store.state
+        applied_index, _ = state.applied
+        return TermHistory(starts=state.terms.starts, last_index=applied_index)
 
     @property
     def level(self) -> ClusterLevel:

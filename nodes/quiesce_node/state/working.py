@@ -18,7 +18,7 @@ from types import MappingProxyType
 from msgspec.structs import replace
 
 from quiesce.errors import UnknownDatabase
-from quiesce.internal.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
+from quiesce.internal.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership, TermHistory
 from quiesce.v1.changes_pb2 import Replication
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.node_pb2 import ClusterLevel
@@ -31,6 +31,9 @@ from quiesce_node.store.change_log import ChangeLogState
 from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
 from quiesce_node.store.metadata import STORE_FORMAT, Leases, StoreState, encode_database
 from quiesce_node.store.store import Store
+
+# A node that returns after more changes of leader than this cannot find out whether the cluster has lost its writes.
+_KEPT_TERMS = 1000
 
 
 class WorkingState:
@@ -68,6 +71,12 @@ class WorkingState:
 
     def set_applied(self, index: int, term: int) -> None:
         """Record that an entry is completely applied."""
+        _, previous_term = self.state.applied
+        if term != previous_term:
+            starts = [*self.state.terms.starts, TermHistory.Start(index=index, term=term)]
+            terms = TermHistory(starts=starts[-_KEPT_TERMS:])
+            self.pending.put(META, keys.TERMS, terms.SerializeToString(deterministic=True))
+            self.state = replace(self.state, terms=terms)
         self.state = replace(self.state, applied=(index, term), commands_applied=0)
 
     def flush(self, *, commands_done: int = 0) -> None:

@@ -29,6 +29,7 @@ INDEX = struct.Struct(">II")
 ENTRY_RID = struct.Struct(">HQ")
 
 APPLIED = b"applied"
+TERMS = b"terms"
 CLOCK = b"clock"
 BACKUP_LEASE = b"lease"
 MAINTENANCE_LEASE = b"maintenance-lease"

@@ -11,7 +11,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from quiesce.errors import DamagedStore
-from quiesce.internal.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
+from quiesce.internal.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership, TermHistory
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
 from quiesce.v1.databases_pb2 import Database, IndexDefinition
@@ -59,6 +59,8 @@ class StoreState(Struct, frozen=True):
     applied: tuple[int, int] = (0, 0)
     # How many commands of the following entry have also been applied.
     commands_applied: int = 0
+    # Where the latest terms begin. Its `last_index` is not set.
+    terms: TermHistory = field(default_factory=TermHistory)
     log_time_ms: int = 0
     leases: Leases = NO_LEASES
     # None until the cluster has replicated a membership. Until then, the node uses the members that it started with.
@@ -157,6 +159,7 @@ def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Databas
         state = StoreState(
             applied=(index, term),
             commands_applied=commands_applied,
+            terms=TermHistory.FromString(engine.get(META, keys.TERMS) or b""),
             log_time_ms=int.from_bytes(engine.get(META, keys.CLOCK) or b"", "big"),
             leases=Leases(_read_lease(engine, keys.MAINTENANCE_LEASE), _read_lease(engine, keys.BACKUP_LEASE)),
             membership=Membership.FromString(membership) if membership else None,

@@ -86,8 +86,8 @@ MUTANTS = (
         "cut-log-votes-at-once",
         breaks="a node that has lost the end of its log elects a leader without an acknowledged write",
         kill="pytest tests/e2e/cluster/test_self_repair.py -k cut_log",
-        where="quiesce_node.raft.node:RaftNode.__init__",
-        changes={"core.set_vote_delayed(True)": "pass"},
+        where="quiesce_node.raft.lost_entries:LostEntryGuard.__init__",
+        changes={"log.is_tail_lost()": "False"},
     ),
     Mutant(
         "torn-tail-is-kept",
@@ -145,7 +145,7 @@ self._submit_checkpoint(directory, finish_installation)
         breaks="a read is answered before its node has applied the leader's index",
         kill=_SIMULATION,
         where="quiesce_node.raft.node:RaftNode._release_readers",
-        changes={"self._barriers.pop_ready_readers(applied)": "self._barriers.pop_ready_readers(1 << 62)"},
+        changes={"self._barriers.pop_ready_readers(applied,": "self._barriers.pop_ready_readers(1 << 62,"},
     ),
     Mutant(
         "current-names-a-store-that-is-not-there",

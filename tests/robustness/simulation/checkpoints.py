@@ -7,9 +7,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from quiesce.errors import DiskFailed
+from quiesce.internal.v1.peer_pb2 import TermHistory
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, StateTransferStatus
 from quiesce_node.raft.transfer_planner import TransferOrder
 from tests.robustness.simulation.engine import StoreImage, Tables
+from tests.robustness.simulation.violation import require
 
 if TYPE_CHECKING:
     from quiesce_node.raft.applier import StateMachine
@@ -35,6 +37,7 @@ class _Checkpoint:
     index: int
     message: bytes
     tables: Tables
+    history: TermHistory
 
 
 class SimulatedStateTransfer:
@@ -102,7 +105,9 @@ class SimulatedStateTransfer:
         assert isinstance(image, StoreImage)
         message = node.replica.build_checkpoint_message(order.receiver_id, metadata)
         checkpoint_id = f"{node.id}.{node.life}.{self._made}"
-        checkpoint = _Checkpoint(checkpoint_id, node.id, order, metadata.index, message, image.newest)
+        checkpoint = _Checkpoint(
+            checkpoint_id, node.id, order, metadata.index, message, image.newest, self._state.term_history
+        )
         self._files.remove_tree(directory)
         node.world.trace(node.id, f"checkpoint of {metadata.index} made for {order.receiver_id}")
         node.world.counts["checkpoints"] += 1
@@ -148,6 +153,7 @@ class SimulatedStateTransfer:
         node = self._node
         status = node.replica.status
         current = node.incoming_transfer
+        require(node.replica.lost_entries.check_history(checkpoint.history), "a checkpoint is from another history")
         if node.has_store and (checkpoint.order.is_repair or checkpoint.index <= status.commit):
             return False
         if current is None or current.checkpoint_id != checkpoint.checkpoint_id:

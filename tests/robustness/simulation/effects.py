@@ -10,7 +10,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from quiesce.errors import NoLeader, NotLeader, QuiesceError, Unavailable
-from quiesce.internal.v1.peer_pb2 import Command, LogEntry, Membership, MembershipChange, Outcome
+from quiesce.internal.v1.peer_pb2 import (
+    Command,
+    GetAcknowledgedResponse,
+    LogEntry,
+    Membership,
+    MembershipChange,
+    Outcome,
+)
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, StateTransferStatus
 from quiesce_node.raft.applier import Outcomes
 from quiesce_node.raft.membership import parse_membership_change
@@ -135,12 +142,13 @@ class NodeEffects:
         node.later(node.rng.randint(0, node.rng.choice((_HOP_US, _HOP_US, tick_us, 5 * tick_us))), run)
 
     def query_acknowledged_index(self, leader: int) -> None:
-        """Ask the leader directly. Simulated disks keep synced data, so only a forged message can cause this call."""
+        """Ask the leader directly. A deposed leader can cause this call, even if no disk has lost any data."""
         node = self._node
         asked = self._world.nodes.get(leader)
-        if asked is not None and asked.up:
+        if asked is not None and asked.up and asked.has_store:
             term, index = asked.replica.get_acknowledged_position(node.id)
-            node.post(lambda: node.replica.check_log_has_acknowledged_entries(leader, term, index))
+            response = GetAcknowledgedResponse(term=term, index=index, history=asked.state.term_history)
+            node.post(lambda: node.replica.lost_entries.check_leader_response(leader, response))
 
     # --- answers to waiting clients
 

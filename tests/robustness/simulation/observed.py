@@ -6,7 +6,7 @@ from collections.abc import Container, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from quiesce.internal.v1.peer_pb2 import Membership, Outcome
+from quiesce.internal.v1.peer_pb2 import Membership, Outcome, TermHistory
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce_node.raft.applier import CheckpointMetadata, CommittedEntry
 from quiesce_node.state import ReplicatedState
@@ -45,6 +45,10 @@ class ObservedState:
     @property
     def membership(self) -> Membership | None:
         return self._state.membership
+
+    @property
+    def term_history(self) -> TermHistory:
+        return self._state.term_history
 
     def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
         made = self._state.create_checkpoint(directory)

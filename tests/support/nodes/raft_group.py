@@ -23,6 +23,7 @@ from quiesce.internal.v1.peer_pb2 import (
     Outcome,
     PeerHello,
     RaftBatch,
+    TermHistory,
 )
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce_node.raft import CheckpointMetadata, CommittedEntry, Consensus, ConsensusOptions, initialise_log
@@ -49,6 +50,10 @@ class DictStateMachine:
     @property
     def applied(self) -> tuple[int, int]:
         return self.position
+
+    @property
+    def term_history(self) -> TermHistory:
+        return TermHistory()
 
     def apply(self, entries: Sequence[CommittedEntry], awaited_ids: Container[int] | None) -> list[tuple[int, Outcome]]:
         self.gate()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 
 from quiesce_core._native import RaftCore
 
@@ -39,10 +40,11 @@ def encode_message(kind: int, sender: int, to: int, *, term: int, commit: int = 
     )
 
 
-def create_core(node_id: int, *, member: bool = True) -> RaftCore:
+def create_core(node_id: int, *, member: bool = True, voters: Sequence[int] = VOTERS) -> RaftCore:
     return RaftCore(
         node_id=node_id, applied=5 if member else 0, hard_state=(1, 0, 5) if member else (0, 0, 0),
-        voters=list(VOTERS) if member else [], learners=[LEARNER] if member else [], base=(5, 1) if member else (0, 0),
+        voters=list(voters) if member else [], learners=[LEARNER] if member and LEARNER not in voters else [],
+        base=(5, 1) if member else (0, 0),
         entries=[], election_tick=10, heartbeat_tick=1, max_size_per_msg=1 << 20, max_inflight_msgs=16,
     )  # fmt: skip
 

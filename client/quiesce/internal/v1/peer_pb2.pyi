@@ -66,8 +66,8 @@ class PeerHello(_message.Message):
         """
         METHOD_GET_ACKNOWLEDGED: PeerHello._Method.ValueType  # 5
         """Returns the last log entry that the caller acknowledged to this leader: GetAcknowledgedRequest,
-        GetAcknowledgedResponse. A node calls this when a message implies that its log should be longer than it is. It
-        uses the leader's address from the membership.
+        GetAcknowledgedResponse. A node calls this when a message implies that its log should be longer than it is, or
+        contradicts its committed entries. It uses the leader's address from the membership.
         """
         METHOD_SEND_APPENDS: PeerHello._Method.ValueType  # 330
         """The append connection. Like METHOD_SEND_MESSAGES, but for appends and other messages with log entries. Its
@@ -95,8 +95,8 @@ class PeerHello(_message.Message):
     """
     METHOD_GET_ACKNOWLEDGED: PeerHello.Method.ValueType  # 5
     """Returns the last log entry that the caller acknowledged to this leader: GetAcknowledgedRequest,
-    GetAcknowledgedResponse. A node calls this when a message implies that its log should be longer than it is. It
-    uses the leader's address from the membership.
+    GetAcknowledgedResponse. A node calls this when a message implies that its log should be longer than it is, or
+    contradicts its committed entries. It uses the leader's address from the membership.
     """
     METHOD_SEND_APPENDS: PeerHello.Method.ValueType  # 330
     """The append connection. Like METHOD_SEND_MESSAGES, but for appends and other messages with log entries. Its
@@ -348,6 +348,7 @@ class StateOffer(_message.Message):
     REPLACED_CHECKPOINT_ID_FIELD_NUMBER: _builtins.int
     IS_REPAIR_FIELD_NUMBER: _builtins.int
     IS_WITHDRAWN_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     checkpoint_id: _builtins.str
     total_bytes: _builtins.int
     sender_id: _builtins.int
@@ -359,6 +360,10 @@ class StateOffer(_message.Message):
     """The receiver has asked for the checkpoint to repair its store."""
     is_withdrawn: _builtins.bool
     """The sender no longer has this checkpoint, so the receiver should stop waiting for it."""
+    @_builtins.property
+    def history(self) -> Global___TermHistory:
+        """The terms of the entries that the sender has applied."""
+
     def __init__(
         self,
         *,
@@ -369,10 +374,11 @@ class StateOffer(_message.Message):
         replaced_checkpoint_id: _builtins.str = ...,
         is_repair: _builtins.bool = ...,
         is_withdrawn: _builtins.bool = ...,
+        history: Global___TermHistory | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_id", b"checkpoint_id", "index", b"index", "is_repair", b"is_repair", "is_withdrawn", b"is_withdrawn", "replaced_checkpoint_id", b"replaced_checkpoint_id", "sender_id", b"sender_id", "total_bytes", b"total_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_id", b"checkpoint_id", "history", b"history", "index", b"index", "is_repair", b"is_repair", "is_withdrawn", b"is_withdrawn", "replaced_checkpoint_id", b"replaced_checkpoint_id", "sender_id", b"sender_id", "total_bytes", b"total_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -565,23 +571,81 @@ class GetAcknowledgedResponse(_message.Message):
 
     TERM_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The term in which the responding node is the leader, or 0 if it is not the leader."""
     index: _builtins.int
     """The last entry that the calling node has acknowledged in this term."""
+    @_builtins.property
+    def history(self) -> Global___TermHistory:
+        """The terms of the entries that the responding node has applied."""
+
     def __init__(
         self,
         *,
         term: _builtins.int = ...,
         index: _builtins.int = ...,
+        history: Global___TermHistory | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "index", b"index", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetAcknowledgedResponse: _TypeAlias = GetAcknowledgedResponse  # noqa: Y015
+
+@_typing.final
+class TermHistory(_message.Message):
+    """The terms of the entries that a store has applied. Unlike the log, the history is not compacted, so a node that
+    returns after a long absence can still check that the cluster has kept the entries that this node committed.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Start(_message.Message):
+        """The first entry of a term."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        INDEX_FIELD_NUMBER: _builtins.int
+        TERM_FIELD_NUMBER: _builtins.int
+        index: _builtins.int
+        term: _builtins.int
+        def __init__(
+            self,
+            *,
+            index: _builtins.int = ...,
+            term: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "term", b"term"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    STARTS_FIELD_NUMBER: _builtins.int
+    LAST_INDEX_FIELD_NUMBER: _builtins.int
+    last_index: _builtins.int
+    """The last applied entry."""
+    @_builtins.property
+    def starts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TermHistory.Start]:
+        """In ascending order. The terms of the entries before the first start are unknown."""
+
+    def __init__(
+        self,
+        *,
+        starts: _abc.Iterable[Global___TermHistory.Start] | None = ...,
+        last_index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_index", b"last_index", "starts", b"starts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TermHistory: _TypeAlias = TermHistory  # noqa: Y015
 
 @_typing.final
 class LogEntry(_message.Message):

@@ -20,20 +20,27 @@ def barriers(retry_ticks: int = 4) -> ReadBarriers:
 def test_reader_waits_for_read_index_and_then_for_apply():
     reads = barriers()
     context = reads.begin_round("reader", 0)
-    assert reads.pop_ready_readers(100) == []
-    reads.record_read_index(context, 7)
-    assert reads.pop_ready_readers(6) == []
-    assert reads.pop_ready_readers(7) == ["reader"]
-    assert reads.pop_ready_readers(7) == []
+    assert reads.pop_ready_readers(100, 2) == []
+    reads.record_read_index(context, 7, 2)
+    assert reads.pop_ready_readers(6, 2) == []
+    assert reads.pop_ready_readers(7, 2) == ["reader"]
+    assert reads.pop_ready_readers(7, 2) == []
+
+
+def test_reader_waits_for_an_entry_of_the_term_of_the_leader():
+    reads = barriers()
+    reads.record_read_index(reads.begin_round("reader", 0), 7, 3)
+    assert reads.pop_ready_readers(100, 2) == []
+    assert reads.pop_ready_readers(101, 4) == ["reader"]
 
 
 def test_response_covers_earlier_rounds_only():
     reads = barriers()
     _, second, third = (reads.begin_round(reader, 0) for reader in ("first", "second", "third"))
-    reads.record_read_index(second, 5)
-    assert reads.pop_ready_readers(5) == ["first", "second"]
-    reads.record_read_index(third, 6)
-    assert reads.pop_ready_readers(6) == ["third"]
+    reads.record_read_index(second, 5, 2)
+    assert reads.pop_ready_readers(5, 2) == ["first", "second"]
+    reads.record_read_index(third, 6, 2)
+    assert reads.pop_ready_readers(6, 2) == ["third"]
 
 
 def test_round_without_response_is_retried():
@@ -43,14 +50,14 @@ def test_round_without_response_is_retried():
     assert reads.renew_overdue_rounds(4) == [context]
     assert reads.renew_overdue_rounds(7) == []
     assert reads.renew_overdue_rounds(8) == [context]
-    reads.record_read_index(context, 9)
+    reads.record_read_index(context, 9, 2)
     assert reads.renew_overdue_rounds(20) == []
 
 
 def test_unknown_response_is_ignored():
     reads = barriers()
-    reads.record_read_index(b"?", 9)
-    assert reads.pop_ready_readers(9) == []
+    reads.record_read_index(b"?", 9, 2)
+    assert reads.pop_ready_readers(9, 2) == []
 
 
 class BarrierRecorder:

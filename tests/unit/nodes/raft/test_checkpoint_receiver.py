@@ -87,6 +87,7 @@ class ReceiverHarness:
             node_id=1,
             directory=self.root / "raft" / "incoming",
             get_position=lambda: ReceiverPosition(self.leader, 0, self.commit_index),
+            check_history=lambda _: asyncio.sleep(0, result=True),
             install=self.install,
             send_report=lambda: None,
             options=self.options,

@@ -117,7 +117,7 @@ def test_delayed_vote_waits_for_the_most_complete_log() -> None:
     committed_index = cores[1].status().commit
     assert not run_elections({1: cores[1]})
     cores[2] = create_core(2)
-    cores[2].set_vote_delayed(True)
+    cores[2].delay_vote(10_000)
     assert not run_elections({2: cores[2], 3: cores[3]})
     assert run_elections(cores) == [1]
     assert cores[3].term_at(committed_index) == 2
@@ -126,7 +126,7 @@ def test_delayed_vote_waits_for_the_most_complete_log() -> None:
 def test_cold_start_works_if_every_vote_is_delayed() -> None:
     cores = {node: create_core(node) for node in VOTERS}
     for core in cores.values():
-        core.set_vote_delayed(True)
+        core.delay_vote(10_000)
     assert run_elections(cores)
 
 

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quiesce import reasons
+from quiesce.internal.v1.peer_pb2 import GetAcknowledgedResponse, TermHistory
 from quiesce_node.raft.log import HardState, StoredEntry, initialise_log
 from quiesce_node.raft.node import PeerMessages, Proposal, RaftNode, pack_proposals
 from quiesce_node.raft.options import ConsensusOptions
@@ -65,6 +66,7 @@ class RecordingEffects:
 class EmptyState:
     applied = (0, 0)
     membership = None
+    term_history = TermHistory()
 
 
 def replica(node_id: int, voters: list[int], learners: list[int], entries: Sequence[StoredEntry] = (), **bounds: int):
@@ -133,7 +135,7 @@ def test_membership_commit_is_persisted_before_it_is_sent():
 
 def acknowledged(sender: int, term: int, index: int) -> bytes:
     """Return a hand-encoded eraftpb.Message that acknowledges the entries up to `index` to node 1."""
-    return bytes([0x08, APPEND_RESPONSE, 0x10, 1, 0x18, sender, 0x20, term, 0x30, index])
+    return bytes([0x08, APPEND_RESPONSE, 0x10, 1, 0x18, sender, 0x20, term, 0x28, term, 0x30, index])
 
 
 def build_response(kind: int, term: int) -> PeerMessages:
@@ -254,14 +256,14 @@ def test_checkpoint_without_this_member_is_not_installed():
 def test_follower_detects_that_its_log_lacks_acknowledged_entries():
     follower, _ = replica(1, [1, 2, 3], [])
     follower.process_events([PeerMessages(2, [append(2, 2, after=(5, 1), commit=5)], 0)])
-    follower.check_log_has_acknowledged_entries(leader=2, term=2, index=6)
+    follower.lost_entries.check_leader_response(2, GetAcknowledgedResponse(term=2, index=6))
     # A later leader may have replaced the entries of an earlier term.
-    follower.check_log_has_acknowledged_entries(leader=2, term=1, index=7)
+    follower.lost_entries.check_leader_response(2, GetAcknowledgedResponse(term=1, index=7))
     with raises_error(reasons.log_rolled_back):
-        follower.check_log_has_acknowledged_entries(leader=2, term=2, index=7)
+        follower.lost_entries.check_leader_response(2, GetAcknowledgedResponse(term=2, index=7))
     # The leader sends the missing entry again before it confirms the index of its heartbeat.
     follower.process_events([PeerMessages(2, [commits(2, 2, 7)], 0)])
     follower.process_events([PeerMessages(2, [append(2, 2, after=(6, 2), commit=5)], 0)])
     assert follower.core.status().last_index == 7
     with raises_error(reasons.log_rolled_back):
-        follower.check_log_has_acknowledged_entries(leader=2, term=2, index=7)
+        follower.lost_entries.check_leader_response(2, GetAcknowledgedResponse(term=2, index=7))

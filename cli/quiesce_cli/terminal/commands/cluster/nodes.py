@@ -117,6 +117,8 @@ def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) ->
     for member, status in statuses:
         if isinstance(status, QuiesceError) and is_error(status, reasons.node_repairing):
             yield status.message()
+        elif isinstance(status, QuiesceError) and status.fields.get("lost_entries"):
+            yield f"Node {member.node_id} has writes that the cluster has lost. See docs/runbooks/node-damaged.md"
         elif isinstance(status, QuiesceError) and is_error(status, reasons.awaiting_replacement):
             remedy = "Resolve the tie first" if has_tie else f"Replace it: quiesce nodes replace {member.node_id}"
             yield f"Node {member.node_id} stopped with {status.fields['cause']}. {remedy}"

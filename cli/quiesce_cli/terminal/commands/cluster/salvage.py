@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from quiesce.addresses import parse_cluster_name, parse_node_address
+from quiesce.addresses import parse_cluster_name, parse_node_address, to_client_address
 from quiesce.errors import InvalidConfiguration, QuiesceError
 from quiesce.text import format_amount
 from quiesce_cli.terminal.options import DIRECTORY, add_yes_option
@@ -79,12 +79,17 @@ def salvage_data(
 
         # Other users of this machine must not read the records.
         os.umask(0o077)
-        # Raises ClusterAlive if any peer still has a leader, because salvaging would then fork a working cluster.
-        statuses = require_leaderless_peers(identity.cluster_id, survivor.peer_addresses)
-        output.print_message(_format_survivor(survivor, source.path))
-        for node, status in statuses.items():
-            output.print_message(_format_peer_status(identity.cluster_id, node, survivor.peer_addresses[node], status))
-        output.print_message(_format_data_loss_warning(survivor))
+        if survivor.has_lost_writes:
+            _check_separate_address(survivor, address)
+            output.print_message(_format_survivor(survivor, source.path))
+        else:
+            # Raises ClusterAlive if any peer still has a leader, because salvaging would then fork a working cluster.
+            statuses = require_leaderless_peers(identity.cluster_id, survivor.peer_addresses)
+            output.print_message(_format_survivor(survivor, source.path))
+            for node, status in statuses.items():
+                peer_address = survivor.peer_addresses[node]
+                output.print_message(_format_peer_status(identity.cluster_id, node, peer_address, status))
+            output.print_message(_format_data_loss_warning(survivor))
         output.confirm_change(lambda: "This creates a second lineage: a new cluster whose data forks from the old one.")
 
         target = DataDirectory(data)
@@ -114,6 +119,15 @@ def _validate_options(address: str | None, cluster_name: str | None) -> None:
             parse_cluster_name("--cluster-name", cluster_name)
     except InvalidConfiguration as error:
         raise click.UsageError(error.fields["detail"]) from error
+
+
+def _check_separate_address(survivor: Survivor, address: str | None) -> None:
+    """Require an address that the clients of the running cluster do not use, so that they cannot write to the copy."""
+    if not address or to_client_address(address) in map(to_client_address, survivor.members.values()):
+        raise click.UsageError(
+            "This node has writes that its cluster has lost. To read them while that cluster is running, specify an "
+            "--address that none of its nodes uses."
+        )
 
 
 def _survivor_to_json(survivor: Survivor) -> dict[str, Any]:
@@ -180,8 +194,13 @@ def _print_report(output: Output, survivor: Survivor, report: SalvageReport, pat
         f"Cluster {identity.cluster_name} has one node, {identity.node_id}, in {path}. Start it:\n"
         f"quiesce node --node-id {identity.node_id} --data {path} --listen {address}\n"
         "If the cluster uses TLS, add --certificates with the certificate directory of this node.\n"
-        "With systemd, replace the old data directory with this one, and start the service instead.\n"
-        "The old cluster's snapshots are kept indefinitely. To apply retention rules to them later, run:\n"
-        f"quiesce snapshots hand-over --source-cluster id:{survivor.identity.cluster_id}"
     )
+    if survivor.has_lost_writes:
+        text += "Use it only to read the lost writes, and delete it afterwards."
+    else:
+        text += (
+            "With systemd, replace the old data directory with this one, and start the service instead.\n"
+            "The old cluster's snapshots are kept indefinitely. To apply retention rules to them later, run:\n"
+            f"quiesce snapshots hand-over --source-cluster id:{survivor.identity.cluster_id}"
+        )
     output.print_result(report, text, data=path, salvaged=_survivor_to_json(survivor))
