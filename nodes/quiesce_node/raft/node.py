@@ -202,6 +202,8 @@ class RaftNode:
         self._installing = False
         self.transfers = TransferPlanner(node_id, self.is_peer_active)
         self._retention = LogRetention(options)
+        # A node without a store asks for a store that has applied more than this.
+        self._commit_at_start = self._hard_state.commit
         # Whether a log compaction is waiting for the store to be synced.
         self._sync_requested = False
         # Above this size the log is checked at the next tick.
@@ -595,15 +597,19 @@ class RaftNode:
     def _find_compaction_index(self, durable_index: int) -> int:
         """Return the index up to which the log can be dropped if the store is durable up to `durable_index`, or 0."""
         status = self.core.status()
+        limit_bytes = self._retention.compute_limit_bytes(self.log.size + self.log.obsolete_bytes)
+        if not self._options.has_store:
+            # The old store still needs these entries if the repair fails, so drop them only to make space for it.
+            return self.log.find_compaction_index(self._commit_at_start, limit_bytes) if status.leader else 0
         unneeded_index = self._retention.find_unneeded_index(
             base_index=status.first_index - 1,
+            is_base_in_own_term=self.log.state.base.term == status.term,
             match_indexes={node: match for node, match, _, _ in status.progress},
             pins=self.transfers.list_needed_indexes(status),
             reachable=[node for node in self._last_contact_ticks if self.is_peer_active(node)],
             leader_base_index=max(0, self._first_log_indexes.get(status.leader, 0) - 1),
         )
         max_index = durable_index if unneeded_index is None else min(durable_index, unneeded_index)
-        limit_bytes = self._retention.compute_limit_bytes(self.log.size + self.log.obsolete_bytes)
         return max(
             self.log.find_compaction_index(max_index, self._options.keep_bytes),
             self.log.find_compaction_index(durable_index, limit_bytes),
@@ -617,6 +623,8 @@ class RaftNode:
         term = self.core.term_at(index) if index else None
         if term is not None:
             self.log.compact(LogPosition(index, term))
+            # This only has an effect on a node without a store, which never applies these entries.
+            self.core.advance_apply_to(index)
             self.core.compact(index)
         self._size_check_threshold = max(self._options.compact_bytes, self.log.size) + self._options.segment_bytes
 

@@ -2,7 +2,7 @@
 
 A member that needs a dropped entry must be sent a copy of the whole store. So the log is kept for every member that
 can still resume from it, up to one limit on its size. Retention never affects safety, because a node only drops entries
-that its store has durably applied. See docs/decisions/0204.
+that its store has durably applied, or that the store which replaces it will contain. See docs/decisions/0204.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ class LogRetention:
         self,
         *,
         base_index: int,
+        is_base_in_own_term: bool,
         match_indexes: Mapping[int, int],
         pins: Mapping[int, int],
         reachable: Collection[int],
@@ -31,6 +32,8 @@ class LogRetention:
 
         Args:
             base_index: the index before the first entry of this log.
+            is_base_in_own_term: whether the entry at that index is from the current term. A member that has never
+                responded to this leader cannot have that entry, so it cannot resume.
             match_indexes: on the leader, the last index that each member has acknowledged. 0 means that the member has
                 not responded to this leader yet, so it may need any entry. Empty on other nodes.
             pins: for each member that is receiving a checkpoint, the index after which it will need the log.
@@ -44,7 +47,7 @@ class LogRetention:
         for member in match_indexes or pins:
             index = max(match_indexes.get(member, 0), pins.get(member, 0))
             if index == 0:
-                if keeps_for_absent:
+                if keeps_for_absent and not is_base_in_own_term:
                     needed_after.append(base_index)
             elif index >= base_index and (keeps_for_absent or member in reachable):
                 needed_after.append(index)

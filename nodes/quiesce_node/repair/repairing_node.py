@@ -111,7 +111,12 @@ class RepairingNode:
             directory=data.raft,
             state=MissingStore(data, StoreFileSystem(compactions_paused=True), self._finish_repair),
             on_removed=self._removed.set,
-            options=replace(options, has_store=False, check_store_sender=self._check_store_sender),
+            options=replace(
+                options,
+                has_store=False,
+                get_spare_bytes=self._get_spare_log_bytes,
+                check_store_sender=self._check_store_sender,
+            ),
         )
 
     async def run(self, server: RpcServer, peer_server: PeerServer, stop: asyncio.Event) -> None:
@@ -168,6 +173,11 @@ class RepairingNode:
         if step != self._step:
             self._step = step
             _log.warning("repairing the store", step=step)
+
+    def _get_spare_log_bytes(self) -> float:
+        """Return by how much the log may grow. If the new store does not fit, the log must make space for it."""
+        transfer = self._consensus.state_receiver.report or StateTransferStatus()
+        return min(self._watermark.get_spare_log_bytes(), self._watermark.free - transfer.needed_free_bytes)
 
     def _collect_reports(self) -> ReplicaReports:
         peers = self._consensus.peers

@@ -14,6 +14,7 @@ from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.records import create, update
+from tests.support.e2e.small_disks import fill_disk, run_on_small_disks
 
 MEGABYTE = 1_000_000
 
@@ -62,13 +63,13 @@ def measure_restart_s(cluster: Cluster, client: Client, node: int) -> float:
 @pytest.mark.extended
 @pytest.mark.promise("P27")
 def test_node_catches_up_from_the_files_of_a_restarted_peer(tmp_path: Path) -> None:
-    # With this setting, the nodes cache 4 MiB of entries.
-    options = {"log-retention": "32MiB"} | STABLE_LEADER
+    # With this setting, the nodes cache 2 MiB of entries.
+    options = {"log-retention": "16MiB"} | STABLE_LEADER
     with Cluster(tmp_path, node_options=options) as cluster, cluster.client() as client:
         overwriter = Overwriter(client)
         absent, follower = cluster.followers()
         cluster.nodes[absent].kill()
-        overwriter.write(megabytes=24)
+        overwriter.write(megabytes=10)
         cluster.nodes[follower].kill()
         cluster.nodes[follower].start()
         overwriter.write(megabytes=1)
@@ -100,3 +101,26 @@ def test_node_that_missed_two_gigabytes_catches_up_with_default_settings(tmp_pat
         catch_up_from_the_log(cluster, client, absent)
         print(f"caught up in {time.monotonic() - started_s:.1f} s")
         print({node: resident_bytes(daemon.pid) // MEGABYTE for node, daemon in cluster.nodes.items()}, "MB")
+
+
+@pytest.mark.long
+def test_log_of_an_absent_node_is_given_back_before_writes_are_rejected(tmp_path: Path) -> None:
+    with run_on_small_disks(tmp_path, 480 * MEGABYTE, reserve="40MiB") as (cluster, disks), cluster.client() as client:
+        overwriter = Overwriter(client)
+        leader = cluster.leader()
+        absent, follower = cluster.followers()
+        cluster.nodes[absent].kill()
+
+        def list_log_sizes() -> list[int]:
+            return [client.admin.status(cluster.members[peer]).log_bytes for peer in (leader, follower)]
+
+        overwriter.write(megabytes=80)
+        assert min(list_log_sizes()) > 80 * MEGABYTE
+        for peer in (leader, follower):
+            fill_disk(disks[peer], leave=90 * MEGABYTE)
+
+        # Unless the nodes drop their log, these writes use more than the free space above the reserve.
+        overwriter.write(megabytes=60)
+        assert max(list_log_sizes()) < 40 * MEGABYTE
+        for peer in (leader, follower):
+            assert "disk full" not in cluster.nodes[peer].log.read_text()

@@ -143,6 +143,18 @@ async def test_node_under_repair_acknowledges_beyond_its_memory_and_applies_from
         await start_and_catch_up(group, leader, repairing.id)
 
 
+async def test_node_under_repair_gives_back_its_old_log_only_for_lack_of_space(tmp_path):
+    async with RaftGroup(tmp_path, **OPTIONS) as group:
+        _, repairing = await store_entries_without_applying(group)
+        spare_bytes = 1 << 30
+        group.options = replace(group.options, has_store=False, get_spare_bytes=lambda: spare_bytes)
+        repairing = await group.start(repairing.id)
+        await group.write("k0")
+        assert len(list_segments(repairing)) > 10
+        spare_bytes = -1 << 30
+        await async_until(lambda: len(list_segments(repairing)) < 8)
+
+
 @pytest.mark.promise("P24")
 async def test_damaged_unapplied_entry_is_never_applied(tmp_path):
     async with RaftGroup(tmp_path, **OPTIONS) as group:

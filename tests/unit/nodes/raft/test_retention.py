@@ -12,15 +12,26 @@ def ask_leader(
     match_indexes: dict[int, int],
     reachable: tuple[int, ...] = (),
     pins: dict[int, int] | None = None,
+    is_base_in_own_term: bool = False,
 ) -> int | None:
     return retention.find_unneeded_index(
-        base_index=BASE_INDEX, match_indexes=match_indexes, pins=pins or {}, reachable=reachable, leader_base_index=0
+        base_index=BASE_INDEX,
+        is_base_in_own_term=is_base_in_own_term,
+        match_indexes=match_indexes,
+        pins=pins or {},
+        reachable=reachable,
+        leader_base_index=0,
     )
 
 
 def ask_follower(retention: LogRetention, leader_base_index: int, pins: dict[int, int] | None = None) -> int | None:
     return retention.find_unneeded_index(
-        base_index=BASE_INDEX, match_indexes={}, pins=pins or {}, reachable=(), leader_base_index=leader_base_index
+        base_index=BASE_INDEX,
+        is_base_in_own_term=False,
+        match_indexes={},
+        pins=pins or {},
+        reachable=(),
+        leader_base_index=leader_base_index,
     )
 
 
@@ -33,6 +44,10 @@ def test_log_is_kept_for_the_slowest_member_that_can_resume():
 
 def test_member_that_never_responded_may_need_any_entry():
     assert ask_leader(LogRetention(ConsensusOptions()), {2: 0, 3: 80}) == BASE_INDEX
+
+
+def test_member_that_never_responded_cannot_resume_once_entries_of_this_term_are_dropped():
+    assert ask_leader(LogRetention(ConsensusOptions()), {2: 0, 3: 80}, is_base_in_own_term=True) == 80
 
 
 def test_pin_counts_until_the_member_acknowledges_a_later_entry():
