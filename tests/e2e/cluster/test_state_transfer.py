@@ -1,4 +1,4 @@
-"""A new node gets the checkpoint of the leader, even if the transfer is interrupted. No write fails."""
+"""A state transfer finishes despite interruptions, elections and constant writes, and never copies damage."""
 
 from __future__ import annotations
 
@@ -6,22 +6,34 @@ import base64
 import json
 import os
 import random
+import shutil
 import threading
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from dev.harness.cli import Answer, quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.links import LinkedCluster
 from dev.harness.waiting import until
 from quiesce import RID, Client
+from quiesce.errors import QuiesceError
+from quiesce.limits import MEBIBYTE
 from quiesce.records import create, update
-from tests.support.e2e.people import check_all, contents, hammer, make_database
+from quiesce.v1.node_pb2 import NodeStatus, StateTransferStatus
+from tests.support.e2e.people import DATABASE, check_all, contents, hammer, make_database
+from tests.support.e2e.replicas import flip_silently
+from tests.support.nodes.damages import flip_bit
 
 RATE = 1 << 20
-# On a fast machine the log lasts a second, so even a transfer that gains in each round needs 40 of them.
-MAX_ROUNDS = 200
+ITEM_BYTES = 1_000
+# The id that node 3 gets when it is replaced.
+SUCCESSOR = 1003
 
 
 def fill(client: Client, megabytes: int) -> None:
@@ -91,80 +103,240 @@ def test_state_transfer_resumes_after_two_interruptions(tmp_path: Path) -> None:
         check_all(writers, contents(client))
 
 
-def create_items(client: Client, count: int) -> list[RID]:
-    """Create records of about 100 bytes that hardly compress."""
-    client.create_database("items")
-    batches = ([create(make_item(), class_name="V") for _ in range(5_000)] for _ in range(count // 5_000))
-    return [written.rid for batch in batches for written in client.database("items").write(batch)]
+def create_items(client: Client, megabytes: int) -> list[RID]:
+    """Create records that hardly compress."""
+    items = client.create_database("items")
+    batches = ([create(make_item(), class_name="V") for _ in range(MEBIBYTE // ITEM_BYTES)] for _ in range(megabytes))
+    return [written.rid for batch in batches for written in items.write(batch)]
 
 
 def make_item() -> bytes:
-    return b'{"@class":"V","text":"%s"}' % base64.b64encode(os.urandom(57))
+    return b'{"@class":"V","text":"%s"}' % base64.b64encode(os.urandom(ITEM_BYTES * 3 // 4))
 
 
-@pytest.mark.timeout(3600)
-@pytest.mark.long
-@pytest.mark.parametrize("records", [50_000, 1_000_000])
-def test_node_is_replaced_although_writes_are_faster_than_the_transfer(tmp_path: Path, records: int) -> None:
-    # The store alone takes 15 to 40 s. Scattered updates make RocksDB rewrite all of it after a few checkpoints.
-    log_bytes = max(1 << 20, 4 * records)
-    options = {
-        "checkpoint-rate": f"{max(1 << 18, 2 * records)}B",
-        "log-retention": str(log_bytes),
-        "log-format": "json",
-    }
-    with (
-        Cluster(tmp_path, spare=1, node_options=options | STABLE_LEADER) as cluster,
-        cluster.client(timeout_s=120) as client,
-        ThreadPoolExecutor(1) as executor,
-    ):
-        rids = create_items(client, records)
-        bodies = {}
-        ended = threading.Event()
-        # It fills the log quickly even on a slow machine, and does not make the store larger.
-        padding = update(rids[0], {"@class": "V", "text": "x" * (log_bytes // 16)})
-        lost, successor = cluster.followers()
+@dataclass
+class Updates:
+    """The acknowledged updates: the last body of each record, and the size of all bodies."""
 
-        def write_until_ended() -> None:
-            while not ended.is_set():
-                batch = {rid: make_item() for rid in random.sample(rids[1:], 200)}
-                client.database("items").write([padding, *(update(rid, body) for rid, body in batch.items())])
-                bodies.update(batch)
+    bodies: dict[RID, bytes] = field(default_factory=dict)
+    written_bytes: int = 0
 
-        def count_rounds() -> int:
-            if writer.done():
-                writer.result()
-            sizes = [client.admin.status(cluster.members[node]).log_bytes for node in (first_leader, successor)]
-            assert max(sizes) < 4 * log_bytes
-            return len(logged(cluster, "checkpoint superseded"))
 
-        def has_ended_or_is_outpaced() -> bool:
-            assert count_rounds() <= MAX_ROUNDS, "the transfer repeats for ever, and names no obstacle"
-            transfers = client.admin.status(cluster.members[successor]).state_transfers
-            if any("outpace" in transfer.obstacle for transfer in transfers):
-                # The remedy is to pause the writes.
-                ended.set()
-            return ended.is_set() or bool(logged(cluster, "checkpoint sent"))
+@contextmanager
+def updating_randomly(client: Client, rids: list[RID]) -> Iterator[Updates]:
+    """Update random records, which makes RocksDB rewrite its tables. Any failed write fails the test."""
+    updates = Updates()
+    ended = threading.Event()
 
-        first_leader = cluster.leader()
-        cluster.nodes[lost].kill()
-        joiner = cluster.joiner(4)
-        client.admin.add_node(4, cluster.members[4])
+    def write_until_ended() -> None:
+        while not ended.wait(0.1):
+            batch = {rid: make_item() for rid in random.sample(rids, len(rids) // 400)}
+            client.database("items").write([update(rid, body) for rid, body in batch.items()])
+            updates.bodies.update(batch)
+            updates.written_bytes += sum(map(len, batch.values()))
+
+    with ThreadPoolExecutor(1) as executor:
         writer = executor.submit(write_until_ended)
         try:
-            joiner.start()
-            until(lambda: count_rounds() >= 1, 600, "the log has overtaken a checkpoint")
-            client.admin.transfer_leadership(successor)
-            until(has_ended_or_is_outpaced, 1800, "the transfer ends, or says why it cannot")
-            cluster.promote(4, client, timeout_s=600)
+            yield updates
         finally:
             ended.set()
         writer.result()
-        # Only the new node makes a majority with the leader now.
-        client.admin.remove_node(lost)
-        cluster.nodes[first_leader].kill()
-        client.admin.transfer_leadership(4)
-        sample = random.sample(list(bodies), 1_000)
-        assert {rid: record.body for rid, record in client.database("items").get(sample).items()} == {
-            rid: bodies[rid] for rid in sample
-        }
+
+
+def check_updates(client: Client, node: int, updates: Updates) -> None:
+    """Check that a node can lead, and that the cluster then has all updates."""
+    client.admin.transfer_leadership(node)
+    sample = random.sample(list(updates.bodies), min(len(updates.bodies), 500))
+    stored = {rid: record.body for rid, record in client.database("items").get(sample).items()}
+    assert stored == {rid: updates.bodies[rid] for rid in sample}
+
+
+def lose_disk(cluster: Cluster, node: int) -> None:
+    cluster.nodes[node].kill()
+    shutil.rmtree(cluster.data(node))
+    cluster.nodes[node].start()
+    cluster.wait_until_lost(node)
+
+
+def replace_node(cluster: Cluster, node: int) -> Answer:
+    """Run `quiesce nodes replace` until the new node is a voter."""
+    answer = quiesce(
+        "nodes", "replace", str(node), "--yes", "--wait", "2m", "--cluster", cluster.addresses, timeout_s=400
+    )
+    assert answer.code == 0, answer.error
+    return answer
+
+
+def wait_for_progress(cluster: Cluster, client: Client, observer: int, fraction: float) -> StateTransferStatus:
+    """Wait until node `observer` knows of a transfer of which at least `fraction` has arrived."""
+
+    def find_transfer() -> StateTransferStatus | None:
+        transfers = (cluster.status(observer, client) or NodeStatus()).state_transfers
+        return next((known for known in transfers if known.received_bytes > fraction * known.total_bytes), None)
+
+    transfer = until(find_transfer, 200, f"{fraction:.0%} of the store has arrived")
+    assert transfer is not None
+    return transfer
+
+
+def make_leader(client: Client, node: int) -> None:
+    def is_leader() -> bool:
+        with suppress(QuiesceError):
+            return client.admin.transfer_leadership(node) == node
+        return False
+
+    until(is_leader, 60, f"node {node} leads")
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.promise("P27", fault="the leader changes three times while a node receives the store")
+@pytest.mark.parametrize(
+    ("megabytes", "transfer_s"),
+    [(8, 12), pytest.param(100, 60, marks=pytest.mark.long)],
+)
+def test_replacement_receives_one_store_despite_three_elections(
+    tmp_path: Path, megabytes: int, transfer_s: int
+) -> None:
+    options = {"checkpoint-rate": f"{megabytes * MEBIBYTE // transfer_s}B", "log-format": "json"}
+    with (
+        LinkedCluster(tmp_path, node_options=options) as cluster,
+        cluster.client(timeout_s=120) as client,
+        ThreadPoolExecutor(1) as operator,
+    ):
+        rids = create_items(client, megabytes)
+        lose_disk(cluster, 3)
+        received_before = cluster.links.count_received_bytes(3)
+        with updating_randomly(client, rids) as updates:
+            replacement = operator.submit(replace_node, cluster, 3)
+            transfer = wait_for_progress(cluster, client, 1, 0.0)
+            sender = transfer.sender_id
+            [other] = {1, 2} - {sender}
+            make_leader(client, other)
+
+            # With two voters, a pause of either one ends the leader's term.
+            term = client.admin.status(sender).term
+            cluster.nodes[other].pause()
+            until(lambda: not client.admin.status(cluster.members[sender]).leader_id, 60, "the leader is missed")
+            cluster.nodes[other].resume()
+            make_leader(client, sender)
+            make_leader(client, other)
+            assert client.admin.status(other).term >= term + 2
+            assert not logged(cluster, "checkpoint sent"), "all elections happened during the transfer"
+            answer = replacement.result()
+
+        received_bytes = cluster.links.count_received_bytes(3) - received_before
+        assert received_bytes < 1.2 * (transfer.total_bytes + updates.written_bytes)
+        assert len(logged(cluster, "checkpoint created")) == 1
+        assert f"receiving the store from node {sender}: " in answer.error
+        check_updates(client, SUCCESSOR, updates)
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.long
+@pytest.mark.promise("P27", fault="the node that is sending its store is killed")
+@pytest.mark.parametrize("sender_returns", [True, False])
+def test_transfer_restarts_after_its_sender_is_killed(tmp_path: Path, sender_returns: bool) -> None:
+    options = {"checkpoint-rate": f"{RATE}B", "log-format": "json"}
+    with (
+        Cluster(tmp_path, size=3 if sender_returns else 5, node_options=options) as cluster,
+        cluster.client(timeout_s=120) as client,
+        ThreadPoolExecutor(1) as operator,
+    ):
+        rids = create_items(client, 6)
+        lose_disk(cluster, 3)
+        with updating_randomly(client, rids) as updates:
+            replacement = operator.submit(replace_node, cluster, 3)
+            sender = wait_for_progress(cluster, client, 1, 0.2).sender_id
+            cluster.nodes[sender].kill()
+            if sender_returns:
+                cluster.nodes[sender].start()
+            replacement.result()
+        assert len(logged(cluster, "checkpoint sent")) == 1
+        check_updates(client, SUCCESSOR, updates)
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.long
+def test_repair_receives_one_store_despite_elections(tmp_path: Path) -> None:
+    options = {"checkpoint-rate": f"{RATE}B", "log-format": "json"}
+    with Cluster(tmp_path, node_options=options) as cluster, cluster.client(timeout_s=120) as client:
+        rids = create_items(client, 10)
+        cluster.nodes[3].stop()
+        next(cluster.data(3).glob("store/*/MANIFEST-*")).unlink()
+        cluster.nodes[3].start()
+        with updating_randomly(client, rids) as updates:
+            sender = wait_for_progress(cluster, client, 1, 0.0).sender_id
+            [other] = {1, 2} - {sender}
+            make_leader(client, other)
+            cluster.nodes[other].kill()
+            cluster.nodes[other].start()
+            until(lambda: (status := cluster.status(3, client)) and status.repair.repairs, 200, "node 3 is repaired")
+            cluster.wait_until_serving()
+        assert len(logged(cluster, "checkpoint offered")) == 1
+        check_updates(client, 3, updates)
+
+
+def settle_tables(cluster: Cluster, client: Client) -> Path:
+    """Make node 1 the leader, and return a large table that RocksDB will not rewrite after the next few flushes."""
+    tables: list[Path] = []
+
+    def has_just_compacted() -> bool:
+        # Each restart flushes a table, and every fourth table starts a compaction.
+        client.database("items").write([create(make_item(), class_name="V")])
+        cluster.nodes[1].stop()
+        cluster.nodes[1].start()
+        make_leader(client, 1)
+        tables.append(max(cluster.data(1).glob("store/*/*.sst"), key=lambda path: path.stat().st_size))
+        return tables[-1] != tables[0]
+
+    until(has_just_compacted, 120, "node 1 has compacted its tables")
+    return tables[-1]
+
+
+def wait_until_only_node_1_is_repaired(cluster: Cluster, client: Client) -> None:
+    until(lambda: (status := cluster.status(1, client)) and status.repair.repairs, 100, "node 1 is repaired")
+    cluster.wait_until_serving()
+    for node in (2, 3):
+        status = client.admin.status(cluster.members[node]).proto
+        assert (list(status.repair.repairs), status.scrub.damage) == ([], "")
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.promise("P24", fault="a table of the leader is damaged, and a follower needs a copy of the store")
+@pytest.mark.parametrize("event", ["replacement", pytest.param("absence", marks=pytest.mark.long)])
+def test_flipped_bit_on_the_leader_is_repaired_instead_of_copied(tmp_path: Path, event: str) -> None:
+    options = {"log-retention": "1MiB", "log-format": "json"}
+    with Cluster(tmp_path, node_options=options) as cluster, cluster.client(timeout_s=60) as client:
+        cluster.nodes[3].stop()
+        rids = create_items(client, 4)
+        until(lambda: all(client.admin.status(node).log_bytes < 2 * MEBIBYTE for node in (1, 2)), 60, "compacted")
+        table = settle_tables(cluster, client)
+        flip_bit(table, table.stat().st_size * 4)
+
+        if event == "replacement":
+            lose_disk(cluster, 3)
+            replace_node(cluster, 3)
+        else:
+            cluster.nodes[3].start()
+        wait_until_only_node_1_is_repaired(cluster, client)
+        assert logged(cluster, "a state transfer found damage in this node's store")
+        assert len(client.database("items").get(rids[::10])) == len(rids[::10])
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.long
+@pytest.mark.promise(
+    "P24", fault="a record of the leader is wrong although its block is intact, and a node is replaced"
+)
+def test_wrong_record_on_the_leader_is_repaired_instead_of_copied(tmp_path: Path) -> None:
+    with Cluster(tmp_path, node_options={"log-format": "json"}) as cluster, cluster.client(timeout_s=60) as client:
+        rids = make_database(client, 500)
+        expected = contents(client)
+        flip_silently(cluster, 1, client.raw.get_definition(DATABASE).id, rids[0])
+        make_leader(client, 1)
+        lose_disk(cluster, 3)
+        replace_node(cluster, 3)
+        wait_until_only_node_1_is_repaired(cluster, client)
+        assert logged(cluster, "a received checkpoint is damaged, and was not installed")
+        assert contents(client) == expected
