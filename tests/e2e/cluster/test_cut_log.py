@@ -6,6 +6,7 @@ In every test, node 1 leads and commits the last writes with node 2 alone. Node 
 from __future__ import annotations
 
 import itertools
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -75,33 +76,37 @@ def read_notes(client: Client) -> set[str]:
     return {row["note"] for row in client.database(DATABASE).query("SELECT note FROM Person WHERE note IS NOT NULL")}
 
 
-@pytest.mark.parametrize(
-    "variant",
-    ["returns", "returns after a compaction", pytest.param("returns after the vote delay", marks=pytest.mark.long)],
-)
-def test_node_with_lost_writes_stops_and_keeps_them(cluster: Cluster, variant: str) -> None:
-    lose_last_writes(cluster, is_noticed=variant == "returns after the vote delay")
+def elect_leader_without_last_writes(cluster: Cluster, *, is_noticed: bool = False) -> None:
+    lose_last_writes(cluster, is_noticed=is_noticed)
     cluster.nodes[2].start()
     cluster.nodes[3].start()
     cluster.wait_until_serving(90)
+
+
+def test_state_transfer_does_not_overwrite_the_lost_writes(cluster: Cluster) -> None:
+    elect_leader_without_last_writes(cluster)
     with cluster.client() as client:
-        if variant == "returns after a compaction":
-            old_last_index = client.admin.status(2).applied_index + _LAST_WRITES
+        beyond_lost_index = client.admin.status(2).applied_index + 2 * _LAST_WRITES
+        numbers = itertools.count(1000)
 
-            numbers = itertools.count(1000)
+        def write_until_compacted() -> bool:
+            write_person(client, next(numbers), "x" * 500_000)
+            return all(client.admin.status(node).proto.first_log_index > beyond_lost_index for node in (2, 3))
 
-            def write_until_compacted() -> bool:
-                write_person(client, next(numbers), "x" * 500_000)
-                return all(client.admin.status(node).proto.first_log_index > old_last_index + 1 for node in (2, 3))
+        until(write_until_compacted, 100, "the logs no longer reach back to the lost writes")
+    cluster.nodes[1].start()
+    assert cluster.wait_until_lost(1) is reasons.writes_lost
 
-            until(write_until_compacted, 100, "the logs no longer reach back to the lost writes")
 
-        for _ in range(2):
-            cluster.nodes[1].kill()
-            cluster.nodes[1].start()
-            assert cluster.wait_until_lost(1) is reasons.writes_lost
-        status = read_status(cluster)
-        assert "The cluster has lost acknowledged writes, and node 1 has stopped" in status
+@pytest.mark.parametrize("is_noticed", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_node_with_lost_writes_stops_and_keeps_them(cluster: Cluster, is_noticed: bool) -> None:
+    elect_leader_without_last_writes(cluster, is_noticed=is_noticed)
+    cluster.nodes[1].start()
+    assert cluster.wait_until_lost(1) is reasons.writes_lost
+    status = read_status(cluster)
+    assert "The cluster has lost acknowledged writes, and node 1 has stopped" in status
+    assert re.search(r"without log entries \d+ to \d+", status)
+    with cluster.client() as client:
         write_person(client, 200, "later")
 
         # The way out, as the status gives it.
@@ -121,7 +126,7 @@ def test_node_with_lost_writes_stops_and_keeps_them(cluster: Cluster, variant: s
         finally:
             reader.stop()
         cluster.nodes[1].start()
-        cluster.wait_until_lost(1)
+        assert cluster.wait_until_lost(1) is reasons.writes_lost
         assert quiesce("nodes", "replace", "1", "--yes", "--cluster", cluster.addresses).code == 0
         assert "later" in read_notes(client)
 
@@ -150,7 +155,7 @@ def test_vote_waits_for_a_reachable_longer_log_until_the_operator_accepts_the_lo
     assert "log of node 1, which cannot lead during its repair" in status
     assert "stop it, copy its data directory" in status
 
-    cluster.nodes[1].stop()
+    cluster.nodes[1].kill()
     cluster.wait_until_serving(90)
     assert "no longer waiting for unreachable voters" in cluster.nodes[2].log.read_text()
     cluster.nodes[1].start()

@@ -90,6 +90,20 @@ MUTANTS = (
         changes={"log.is_tail_lost()": "False"},
     ),
     Mutant(
+        "barrier-ignores-the-term",
+        breaks="an old leader answers a linearizable read from a history that the cluster has lost",
+        kill="pytest tests/integration/nodes/raft/test_read_barriers.py -k term",
+        where="quiesce_node.raft.read_barriers:ReadBarriers.pop_ready_readers",
+        changes={" and self.ready[0][1] <= applied_term": ""},
+    ),
+    Mutant(
+        "state-transfer-overwrites-lost-writes",
+        breaks="a state transfer replaces the last copy of acknowledged writes, and nobody learns of their loss",
+        kill="pytest tests/e2e/cluster/test_cut_log.py -k overwrite",
+        where="quiesce_node.raft.checkpoint_receiver:CheckpointReceiver.accept_offer",
+        changes={"not await self._check_history(offer.history)": "False"},
+    ),
+    Mutant(
         "torn-tail-is-kept",
         breaks="records after a torn record cannot be read",
         kill=_SIMULATION,

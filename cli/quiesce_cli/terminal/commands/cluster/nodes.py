@@ -95,6 +95,13 @@ def list_nodes(output: Output, cluster: str) -> None:
             output.print_message(escape_to_single_line(note))
 
 
+def _describe_stopped_node(node_id: int, refusal: QuiesceError, *, has_tie: bool) -> str:
+    if refusal.fields.get("lost_entries"):
+        return f"Node {node_id} has writes that the cluster has lost. See docs/runbooks/node-damaged.md"
+    remedy = "Resolve the tie first" if has_tie else f"Replace it: quiesce nodes replace {node_id}"
+    return f"Node {node_id} stopped with {refusal.fields['cause']}. {remedy}"
+
+
 def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) -> Iterator[str]:
     """Yield the messages printed below the node table.
 
@@ -117,11 +124,8 @@ def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) ->
     for member, status in statuses:
         if isinstance(status, QuiesceError) and is_error(status, reasons.node_repairing):
             yield status.message()
-        elif isinstance(status, QuiesceError) and status.fields.get("lost_entries"):
-            yield f"Node {member.node_id} has writes that the cluster has lost. See docs/runbooks/node-damaged.md"
         elif isinstance(status, QuiesceError) and is_error(status, reasons.awaiting_replacement):
-            remedy = "Resolve the tie first" if has_tie else f"Replace it: quiesce nodes replace {member.node_id}"
-            yield f"Node {member.node_id} stopped with {status.fields['cause']}. {remedy}"
+            yield _describe_stopped_node(member.node_id, status, has_tie=has_tie)
         elif isinstance(status, QuiesceError):
             yield f"Node {member.node_id} at {member.address} is unreachable: {status}"
         elif status.scrub.damage:
