@@ -582,6 +582,20 @@ self.store.commit(self.pending.drain_to_batch(), state)
         changes={"not actual.encrypted and not allow_plain and needs_encryption(location)": "False"},
     ),
     Mutant(
+        "readiness-returns-at-once",
+        breaks="a node on a marginal link flaps in and out of the rotation",
+        kill="pytest tests/unit/nodes/serving/test_readiness.py -k stayed_on_time",
+        where="quiesce_node.serving.readiness:ReadinessMonitor._judge_barriers",
+        changes={"now_s - self._last_late_s >= READY_AFTER_S": "True"},
+    ),
+    Mutant(
+        "probe-ignores-the-read-delay",
+        breaks="a client returns to a lagging node after every delayed read",
+        kill="pytest tests/integration/client/client/test_client.py -k reads_are_late",
+        where="quiesce.client.calls:Discovery._is_usable",
+        changes={"return is_prompt and ": "return "},
+    ),
+    Mutant(
         "tokens-are-trusted-for-ever",
         breaks="a node that is cut off accepts a revoked token",
         kill="pytest tests/unit/nodes/api/test_users.py -k cut_off",
