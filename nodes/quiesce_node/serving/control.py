@@ -233,7 +233,10 @@ class ServingControl:
                 return
 
     async def _advance_log_time_periodically(self) -> None:
-        """Advance log time while a lease exists, because the lease must expire even if there are no writes."""
+        """Advance log time while a lease exists, because the lease must expire even if there are no writes.
+
+        Also check each time that the cluster can still spare a node that a backup has drained.
+        """
         while True:
             if any(self.leases) and self._consensus.is_leader:
                 try:

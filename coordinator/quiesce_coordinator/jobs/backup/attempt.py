@@ -10,6 +10,8 @@ If **the replica** dies or hangs, the outcome depends on when that happens:
   down, the first rule applies.
 * after the upload: the backup is unaffected, because the pages are already in the repository.
 
+If **another voter** stops being ready during the drain, the leader ends the drain, and the attempt continues.
+
 If **an operator** has drained a node, the backup reads that node or a serving one, and drains none. If maintenance
 begins or ends during the upload, the attempt continues on its replica, whose worker adapts its priority.
 
