@@ -310,7 +310,12 @@ def test_flipped_bit_on_the_leader_is_repaired_instead_of_copied(tmp_path: Path,
     with Cluster(tmp_path, node_options=options) as cluster, cluster.client(timeout_s=60) as client:
         cluster.nodes[3].stop()
         rids = create_items(client, 4)
-        until(lambda: all(client.admin.status(node).log_bytes < 2 * MEBIBYTE for node in (1, 2)), 60, "compacted")
+
+        def is_log_compacted() -> bool:
+            client.database("items").write([create(make_item(), class_name="V")])
+            return all(client.admin.status(node).log_bytes < 3 * MEBIBYTE for node in (1, 2))
+
+        until(is_log_compacted, 60, "the log no longer contains what node 3 has missed")
         table = settle_tables(cluster, client)
         flip_bit(table, table.stat().st_size * 4)
 

@@ -77,7 +77,11 @@ class SimulatedStateTransfer:
         """Create a checkpoint and send it. An earlier transfer to the same peer stops."""
         node = self._node
         self._orders[order.receiver_id] = order
-        node.later(node.rng.randint(0, node.world.plan.tick_us), lambda: node.attempt(lambda: self._create(order)))
+
+        def create() -> None:
+            node.attempt(lambda: self._create(order))
+
+        node.later(node.rng.randint(0, node.world.plan.tick_us), create)
         self._after(_PATIENCE, lambda: self._end(order))
 
     def _is_running(self, order: TransferOrder) -> bool:
