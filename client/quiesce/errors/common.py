@@ -421,9 +421,7 @@ class DamagedStore(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
 
     template = (
         "The store in {path} is damaged: {detail}. The node repairs itself automatically if a majority of the nodes "
-        "are healthy. If the repair fails, replace the node: see `quiesce nodes replace --help`. If the node runs in a "
-        "container, check that `quiesce nodes` shows a leader, then restart the container with an empty volume. It "
-        "will join as a new node."
+        "are healthy. If it does not, see docs/runbooks/node-damaged.md."
     )
 
 

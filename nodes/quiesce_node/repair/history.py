@@ -70,9 +70,9 @@ class RepairHistory:
         """Return why a node must not repair its store, or an empty string. Waiting for other nodes would not help."""
         if not self._is_enabled:
             return "`self_repair` is off"
-        other_voters = set(voters) - {node_id}
-        if 2 * len(other_voters) <= len(voters):
-            return "there are too few other voters to form a majority"
+        # With only one other voter, as during a replacement, the node waits for a third. The quorum needs its vote.
+        if not set(voters) - {node_id}:
+            return "there is no other voter"
         if self.count_recent_stores() >= MAX_REPAIRS_PER_DAY:
             return f"the node needed {MAX_REPAIRS_PER_DAY} repairs within 24 hours, so its disk is probably failing"
         return ""

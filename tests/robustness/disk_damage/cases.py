@@ -26,6 +26,26 @@ class Sequel(StrEnum):
     SECOND_LOG = "the same damage on a second node"
 
 
+class SecondEvent(StrEnum):
+    """What happens to the rest of the cluster while the damage is still hidden, or is being repaired."""
+
+    NOTHING = "nothing"
+    # In these two, another node may need a state transfer from the damaged node.
+    REPLACEMENT = "the replacement of another node"
+    LONG_ABSENCE = "an absence of another node that exceeds the retained log"
+    SHORT_ABSENCE = "a short absence of another node"
+    ELECTION = "an election"
+
+
+_SECOND_EVENT_WEIGHTS = {
+    SecondEvent.NOTHING: 10,
+    SecondEvent.REPLACEMENT: 3,
+    SecondEvent.LONG_ABSENCE: 3,
+    SecondEvent.SHORT_ABSENCE: 1,
+    SecondEvent.ELECTION: 3,
+}
+
+
 @dataclass(frozen=True)
 class Case:
     seed: int
@@ -34,11 +54,13 @@ class Case:
     state: NodeState
     is_leader: bool = False
     sequel: Sequel = Sequel.NOTHING
+    second_event: SecondEvent = SecondEvent.NOTHING
 
     def __str__(self) -> str:
         role = "leader" if self.is_leader else "follower"
         sequel = "" if self.sequel is Sequel.NOTHING else f", then {self.sequel}"
-        return f"{self.target}, {self.damage}, {self.state} {role}{sequel}"
+        second_event = "" if self.second_event is SecondEvent.NOTHING else f", with {self.second_event}"
+        return f"{self.target}, {self.damage}, {self.state} {role}{second_event}{sequel}"
 
 
 # The first two once made a node serve wrong records. The third left a cluster without a leader.
@@ -78,4 +100,7 @@ def draw_case(seed: int) -> Case:
         # A clean stop leaves only an empty WAL.
         states.remove(NodeState.STOPPED)
     [sequel] = random.choices([Sequel.NOTHING, Sequel.BACKUP, Sequel.ROLLING_RESTART], [8, 1, 1])
-    return Case(seed, target, damage, random.choice(states), random.random() < 0.5, sequel)
+    state = random.choice(states)
+    is_leader = random.random() < 0.5
+    [second_event] = random.choices(list(_SECOND_EVENT_WEIGHTS), list(_SECOND_EVENT_WEIGHTS.values()))
+    return Case(seed, target, damage, state, is_leader, sequel, second_event)

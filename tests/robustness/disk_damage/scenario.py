@@ -40,7 +40,7 @@ from tests.robustness.disk_damage.application import (
     decode_records,
     is_refusal,
 )
-from tests.robustness.disk_damage.cases import Case, NodeState, Sequel
+from tests.robustness.disk_damage.cases import Case, NodeState, SecondEvent, Sequel
 from tests.robustness.disk_damage.files import (
     Damage,
     NothingToDamage,
@@ -57,6 +57,7 @@ STEPS_FILE = "steps.txt"
 _SHORT_SCRUB_PERIOD = "2s"
 _LONG_SCRUB_PERIOD = "7d"
 _TIMEOUT_S = 15
+_ABSENCE_TIMEOUT_S = 60
 _POLL_S = 0.1
 _DAMAGE_ATTEMPTS = 10
 _LOST_LOG_ERRORS = (reasons.damaged_log, reasons.log_rolled_back)
@@ -198,13 +199,16 @@ class Scenario:
     async def _check_return(self, case: Case) -> Outcome:
         if case.sequel is Sequel.SECOND_LOG:
             await self._damage_second_log(case)
-        elif case.state is NodeState.RUNNING:
-            await self._check_node(self._victim)
-            await self._wait_for_scrub(clock_ms())
-        else:
+        elif case.state is not NodeState.RUNNING:
             # A quick scrub would hide that the node serves from a store which it should have refused at the start.
             await self._start_victim(scrub_period=_LONG_SCRUB_PERIOD)
+        # While the victim may still lose its vote, the quorum needs both other nodes, so the second event must wait.
+        if not self._may_refuse:
+            await self._cause_second_event(case)
         await self._check_node(self._victim)
+        if case.state is NodeState.RUNNING and case.sequel is not Sequel.SECOND_LOG:
+            await self._wait_for_scrub(clock_ms())
+            await self._check_node(self._victim)
         if case.sequel is Sequel.BACKUP:
             await asyncio.to_thread(self._run_command, "backup", "--coordinator", self._cluster.coordinator_address)
         elif case.sequel is Sequel.ROLLING_RESTART:
@@ -216,7 +220,59 @@ class Scenario:
         if not await self._has_new_store() or self._random.random() < 0.2:
             await self._restart_and_scrub(NodeState.KILLED if self._random.random() < 0.2 else NodeState.STOPPED)
         await self._check_node(self._victim)
+        if self._may_refuse:
+            self._may_refuse = False
+            await self._cause_second_event(case)
         return Outcome.REPAIRED if await self._has_new_store() else Outcome.SERVED
+
+    async def _cause_second_event(self, case: Case) -> None:
+        if case.second_event is SecondEvent.NOTHING:
+            return
+        # A node under repair cannot lead. After this write, a node that can has every entry of the victim's log.
+        await self._application.write(1)
+        if case.is_leader:
+            # The victim will then send its store, unless it has found the damage first and has been repaired.
+            await self._assign_role(is_leader=True)
+        self._log(f"second event: {case.second_event}")
+        node = self._random.choice(self._other_nodes)
+        match case.second_event:
+            case SecondEvent.REPLACEMENT:
+                await asyncio.to_thread(self._cluster.nodes[node].stop)
+                node = await self._replace_node(node)
+            case SecondEvent.ELECTION:
+                await self._cause_election()
+            case _:
+                await self._keep_node_away(node, exceeds_log=case.second_event is SecondEvent.LONG_ABSENCE)
+        await self._check_node(node)
+
+    async def _cause_election(self) -> None:
+        """Crash the leader. A victim that leads transfers its leadership instead, because it has its own fault."""
+        leader_id = (await self._wait_until_serving(self._other_nodes[0])).leader_id
+        if leader_id == self._victim:
+            await self._assign_role(is_leader=False)
+        else:
+            self._cluster.nodes[leader_id].kill()
+            self._cluster.nodes[leader_id].start()
+
+    async def _keep_node_away(self, node: int, *, exceeds_log: bool) -> None:
+        """Stop a node during some writes. With `exceeds_log`, it needs a state transfer when it returns."""
+        [third_node] = set(self._other_nodes) - {node}
+        # `_check_alive` must not see the stopped daemon.
+        daemon = self._cluster.nodes.pop(node)
+        try:
+            await asyncio.to_thread(daemon.stop)
+            await self._application.write(20)
+            missed_index = self._application.log_indexes[-1]
+
+            async def write_and_look() -> bool:
+                await self._application.write(20)
+                return (await self._wait_until_serving(third_node)).first_log_index > missed_index
+
+            if exceeds_log:
+                await async_until(write_and_look, _ABSENCE_TIMEOUT_S, "the log is compacted past the absent node")
+        finally:
+            self._cluster.nodes[node] = daemon
+        daemon.start()
 
     async def _has_new_store(self) -> bool:
         status = await self._wait_until_serving(self._victim)
@@ -246,18 +302,27 @@ class Scenario:
         """Do the work of the operator, so that the next case has three nodes."""
         self._log("the node refuses, and is replaced")
         self._may_refuse = False
-        cluster = self._cluster
-        old_node = self._victim
-        self._victim = max(cluster.members) + 1
-        cluster.nodes.pop(old_node).kill()
-        del cluster.members[old_node]
-        cluster.joiner(self._victim, address=self._address, join=cluster.addresses)
-        admin = self._client.admin
-        await self._retry("the node is removed", lambda: admin.remove_node(old_node))
-        await self._retry("a new node is added", lambda: admin.add_node(self._victim, self._address))
-        await self._start_victim(scrub_period=_SHORT_SCRUB_PERIOD)
-        await self._retry("the new node is promoted", lambda: admin.promote_node(self._victim))
+        await self._replace_node(self._victim)
         await self._check_node(self._victim)
+
+    async def _replace_node(self, old_node: int) -> int:
+        """Replace a node with an empty one at the same address. Return the new node's id."""
+        cluster = self._cluster
+        new_node = max(cluster.members) + 1
+        cluster.nodes.pop(old_node).kill()
+        address = cluster.members.pop(old_node)
+        daemon = cluster.joiner(new_node, address=address, join=cluster.addresses)
+        if old_node == self._victim:
+            self._victim = new_node
+        admin = self._client.admin
+        await self._retry("the node is removed", lambda: admin.remove_node(old_node, force=True))
+        await self._retry("a new node is added", lambda: admin.add_node(new_node, address))
+        if new_node == self._victim:
+            await self._start_victim(scrub_period=_SHORT_SCRUB_PERIOD)
+        else:
+            daemon.start()
+        await self._retry("the new node is promoted", lambda: admin.promote_node(new_node))
+        return new_node
 
     # --- the archive
 

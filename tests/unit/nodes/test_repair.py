@@ -80,10 +80,11 @@ def test_repairs_stop_if_they_repeat(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert not repairs.explain_refusal(1, VOTERS)
 
 
-def test_repair_needs_the_setting_and_a_majority_of_other_voters(tmp_path: Path) -> None:
+def test_repair_needs_the_setting_and_another_voter(tmp_path: Path) -> None:
     data = DataDirectory(tmp_path)
     assert RepairHistory(data, is_enabled=False).explain_refusal(1, VOTERS)
-    assert RepairHistory(data, is_enabled=True).explain_refusal(1, (1, 2))
+    assert RepairHistory(data, is_enabled=True).explain_refusal(1, (1,))
+    assert not RepairHistory(data, is_enabled=True).explain_refusal(1, (1, 2)), "a third voter may be on its way"
     assert not RepairHistory(data, is_enabled=True).explain_refusal(2, (1,))
 
 
