@@ -42,6 +42,7 @@ from quiesce.v1.node_pb2 import (
 from quiesce_coordinator.jobs.backup.replicas import ClusterSurvey, ReplicaContentId, ReplicaStatus
 from quiesce_core.base.leases import find_drain_lease
 from quiesce_core.server.daemon_client import DaemonAdmin
+from quiesce_core.server.majority import count_witnesses
 
 log = structlog.get_logger()
 
@@ -357,13 +358,17 @@ class ReplicaVerification:
     def _is_confirmed_by_majority(
         self, snapshot: ReplicaContentId, tasks: Mapping[int, asyncio.Task[ReplicaContentId]]
     ) -> bool:
-        """Return whether the snapshot's own node and the nodes that have confirmed it so far form a majority."""
+        """Return whether the snapshot's own node and the nodes that have confirmed it so far form a majority.
+
+        A store and its copy count once, because the silent node may be the only one that can contradict them.
+        """
         results = [self._build_result(node, task) for node, task in tasks.items() if task.done()]
         if self._request.digests_suffice:
-            confirmations = sum(_has_vote(result) and not _contradicts(result, snapshot) for result in results)
+            matching = [result for result in results if not _contradicts(result, snapshot)]
         else:
-            confirmations = sum(_has_vote(result) and result.content_id == snapshot.content_id for result in results)
-        return not snapshot.mismatched and 1 + confirmations >= self._majority
+            matching = [result for result in results if result.content_id == snapshot.content_id]
+        stores = [snapshot.provenance, *(result.provenance for result in matching if _has_vote(result))]
+        return not snapshot.mismatched and count_witnesses(stores, against="") >= self._majority
 
     def _build_result(self, node_id: int, task: asyncio.Task[ReplicaContentId]) -> ReplicaContentId:
         progress = self._progress.get(node_id, ContentIdProgress())

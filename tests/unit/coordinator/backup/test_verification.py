@@ -23,6 +23,7 @@ from quiesce_coordinator.jobs.backup.history import find_diverged_nodes, find_re
 from quiesce_coordinator.jobs.backup.replicas import ReplicaComparison, ReplicaContentId, compare_replicas
 from quiesce_coordinator.jobs.results import build_job_error
 from quiesce_core.repository import open_repository
+from quiesce_core.server.majority import UNKNOWN_ORIGIN
 from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.faults import hang
@@ -258,8 +259,9 @@ async def test_verification_does_not_wait_for_stuck_node(cluster: BackupCluster)
 
 
 class NodesThatRespondLate(NodesWithChecksums):
-    def __init__(self, delays_s: dict[int, float]) -> None:
+    def __init__(self, delays_s: dict[int, float], provenance: Provenance | None = None) -> None:
         super().__init__({1: SOUND, 3: SOUND})
+        self._provenance = provenance or Provenance()
         self._delays_s = delays_s
 
     async def compute_content_id(
@@ -267,7 +269,13 @@ class NodesThatRespondLate(NodesWithChecksums):
     ) -> AsyncIterator[ContentIdProgress]:
         await asyncio.sleep(self._delays_s[node_id])
         async for progress in super().compute_content_id(node_id, request, idle_s=idle_s):
+            progress.provenance.CopyFrom(self._provenance)
             yield progress
+
+
+async def test_confirmation_by_a_possible_copy_does_not_shorten_the_wait() -> None:
+    nodes = NodesThatRespondLate({1: 0, 3: 20}, Provenance(origins={UNKNOWN_ORIGIN: Provenance.Origin()}))
+    assert await nodes.verify(SOUND, timeout_s=30) == (True, (), (1, 2, 3))
 
 
 @pytest.mark.parametrize(

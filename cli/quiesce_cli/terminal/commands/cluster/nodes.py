@@ -128,17 +128,24 @@ def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) ->
             yield _describe_stopped_node(member.node_id, status, has_tie=has_tie)
         elif isinstance(status, QuiesceError):
             yield f"Node {member.node_id} at {member.address} is unreachable: {status}"
-        elif status.scrub.damage:
-            yield f"Node {member.node_id} is damaged. See docs/runbooks/node-damaged.md"
-        elif member.node_id in status.diverged_nodes:
-            yield f"Node {member.node_id} has diverged. See docs/runbooks/node-damaged.md"
-        elif status.repair.tied_nodes:
-            others = format_node_ids(status.repair.tied_nodes)
-            yield f"Node {member.node_id} is tied with {others}: their data differs. See docs/runbooks/node-damaged.md"
-        elif status.disk.full:
-            free = format_size(status.disk.free_bytes)
-            reserved = format_size(status.disk.reserve_bytes)
-            yield f"Node {member.node_id} has a full disk: {free} free, {reserved} reserved."
+        elif problem := _describe_store_problem(status):
+            yield f"Node {member.node_id} {problem}"
+
+
+def _describe_store_problem(status: NodeStatus) -> str:
+    """Return what is wrong with a node's store or disk, as the predicate of a sentence, or an empty string."""
+    if status.scrub.damage:
+        return "is damaged. See docs/runbooks/node-damaged.md"
+    if status.node_id in status.diverged_nodes:
+        return "has diverged. See docs/runbooks/node-damaged.md"
+    if status.repair.tied_nodes:
+        others = format_node_ids(status.repair.tied_nodes)
+        return f"is tied with {others}: their data differs. See docs/runbooks/node-damaged.md"
+    if status.disk.full:
+        free = format_size(status.disk.free_bytes)
+        reserved = format_size(status.disk.reserve_bytes)
+        return f"has a full disk: {free} free, {reserved} reserved."
+    return ""
 
 
 @nodes_group.command(name="level", cls=MutatingCommand)
