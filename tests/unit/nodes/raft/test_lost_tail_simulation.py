@@ -180,10 +180,13 @@ def simulate(seed: int, *, loses_tails: bool) -> Counter[str]:
     cluster.is_healed = True
     for _ in range(_HEALED_TICKS):
         cluster.tick()
-    cores = [node.core for node in cluster.list_running_nodes()]
-    statuses = [core.status() for core in cores]
+    statuses = [node.core.status() for node in cluster.list_running_nodes()]
+    # Without a leader that can commit, too many nodes have stopped or are under repair.
     if any(status.role == NODE_ROLE_LEADER and status.commit == status.last_index for status in statuses):
-        histories = [read_committed_entries(core) for core in cores]
+        # The leader may only just have been elected.
+        for _ in range(_HEALED_TICKS):
+            cluster.tick()
+        histories = [read_committed_entries(node.core) for node in cluster.list_running_nodes()]
         assert all(history == histories[0] for history in histories), f"seed {seed}: the histories differ"
     return cluster.stops
 
