@@ -66,7 +66,7 @@ MUTANTS = (
         breaks="a wrong store and its copy overwrite the only correct replica",
         kill="pytest tests/unit/nodes/test_witnesses.py -k descendants",
         where="quiesce_core.server.majority:count_witnesses",
-        changes={"if not group & origins": "if True"},
+        changes={"not group & origins": "True"},
     ),
     Mutant(
         "repairing-node-campaigns",
