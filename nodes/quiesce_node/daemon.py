@@ -118,6 +118,7 @@ from quiesce_node.serving.readiness import ReadinessMonitor
 from quiesce_node.state import ReplicatedState
 from quiesce_node.store.engine import FULL_WORKSPACE_BYTES, close_on_error
 from quiesce_node.store.store import StoreFileSystem
+from quiesce_node.store.verification import verify_store_file
 from quiesce_node.worker.runner import CheckpointWorkers
 
 _POLL_INTERVAL_S = 0.1
@@ -339,6 +340,7 @@ def _build_consensus_options(config: NodeConfig, data: DataDirectory, watermark:
         get_spare_bytes=watermark.get_spare_log_bytes,
         get_reserve_bytes=watermark.get_state_transfer_threshold,
         checkpoint_rate=config.checkpoint_rate,
+        verify_file=verify_store_file,
         level=LEVEL,
         on_fatal=partial(mark_rollback_and_exit, data.path, before_exit=restart),
     )

@@ -102,7 +102,7 @@ class CheckpointReceiver:
         self._install = install
         self._send_report = send_report
         self._options = options
-        self._staging = CheckpointStagingArea(directory, options.disk, self._check_free_space)
+        self._staging = CheckpointStagingArea(directory, options.disk, self._check_free_space, options.verify_file)
         # A single thread ensures that the last writes of a cancelled attempt finish before the next one starts.
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="quiesce-checkpoint")
         self._transfer: _IncomingTransfer | None = None

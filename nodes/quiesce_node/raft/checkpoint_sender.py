@@ -29,7 +29,6 @@ from quiesce_node.raft.applier import CheckpointMetadata, StateMachine
 from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.transfer_planner import TransferOrder
 from quiesce_node.raft.transport import call_peer, open_peer_call
-from quiesce_node.store.verification import verify_store_file
 
 _log = structlog.get_logger(__name__)
 PAUSE_AFTER_FAILURE_S = 2.0
@@ -348,7 +347,7 @@ class CheckpointSender:
             metadata = await transfer.run_in_thread(self._write_checkpoint, transfer.directory)
             # Check first, so that a damaged store is not sent again and again.
             if self._suspect_name and (suspect := transfer.directory / self._suspect_name).exists():
-                await transfer.run_in_thread(verify_store_file, suspect)
+                await transfer.run_in_thread(self._options.verify_file, suspect, suspect.name)
             self._suspect_name = ""
             if self._suspects_records:
                 await self._options.verify_records(transfer.directory)
@@ -369,7 +368,7 @@ class CheckpointSender:
         """Verify a file before its first chunk is sent. Runs on the transfer's thread."""
         if path not in transfer.verified_files:
             try:
-                verify_store_file(path)
+                self._options.verify_file(path, path.name)
             except DamagedStore:
                 self._suspect_name = path.name
                 raise

@@ -21,7 +21,7 @@ from quiesce.internal.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
 from quiesce_core.base.durable_files import write_durably
 from quiesce_node.raft.checkpoint_sender import compute_file_crc, list_files, sum_file_sizes
 from quiesce_node.raft.disk import Disk, call_with_disk_errors
-from quiesce_node.store.verification import verify_store_file
+from quiesce_node.raft.options import VerifyFile
 
 _PART_SUFFIX = ".part"
 _CHECKPOINT_ID = re.compile(r"[0-9a-f]{32}")
@@ -38,11 +38,12 @@ class CheckpointStagingArea:
     (`clear`).
     """
 
-    def __init__(self, directory: Path, disk: Disk, check_free_space: CheckFreeSpace) -> None:
+    def __init__(self, directory: Path, disk: Disk, check_free_space: CheckFreeSpace, verify_file: VerifyFile) -> None:
         self._directory = directory
         self._offer_path = directory.with_suffix(".offer")
         self._disk = disk
         self._check_free_space = check_free_space
+        self._verify_file = verify_file
 
     def load_offer(self) -> tuple[StateOffer, int] | None:
         """Return the offer that was accepted before a restart, and the bytes received. Otherwise delete all files."""
@@ -75,7 +76,7 @@ class CheckpointStagingArea:
             InvalidRequest: the checkpoint id is malformed.
         """
         return CheckpointWriter(
-            self._get_checkpoint_path(checkpoint_id), size_bytes, self._disk, self._check_free_space
+            self._get_checkpoint_path(checkpoint_id), size_bytes, self._disk, self._check_free_space, self._verify_file
         )
 
     def clear(self) -> None:
@@ -122,12 +123,15 @@ class CheckpointWriter:
         DiskFailed: a disk operation failed.
     """
 
-    def __init__(self, directory: Path, size_bytes: int, disk: Disk, check_free_space: CheckFreeSpace) -> None:
+    def __init__(
+        self, directory: Path, size_bytes: int, disk: Disk, check_free_space: CheckFreeSpace, verify_file: VerifyFile
+    ) -> None:
         self.directory = directory
         self.complete = False
         self._total_bytes = size_bytes
         self._disk = disk
         self._check_free_space = check_free_space
+        self._verify_file = verify_file
         self._descriptor: int | None = None
         self._name = ""
         self._offset = 0
@@ -207,7 +211,7 @@ class CheckpointWriter:
         if crc != self._crc:
             return "its checksum differs from the sender's"
         try:
-            verify_store_file(self._part_path, self._name)
+            self._verify_file(self._part_path, self._name)
         except DamagedStore as error:
             return error.fields["detail"]
         return ""

@@ -17,6 +17,8 @@ DEFAULT_CHECKPOINT_RATE = 32 * MEBIBYTE
 HOLD_BYTES = 256 * MEBIBYTE
 
 SaltGenerator = Callable[[], int]
+# Called with a file's path and its name in the store. Raises DamagedStore if the file is damaged. Blocking.
+VerifyFile = Callable[[Path, str], None]
 
 
 def generate_salt() -> int:
@@ -88,6 +90,8 @@ class ConsensusOptions:
     checkpoint_chunk_bytes: int = MEBIBYTE // 4
     # The timeout for sending one chunk. A receiver waits at least this long for a silent sender.
     checkpoint_stall_s: float = 30.0
+    # Verifies each file of a state transfer, at both ends.
+    verify_file: VerifyFile = lambda _path, _name: None
     # Raises DamagedStore if the records of the checkpoint in a directory do not match their rolling checksums.
     verify_records: Callable[[Path], Awaitable[None]] = _trust_checkpoint
     # Called on the event loop if a state transfer has found damage in this node's store.

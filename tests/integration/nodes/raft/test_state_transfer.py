@@ -15,6 +15,7 @@ from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.errors import DamagedStore, is_error
 from quiesce_node.raft.applier import CheckpointMetadata
+from quiesce_node.store.verification import verify_store_file
 from tests.support.nodes.raft_group import DictStateMachine, RaftGroup, command
 
 pytestmark = pytest.mark.extended
@@ -35,6 +36,7 @@ OPTIONS = {
     "is_space_low": lambda: True,
     "checkpoint_chunk_bytes": 10 * KIB,
     "checkpoint_rate": 1 << 20,
+    "verify_file": verify_store_file,
 }
 
 

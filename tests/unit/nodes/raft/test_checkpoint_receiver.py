@@ -19,6 +19,7 @@ from quiesce_node.raft.checkpoint_sender import list_files, read_missing_chunks,
 from quiesce_node.raft.checkpoint_staging import CheckpointStagingArea
 from quiesce_node.raft.disk import Disk
 from quiesce_node.raft.options import ConsensusOptions
+from quiesce_node.store.verification import verify_store_file
 from tests.support.errors import raises_error
 
 # The index of every checkpoint.
@@ -385,7 +386,7 @@ def ignore_free_space(size: int) -> None:
 
 
 def receiver(tmp_path: Path, disk: Disk | None = None) -> CheckpointStagingArea:
-    return CheckpointStagingArea(tmp_path / "incoming", disk or Disk(), ignore_free_space)
+    return CheckpointStagingArea(tmp_path / "incoming", disk or Disk(), ignore_free_space, verify_store_file)
 
 
 def offer(source: Path, checkpoint_id: str = ONE) -> StateOffer:
@@ -507,7 +508,7 @@ def test_free_space_check_covers_only_missing_bytes(tmp_path, source):
         if size > 5000:
             raise reasons.disk_full(node_id=1, path="p", free=1, reserve=2)
 
-    incoming = CheckpointStagingArea(tmp_path / "incoming", Disk(), room)
+    incoming = CheckpointStagingArea(tmp_path / "incoming", Disk(), room, verify_store_file)
     with raises_error(reasons.disk_full):
         incoming.prepare_for_offer(offer(source))
     assert asked == [sum_file_sizes(source)]
