@@ -258,6 +258,8 @@ PEER_LARGE_FRAMES = 4
 PEER_SILENCE_S = 10
 # Seconds between the keepalives with which a node confirms the bytes that it has received from a peer.
 PEER_KEEPALIVE_S = 1
+# Seconds of silence after which a node may be removed or replaced as dead, unless its host rejects connections sooner.
+PEER_DOWN_S = 30
 
 # --- OrientDB's HTTP interface, `quiesce web`
 

@@ -16,7 +16,6 @@ from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, CommandResult, Record, Row, arguments, encode_key
 from quiesce.records.arguments import Duration, SqlParameters
 from quiesce.records.changes import WatchToken
-from quiesce.records.schema import Schema
 from quiesce.rpc.method import Idempotency
 from quiesce.v1 import records_pb2
 from quiesce.v1.databases_pb2 import SchemaChange
@@ -270,7 +269,8 @@ class AsyncDatabase:
 
         Raises:
             UnknownRecord: the record does not exist, or was deleted in the meantime.
-            StaleVersion: other clients kept changing the record until the timeout expired.
+            StaleVersion: other clients kept changing the record for most of the timeout. Each new edge changes its
+                vertices, so update a busy vertex with SQL's UPDATE instead.
             NotApplied: nothing was written. This includes the errors above.
             OutcomeUnknown: the change may or may not have been applied. It is never applied twice.
 
@@ -606,11 +606,8 @@ class AsyncDatabase:
             >>> shop.drop_class("Draft")
         """
         name = arguments.check_text("name", name, "a class name")
-        if not unsafe:
-            current = Schema(await self._raw.get_definition(self.name))
-            remedy = "delete them first, or pass `unsafe=True`"
-            current.check_no_graph_records(name, remedy)
-        await self._raw.alter_schema(self.name, [SchemaChange(drop_class=name)])
+        change = arguments.build_message(SchemaChange, drop_class=name, unsafe=unsafe)
+        await self._raw.alter_schema(self.name, [change])
 
     async def drop_index(self, name: str) -> None:
         """Drop an index. The indexed records are not affected.

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol, TypeAlias
 
+from quiesce import reasons
 from quiesce.client.results import GetResult, WriteResult
 from quiesce.errors import InvalidRequest, NotApplied, OutcomeUnknown, QuiesceError, StaleVersion, UnknownRecord
 from quiesce.records import RID, Document, Record, arguments, encode_document, update
@@ -20,6 +21,10 @@ from quiesce.v1.records_pb2 import Operation
 # Returns the new fields of a record, or None to leave the record unchanged.
 ChangeFunction: TypeAlias = Callable[[Document], Mapping[str, Any] | None]
 _FUNCTION_HINT = 'a function, such as `lambda person: {**person, "born": 1815}`'
+
+# After a conflict, no write starts in this last part of the timeout. It might not be answered in time, and the caller
+# would then get OutcomeUnknown instead of a definite conflict.
+_LAST_WRITE_FRACTION = 0.25
 
 
 class RecordAccess(Protocol):
@@ -52,8 +57,11 @@ class RecordChange:
         # The record as it was last read, and the copy of its fields that is passed to the function.
         self._base_record: Record | None = None
         self._base_document = Document()
-        # Why the last write did not succeed.
-        self._failure: StaleVersion | OutcomeUnknown | None = None
+        # The latest version conflict, and the number of conflicts.
+        self._conflict: StaleVersion | None = None
+        self._conflict_count = 0
+        # The error of the last write, while it is unknown whether that write was applied.
+        self._unknown_outcome: OutcomeUnknown | None = None
         # The resulting record, once the change is complete.
         self.record: Record | None = None
 
@@ -65,9 +73,10 @@ class RecordChange:
 
         Raises:
             UnknownRecord: the record does not exist.
+            StaleVersion: the time has run out during conflicts.
             OutcomeUnknown: the last write may have been applied.
         """
-        unknown_outcome = self._failure if isinstance(self._failure, OutcomeUnknown) else None
+        unknown_outcome = self._unknown_outcome
         timeout_s = self._check_remaining_s()
         try:
             # `get` first waits until any unanswered write has either been applied or can no longer be applied.
@@ -76,6 +85,8 @@ class RecordChange:
             if unknown_outcome is not None:
                 # The read's own error would hide the fact that the previous write may have been applied.
                 raise unknown_outcome from None
+            # If the read has used up the time that the conflicts had left, they are the true cause.
+            self._check_time_after_conflict()
             raise
 
         if unknown_outcome is not None:
@@ -84,6 +95,7 @@ class RecordChange:
             if not is_unchanged:
                 # Our own write may have caused this change, and it must not be applied a second time.
                 raise unknown_outcome
+            self._unknown_outcome = None
         if record is None:
             raise UnknownRecord(rid=self._rid, database=self._database.name)
         self._base_document = record.document()
@@ -98,7 +110,7 @@ class RecordChange:
 
         * Nothing to write (`new_fields` is None, or the same as before): `record` is the record as it was read.
         * Written: `record` is the new version, built locally from the fields that were sent.
-        * A version conflict or a lost response: `record` stays None, `_failure` is the error, and the caller retries.
+        * A version conflict or a lost response: `record` stays None, and the caller retries.
         """
         if self._base_record is None:
             raise AssertionError
@@ -125,11 +137,17 @@ class RecordChange:
             self.record = self._base_record
             return
 
+        self._check_time_after_conflict()
         operation = update(self._rid, body, expected_version=self._base_record.version)
         try:
             [written] = await self._database.write([operation], timeout=self._check_remaining_s())
-        except (StaleVersion, OutcomeUnknown) as error:
-            self._failure = error
+        except StaleVersion as error:
+            self._conflict = error
+            self._conflict_count += 1
+            self._check_time_after_conflict()
+            return
+        except OutcomeUnknown as error:
+            self._unknown_outcome = error
             return
 
         self.record = Record.from_body(self._rid, written.version, self._base_record.kind, body)
@@ -160,4 +178,18 @@ class RecordChange:
         remaining_s = self._deadline_s - time.monotonic()
         if remaining_s > 0:
             return remaining_s
-        raise self._failure or NotApplied(detail=f"the function did not return within {self._timeout_s:g} s")
+        if self._unknown_outcome is not None:
+            raise self._unknown_outcome
+        self._check_time_after_conflict()
+        raise NotApplied(detail=f"the function did not return within {self._timeout_s:g} s")
+
+    def _check_time_after_conflict(self) -> None:
+        """Raise StaleVersion if there was a conflict, and too little time is left for another write."""
+        remaining_s = self._deadline_s - time.monotonic()
+        if self._conflict is not None and remaining_s < self._timeout_s * _LAST_WRITE_FRACTION:
+            raise reasons.record_too_busy(
+                rid=self._rid,
+                attempts=self._conflict_count,
+                actual=self._conflict.fields["actual"],
+                expected=self._conflict.fields["expected"],
+            )

@@ -1,6 +1,14 @@
 """Errors about vertices and edges."""
 
-from quiesce.errors import EdgeFieldChanged, InvalidEdge, RecordTooLarge, Status, UnknownVertexKey, VertexHasEdges
+from quiesce.errors import (
+    EdgeFieldChanged,
+    InvalidEdge,
+    RecordTooLarge,
+    StaleVersion,
+    Status,
+    UnknownVertexKey,
+    VertexHasEdges,
+)
 from quiesce.reasons.declaration import define_error
 
 
@@ -69,3 +77,14 @@ def vertex_has_edges(*, rid: object, field: object) -> None: ...
     "edges.",
 )
 def vertex_full(*, rid: object, size: object, limit: object) -> None: ...
+
+
+@define_error(
+    StaleVersion,
+    Status.ABORTED,
+    message="Record {rid} was not changed, because other clients modified it during every attempt (attempts: "
+    "{attempts}). Last time, it was at version {actual}, not {expected}.",
+    remedy="Each new or deleted edge modifies its vertices. For a busy vertex, use SQL outside a transaction, which "
+    "does not conflict with edges: `UPDATE {rid} SET ...`.",
+)
+def record_too_busy(*, rid: object, attempts: object, actual: object, expected: object) -> None: ...

@@ -11,7 +11,7 @@ from functools import cached_property
 from zoneinfo import ZoneInfo
 
 from quiesce import reasons
-from quiesce.errors import InvalidRequest, UnfitValue, UnknownClass
+from quiesce.errors import InvalidRequest, UnknownClass
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 
@@ -197,20 +197,6 @@ class Schema:
         """Return the total number of records in the given record clusters. Unknown ids are ignored."""
         existing_ids = self.clusters.keys() & cluster_ids
         return sum(self.clusters[cluster_id].records + self._count_changes[cluster_id] for cluster_id in existing_ids)
-
-    def check_no_graph_records(self, class_name: str, remedy: str) -> None:
-        """Check that a class can be dropped without breaking the graph.
-
-        Raises:
-            UnfitValue: the class contains vertices or edges. The message ends with `remedy`.
-        """
-        definition = self.get_class(class_name)
-        for parent, elements in (("V", "vertices"), ("E", "edges")):
-            if self.is_subclass(class_name, parent) and self.count_records(definition.cluster_ids):
-                raise UnfitValue(
-                    detail=f"class `{definition.name}` contains {elements}, so dropping it would leave dangling "
-                    f"links: {remedy}"
-                )
 
     def adjust_record_counts(self, count_changes: Mapping[int, int]) -> Schema:
         """Return a copy of the schema whose `count_records` includes `count_changes`, keyed by record cluster id."""

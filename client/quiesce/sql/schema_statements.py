@@ -220,10 +220,7 @@ def _plan_create_class(statement: CreateClass, schema: Schema) -> list[SchemaCha
 def _plan_drop_class(statement: DropClass, schema: Schema) -> list[SchemaChange]:
     if statement.if_exists and not schema.find_class(statement.name):
         return []
-    definition = schema.get_class(statement.name)
-    if not statement.unsafe:
-        schema.check_no_graph_records(definition.name, "delete its records first, or add UNSAFE")
-    return [SchemaChange(drop_class=definition.name)]
+    return [SchemaChange(drop_class=schema.get_class(statement.name).name, unsafe=statement.unsafe)]
 
 
 def _plan_alter_class(statement: AlterClass, schema: Schema) -> databases_pb2.AlterClass:

@@ -826,10 +826,11 @@ class SchemaChange(_message.Message):
     ALTER_CLASS_FIELD_NUMBER: _builtins.int
     ALTER_PROPERTY_FIELD_NUMBER: _builtins.int
     ALTER_CLUSTER_FIELD_NUMBER: _builtins.int
+    UNSAFE_FIELD_NUMBER: _builtins.int
     drop_cluster: _builtins.str
     """Rejected if the record cluster contains edges, or if it contains vertices and the database has edges."""
     drop_class: _builtins.str
-    """Like `DROP CLASS ... UNSAFE`: links to its vertices or edges remain, so delete these records first."""
+    """Rejected if the class contains vertices or edges, unless `unsafe` is set."""
     drop_index: _builtins.str
     publish_cluster: _builtins.str
     """The name of a record cluster that was loaded by a merge, and should become visible."""
@@ -837,6 +838,8 @@ class SchemaChange(_message.Message):
     """The name of a record cluster that was loaded by a merge, and should be dropped. Rejected if it is already
     visible.
     """
+    unsafe: _builtins.bool
+    """With `drop_class`: drop the class even if it contains vertices or edges. The links to these records remain."""
     @_builtins.property
     def create_cluster(self) -> Global___RecordCluster:
         """If the id is 0 and the name is not `internal`, the next free id is assigned."""
@@ -884,10 +887,11 @@ class SchemaChange(_message.Message):
         alter_class: Global___AlterClass | None = ...,
         alter_property: Global___AlterProperty | None = ...,
         alter_cluster: Global___AlterRecordCluster | None = ...,
+        unsafe: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["add_cluster", b"add_cluster", "alter_class", b"alter_class", "alter_cluster", b"alter_cluster", "alter_property", b"alter_property", "change", b"change", "create_class", b"create_class", "create_cluster", b"create_cluster", "create_index", b"create_index", "create_property", b"create_property", "discard_cluster", b"discard_cluster", "drop_class", b"drop_class", "drop_cluster", b"drop_cluster", "drop_index", b"drop_index", "drop_property", b"drop_property", "preserve", b"preserve", "publish_cluster", b"publish_cluster", "reserve_ids", b"reserve_ids"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_cluster", b"add_cluster", "alter_class", b"alter_class", "alter_cluster", b"alter_cluster", "alter_property", b"alter_property", "change", b"change", "create_class", b"create_class", "create_cluster", b"create_cluster", "create_index", b"create_index", "create_property", b"create_property", "discard_cluster", b"discard_cluster", "drop_class", b"drop_class", "drop_cluster", b"drop_cluster", "drop_index", b"drop_index", "drop_property", b"drop_property", "preserve", b"preserve", "publish_cluster", b"publish_cluster", "reserve_ids", b"reserve_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_cluster", b"add_cluster", "alter_class", b"alter_class", "alter_cluster", b"alter_cluster", "alter_property", b"alter_property", "change", b"change", "create_class", b"create_class", "create_cluster", b"create_cluster", "create_index", b"create_index", "create_property", b"create_property", "discard_cluster", b"discard_cluster", "drop_class", b"drop_class", "drop_cluster", b"drop_cluster", "drop_index", b"drop_index", "drop_property", b"drop_property", "preserve", b"preserve", "publish_cluster", b"publish_cluster", "reserve_ids", b"reserve_ids", "unsafe", b"unsafe"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["create_cluster", "drop_cluster", "create_class", "drop_class", "create_property", "drop_property", "create_index", "drop_index", "preserve", "publish_cluster", "add_cluster", "reserve_ids", "discard_cluster", "alter_class", "alter_property", "alter_cluster"]  # noqa: Y015
     _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015

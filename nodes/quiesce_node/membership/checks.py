@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from quiesce import reasons
 from quiesce.errors import ClusterDegraded, InvalidRequest, QuiesceError, build_lease_in_use_error
+from quiesce.limits import PEER_DOWN_S
 from quiesce.v1 import node_pb2
 from quiesce_node.raft import PeerProgress
 
@@ -114,6 +115,14 @@ def _build_temporary_refusal(match_index: int, last_index: int, detail: str) -> 
     return reasons.membership_change_refused(detail=detail, match_index=match_index, last_index=last_index)
 
 
+SILENCE_ADVICE = f"If its machine is down, retry once it has been unreachable for {PEER_DOWN_S} s"
+
+
+def is_active(node_id: int, progress: Mapping[int, PeerProgress]) -> bool:
+    """Return whether the leader hears from a node."""
+    return node_id in progress and progress[node_id].active
+
+
 def check_voter_removal(
     node_id: int, voters_after: Iterable[int], progress: Mapping[int, PeerProgress], *, require_spare: bool
 ) -> None:
@@ -129,9 +138,14 @@ def check_voter_removal(
         active_ids = " or ".join(str(node) for node in voters if node not in unreachable)
         unreachable_ids = " and ".join(map(str, unreachable))
         remedy = f"Start or remove node {unreachable_ids}" if unreachable else "Add another node"
+        need = (
+            f"the cluster needs it. Without it, a failure of node {active_ids} would stop all writes. "
+            f"{remedy} first, or pass --force"
+        )
+        if is_active(node_id, progress):
+            raise reasons.membership_change_refused(detail=f"node {node_id} is running, and {need}")
         raise reasons.membership_change_refused(
-            detail=f"node {node_id} is running, and the cluster needs it. Without it, a failure of node {active_ids} "
-            f"would stop all writes. {remedy} first, or pass --force"
+            detail=f"node {node_id} may still be running, and {need}. {SILENCE_ADVICE}"
         )
 
 
@@ -142,7 +156,7 @@ def check_majority_reachable(voters_after: Iterable[int], progress: Mapping[int,
         MembershipChangeRefused: too few voters are reachable to commit anything after the change.
     """
     voters = sorted(voters_after)
-    unreachable = [node for node in voters if node not in progress or not progress[node].active]
+    unreachable = [node for node in voters if not is_active(node, progress)]
     majority = len(voters) // 2 + 1
     if len(voters) - len(unreachable) < majority:
         unreachable_ids = ", ".join(map(str, unreachable))

@@ -23,7 +23,13 @@ from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
 from quiesce_node.levels import compute_next_level
-from quiesce_node.membership.checks import check_learner_caught_up, check_majority_reachable, check_voter_removal
+from quiesce_node.membership.checks import (
+    SILENCE_ADVICE,
+    check_learner_caught_up,
+    check_majority_reachable,
+    check_voter_removal,
+    is_active,
+)
 from quiesce_node.raft import Consensus, PeerProgress
 from quiesce_node.serving.leadership import NodeLeadership
 from quiesce_node.serving.proposals import Proposer, raise_on_failure
@@ -297,8 +303,7 @@ class ClusterMembers:
         """
 
         def check_removable(progress: Mapping[int, PeerProgress], is_last_attempt: bool) -> None:
-            # A node is only considered dead if it stays silent until the last attempt.
-            dead = is_last_attempt and not (change.remove in progress and progress[change.remove].active)
+            dead = is_last_attempt and self._is_dead(change.remove, progress)
             check_voter_removal(
                 change.remove, self._list_voters_after(change), progress, require_spare=not (dead or force)
             )
@@ -322,16 +327,21 @@ class ClusterMembers:
         self._check_store_may_be_copied()
 
         def check_replaceable(progress: Mapping[int, PeerProgress], is_last_attempt: bool) -> None:
-            # A node is only considered dead if it stays silent until the last attempt.
-            if not is_last_attempt or (node_id in progress and progress[node_id].active):
-                raise reasons.membership_change_refused(
-                    detail=f"node {node_id} is still running at {address}. {remedy_if_running}"
-                )
+            if not (is_last_attempt and self._is_dead(node_id, progress)):
+                if is_active(node_id, progress):
+                    detail = f"node {node_id} is still running at {address}. {remedy_if_running}"
+                else:
+                    detail = f"node {node_id} may still be running at {address}. {remedy_if_running}. {SILENCE_ADVICE}"
+                raise reasons.membership_change_refused(detail=detail)
             check_voter_removal(node_id, self._list_voters_after(change), progress, require_spare=False)
 
         await self._retry_check(check_replaceable)
         # A tie may have appeared during the wait.
         self._check_store_may_be_copied()
+
+    def _is_dead(self, node_id: int, progress: Mapping[int, PeerProgress]) -> bool:
+        """Return whether a node has sent nothing during the whole check, and is more than briefly unreachable."""
+        return not is_active(node_id, progress) and self._consensus.peers.is_down(node_id)
 
     async def _transfer_leadership(self, timeout_s: float) -> None:
         """Transfer leadership so that the next leader can remove this node. Always raises.

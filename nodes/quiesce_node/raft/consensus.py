@@ -163,6 +163,7 @@ class Consensus:
             members=members,
             options=self._options,
             on_unreachable=self._on_unreachable,
+            is_writing_entries=lambda: self._options.monotonic() < self._thread.busy_until_s,
             on_refused=lambda peer: self._removal_watcher.record_refusal(peer),  # noqa: PLW0108 - it is created below
             get_first_log_index=lambda: self._node.status.first_index,
             get_transfer_report=lambda: self.state_receiver.report,

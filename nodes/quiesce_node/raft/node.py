@@ -783,6 +783,8 @@ class AppendedProposals:
 # The maximum number of events per batch, so that ticks are not delayed.
 _MAX_EVENTS = 4096
 _STOP_TIMEOUT_S = 10.0
+# A healthy node copies and syncs entries at least this fast, even on a busy machine.
+_MIN_ENTRY_BYTES_PER_S = 4 * MEBIBYTE
 
 
 class RaftThread:
@@ -794,6 +796,8 @@ class RaftThread:
         self.inbox: queue.SimpleQueue[RaftEvent] = queue.SimpleQueue()
         # The total size of the peer messages taken from the inbox. `PeerService` uses it for backpressure.
         self.peer_bytes_dequeued = 0
+        # While the thread processes events: the monotonic time by which it should have written their entries.
+        self.busy_until_s = 0.0
         self._stopping = False
         self._thread: threading.Thread | None = None
 
@@ -817,11 +821,13 @@ class RaftThread:
         """The Raft thread's main loop: pass inbox events to `node` in batches, and tick it every `tick_ms`."""
         clock = self._options.monotonic
         tick_s = self._options.tick_ms / 1000
+        max_busy_s = self._options.peer_silence_s
         try:
             next_tick = clock() + tick_s
             while not self._stopping:
                 # Wait for an event until the next tick is due, then drain the inbox without blocking.
                 events: list[RaftEvent] = []
+                size = 0
                 wait_s = next_tick - clock()
                 try:
                     event = self.inbox.get(timeout=wait_s) if wait_s > 0 else self.inbox.get_nowait()
@@ -829,13 +835,18 @@ class RaftThread:
                         events.append(event)
                         if isinstance(event, PeerMessages):
                             self.peer_bytes_dequeued += event.size
+                            size += event.size
+                        elif isinstance(event, Proposal):
+                            size += len(event.data)
                         if len(events) >= _MAX_EVENTS:
                             break
                         event = self.inbox.get_nowait()
                 except queue.Empty:
                     pass
                 if events:
+                    self.busy_until_s = clock() + min(size / _MIN_ENTRY_BYTES_PER_S, max_busy_s)
                     node.process_events(events)
+                    self.busy_until_s = 0.0
 
                 now = clock()
                 if now >= next_tick:

@@ -7,6 +7,7 @@ about itself, so that none of them waits behind a large entry. See section 1 of 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
@@ -18,7 +19,7 @@ from quiesce import reasons
 from quiesce.addresses import to_internal_address
 from quiesce.errors import QuiesceError, is_error
 from quiesce.internal.v1.peer_pb2 import PeerHello, RaftBatch, ReplicaReport
-from quiesce.limits import MEBIBYTE
+from quiesce.limits import MEBIBYTE, PEER_DOWN_S
 from quiesce_node.raft.node import APPEND_MESSAGE
 from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.transport import PeerCall, open_peer_call
@@ -27,6 +28,8 @@ _log = structlog.get_logger(__name__)
 _BATCH_BYTES = MEBIBYTE
 # A larger message contains log entries, whatever its type.
 _MAX_SMALL_MESSAGE_BYTES = 4 << 10
+# The first bytes of an encoded eraftpb.Message of type MsgHeartbeat, and of type MsgHeartbeatResponse.
+_HEARTBEAT_MESSAGES = (b"\x08\x08", b"\x08\x09")
 _MIN_BACKOFF_S = 0.1
 _MAX_BACKOFF_S = 1.0
 # A warning is logged after this long without a working connection.
@@ -79,6 +82,15 @@ class PeerLink:
         self._heartbeats = _Outbox(options.peer_outbox_bytes)
         self._appends = _Outbox(options.peer_outbox_bytes)
         self._task: asyncio.Task[None] | None = None
+        self._clock = asyncio.get_running_loop().time
+        # The latest heartbeat or heartbeat response, and when it was queued.
+        self._last_heartbeat = b""
+        self._last_heartbeat_at = -math.inf
+        # The open heartbeat connection, and when the peer last sent a keepalive on an earlier one.
+        self._call: PeerCall | None = None
+        self._answered_at = self._clock()
+        # Whether the peer's host has rejected the latest attempt to connect.
+        self._was_rejected = False
 
     def start(self) -> None:
         """Start sending."""
@@ -95,6 +107,23 @@ class PeerLink:
         """Queue a message, or drop it if its queue is full. The leader notices a gap at its next append."""
         outbox = self._appends if needs_append_connection(message) else self._heartbeats
         outbox.put(message)
+        if message.startswith(_HEARTBEAT_MESSAGES):
+            self._last_heartbeat = message
+            self._last_heartbeat_at = self._clock()
+
+    def repeat_heartbeat(self) -> None:
+        """Send the latest heartbeat or heartbeat response again, unless it is from an earlier role of this node."""
+        if self._clock() - self._last_heartbeat_at < self._silence_s:
+            self._heartbeats.put(self._last_heartbeat)
+
+    def is_peer_down(self) -> bool:
+        """Return whether the peer's host rejects connections, or the peer has been silent for `PEER_DOWN_S`.
+
+        A shorter silence proves nothing, because the network may only be interrupted.
+        """
+        if self._call is not None and self._call.answered_at is not None:
+            return False
+        return self._was_rejected or self._clock() - self._answered_at >= PEER_DOWN_S
 
     def send_probe(self) -> None:
         """Send a batch even if it is empty, so that the peer can respond if this node was removed."""
@@ -115,8 +144,10 @@ class PeerLink:
         """
         backoff = _Backoff(self.peer_id, "a node cannot be reached at its internal port")
         while True:
+            started_at = self._clock()
             try:
                 async with self._connect(PeerHello.METHOD_SEND_MESSAGES) as call:
+                    self._call = call
                     backoff.record_connection()
                     # Repeat this node's store health report, because the peer may have restarted or missed it.
                     self.send_replica_report(self._replica_report)
@@ -128,12 +159,27 @@ class PeerLink:
                         await asyncio.wait([appends])
             except Exception as error:  # noqa: BLE001 - if this task died, the peer would be cut off forever
                 backoff.record_failure(error)
+                self._record_end_of_attempt(error, started_at)
                 if is_error(error, reasons.node_removed) and error.fields["node_id"] == str(self._hello.from_node_id):
                     self._on_refused(self.peer_id)
             self._heartbeats.clear()
             self._drop_appends()
             await backoff.sleep()
             self.address, self.alternative_address = self.alternative_address, self.address
+
+    def _record_end_of_attempt(self, error: Exception, started_at: float) -> None:
+        """Record what a failed heartbeat connection shows about the peer."""
+        answered_at = None if self._call is None else self._call.answered_at
+        if answered_at is not None:
+            self._answered_at = answered_at
+            self._was_rejected = False
+        elif self._call is not None:
+            # Unless the call has timed out, it was closed or refused, for example by a node that has lost its data.
+            self._was_rejected = self._clock() - started_at < self._silence_s
+        else:
+            # A timeout, a missing route or an unknown name says nothing about the host.
+            self._was_rejected = isinstance(error.__cause__, ConnectionError)
+        self._call = None
 
     async def _maintain_append_connection(self) -> NoReturn:
         """Keep the append connection open. It can fail alone, for example if the network drops large packets."""

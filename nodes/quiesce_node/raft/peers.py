@@ -70,6 +70,7 @@ class Peers:
             this node keeps advertising its own address as given here.
         on_unreachable: called with a peer's id when messages to it may have been lost.
         on_refused: called with the id of a peer that reports that this node was removed.
+        is_writing_entries: returns whether the Raft thread is busy with large entries, and not yet overdue.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class Peers:
         options: ConsensusOptions,
         on_unreachable: Callable[[int], None],
         on_refused: Callable[[int], None],
+        is_writing_entries: Callable[[], bool] = lambda: False,
         get_first_log_index: Callable[[], int] = lambda: 0,
         get_transfer_report: Callable[[], StateTransferStatus | None] = lambda: None,
     ) -> None:
@@ -105,6 +107,7 @@ class Peers:
         self._options = options
         self._on_unreachable = on_unreachable
         self._on_refused = on_refused
+        self._is_writing_entries = is_writing_entries
         # What this node reports about its disk.
         self.disk_state = DiskState()
         # What the voters have reported about their disks.
@@ -140,6 +143,7 @@ class Peers:
         """Open the links."""
         self._running = True
         self._open_missing_links()
+        self._spawn_task(self._repeat_heartbeats_during_large_writes())
 
     async def stop(self) -> None:
         """Close all links."""
@@ -155,6 +159,22 @@ class Peers:
         for node, message in messages:
             if (link := self._links.get(node)) is not None:
                 link.enqueue(message)
+
+    async def _repeat_heartbeats_during_large_writes(self) -> None:
+        """Stand in for the Raft thread, which sends nothing while it copies and syncs large entries.
+
+        Raft tolerates duplicates. The repetitions end once the write is overdue, so a leader whose disk hangs is still
+        replaced.
+        """
+        while True:
+            await asyncio.sleep(self._options.heartbeat_ticks * self._options.tick_ms / 1000)
+            if self._is_writing_entries():
+                for link in self._links.values():
+                    link.repeat_heartbeat()
+
+    def is_down(self, node: int) -> bool:
+        """Return whether a peer has stopped running, as opposed to being unreachable for a moment."""
+        return node in self._links and self._links[node].is_peer_down()
 
     def get_internal_address(self, node: int) -> str:
         """Return the internal address that the link to a node uses. Raises ConnectionError if there is no link."""

@@ -120,7 +120,8 @@ class FrameReader:
                     # Only silence is limited, because a large frame may take any time on a slow link.
                     async with asyncio.timeout(PEER_SILENCE_S):
                         await self._read_more()
-        payload = bytes(self._buffer[_HEADER.size : end])
+        # A slice of the buffer itself would be a second copy, during which no other thread can run.
+        payload = bytes(memoryview(self._buffer)[_HEADER.size : end])
         del self._buffer[:end]
         return kind, payload
 
@@ -148,7 +149,7 @@ async def open_peer_call(
         silence_s: the call fails if the peer sends no keepalive for this long. The default is `PEER_SILENCE_S`.
 
     Raises:
-        Unavailable: the connection could not be established.
+        Unavailable: the connection could not be established. Its `__cause__` is the OSError.
     """
     host, port = split_address(address)
     context = create_internal_client_context()
@@ -157,12 +158,12 @@ async def open_peer_call(
             reader, writer = await asyncio.open_connection(
                 host, port, ssl=context, server_hostname=tls.DNS_NAME if context else None
             )
-    except TimeoutError:
+    except TimeoutError as error:
         raise Unavailable(
             addresses=address, seconds=f"{_CONNECT_TIMEOUT_S:g}", detail="the connection attempt timed out"
-        ) from None
+        ) from error
     except OSError as error:
-        raise Unavailable(addresses=address, seconds=0, detail=_describe_connection_error(error)) from None
+        raise Unavailable(addresses=address, seconds=0, detail=_describe_connection_error(error)) from error
 
     hello = PeerHello()
     hello.CopyFrom(caller)
@@ -218,6 +219,8 @@ class PeerCall:
         if not writer.is_closing():
             writer.write(MAGIC + hello_frame)
         self._sent_bytes = len(hello_frame)
+        # The event loop time of the latest keepalive.
+        self.answered_at: float | None = None
         # The state at the latest keepalive, and the event loop time of the latest one that showed progress.
         self._confirmed_bytes = 0
         self._had_unconfirmed_bytes = False
@@ -307,6 +310,7 @@ class PeerCall:
         A full send buffer is no reliable sign of that, because the kernel and proxies can buffer megabytes.
         """
         now = asyncio.get_running_loop().time()
+        self.answered_at = now
         if confirmed_bytes > self._confirmed_bytes or not self._had_unconfirmed_bytes:
             self._progress_at = now
         self._confirmed_bytes = confirmed_bytes

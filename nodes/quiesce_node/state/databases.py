@@ -7,7 +7,7 @@ changes before they run, and to flush again immediately after a range deletion.
 from __future__ import annotations
 
 from quiesce import reasons
-from quiesce.errors import DatabaseExists, InvalidRequest, InvalidSchemaChange
+from quiesce.errors import DatabaseExists, InvalidRequest, InvalidSchemaChange, UnfitValue
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.internal.v1.peer_pb2 import BuildIndex, Failure
 from quiesce.limits import DATABASES, DEFINITIONS_BYTES, SCHEMA_CHANGE_WORK
@@ -135,6 +135,7 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
 
     Raises:
         UnknownDatabase, InvalidSchemaChange, UnknownClass: one of the changes is invalid.
+        UnfitValue: a class that contains vertices or edges is dropped without `unsafe`.
         DefinitionTooLarge: the definition would not fit in a message.
         BatchTooLarge: the changes together exceed the work budget.
         DuplicateKey, InvalidDocument: existing records cannot be added to a new index.
@@ -150,7 +151,8 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
     budget.spent += _check_definition_work(old_schema, new_schema)
 
     nonempty_clusters = set(working.list_filled_clusters(old_schema.id, old_schema.clusters))
-    _check_no_dangling_edges(old_schema, new_schema, nonempty_clusters)
+    dropped_with_class = _check_dropped_classes(old_schema, request, nonempty_clusters & set(result.dropped_clusters))
+    _check_no_dangling_edges(old_schema, new_schema, nonempty_clusters - dropped_with_class)
     migration = index_entries.plan_index_changes(old_schema, new_schema, nonempty_clusters, result.dropped_clusters)
 
     # Indexing uses a separate budget that never raises BatchTooLarge, because a smaller request would not help.
@@ -193,12 +195,35 @@ def _mark_new_indexes_as_building(result: SchemaResult) -> None:
             definition.build.SetInParent()
 
 
+def _check_dropped_classes(old_schema: CompiledSchema, request: AlterSchemaRequest, emptied: set[int]) -> set[int]:
+    """Reject the drop of a class with vertices or edges, unless it is marked as unsafe.
+
+    `emptied` are the non-empty record clusters that the request drops. Return those that go with an unsafe drop.
+    """
+    vertex_clusters = emptied.intersection(old_schema.list_cluster_ids("V"))
+    edge_clusters = emptied.intersection(old_schema.list_cluster_ids("E"))
+    dropped_unsafely: set[int] = set()
+    for change in request.changes:
+        definition = old_schema.find_class(change.drop_class) if change.drop_class else None
+        if definition is None:
+            continue
+        if change.unsafe:
+            dropped_unsafely |= emptied.intersection(definition.cluster_ids)
+            continue
+        for elements, clusters in (("vertices", vertex_clusters), ("edges", edge_clusters)):
+            if clusters.intersection(definition.cluster_ids):
+                raise UnfitValue(
+                    detail=f"class `{definition.name}` contains {elements}, so dropping it would leave dangling links: "
+                    "delete its records first, or add UNSAFE (in Python, `unsafe=True`)"
+                )
+    return dropped_unsafely
+
+
 def _check_no_dangling_edges(old_schema: CompiledSchema, new_schema: CompiledSchema, filled_clusters: set[int]) -> None:
     """Reject a change of superclasses or record clusters that could leave dangling edges.
 
     That happens if existing records become edges or stop being edges, or if they stop being vertices while edges exist.
-    `filled_clusters` are the non-empty record clusters. Dropping an entire class is still allowed, because clients
-    require the UNSAFE keyword for it.
+    `filled_clusters` are the non-empty record clusters.
     """
     if old_schema.importing:
         return
@@ -212,7 +237,7 @@ def _check_no_dangling_edges(old_schema: CompiledSchema, new_schema: CompiledSch
 
     for cluster in sorted(affected_clusters):
         owner = old_schema.owners.get(cluster)
-        if owner is not None and new_schema.find_class(owner.name) is not None:
+        if owner is not None:
             raise InvalidSchemaChange(
                 database=old_schema.name,
                 detail=f"the records of class `{owner.name}` in record cluster `{old_schema.clusters[cluster].name}` "

@@ -9,9 +9,10 @@ import pytest
 from dev.harness.cluster import STABLE_LEADER
 from dev.harness.links import LinkedCluster
 from dev.harness.waiting import until
-from quiesce import Client, create
+from quiesce import Client, create, reasons
 from quiesce.limits import BATCH_BYTES, MEBIBYTE
 from quiesce.records import encode_document
+from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.timeout(600)
 RECORD_BYTES = 64 << 10
@@ -91,3 +92,19 @@ def test_leader_that_cannot_send_is_replaced_and_returns(tmp_path: Path) -> None
         create_pages(client)
         cluster.links.heal()
         wait_until_replicated(cluster, client)
+
+
+@pytest.mark.extended
+def test_node_that_is_cut_off_is_not_removed_as_dead(tmp_path: Path) -> None:
+    with LinkedCluster(tmp_path, node_options=STABLE_LEADER) as cluster, cluster.client() as client:
+        follower = cluster.followers()[0]
+        cluster.links.isolate(follower)
+
+        with raises_error(reasons.membership_change_refused, match="may still be running"):
+            client.admin.remove_node(follower)
+        with raises_error(reasons.membership_change_refused, match="may still be running"):
+            client.admin.replace_node(follower)
+
+        cluster.nodes[follower].kill()
+        cluster.links.heal()
+        assert follower in client.admin.remove_node(follower).removed_node_ids

@@ -400,7 +400,8 @@ class Database(base.DatabaseBase):
 
         Raises:
             UnknownRecord: the record does not exist, or was deleted in the meantime.
-            StaleVersion: other clients kept changing the record until the timeout expired.
+            StaleVersion: other clients kept changing the record for most of the timeout. Each new edge changes its
+                vertices, so update a busy vertex with SQL's UPDATE instead.
             NotApplied: nothing was written. This includes the errors above.
             OutcomeUnknown: the change may or may not have been applied. It is never applied twice.
 

@@ -312,8 +312,8 @@ class WriteExecutor:
         unsafe = _sets_edge_field(plan.class_name, statement.changes, [document], view.schema)
         return 1, self._create_records([document], cluster, by_class=True, unsafe=unsafe)
 
-    def delete(self, statement: Delete) -> int:
-        """Delete the matching records, and return how many were deleted.
+    def delete(self, statement: Delete, is_selected: Callable[[RecordRow], bool] = lambda _: True) -> int:
+        """Delete the matching records for which `is_selected` is true, and return how many were deleted.
 
         Deleting a vertex also deletes its edges. Deleting an edge also removes the links to it from both vertices.
         """
@@ -327,15 +327,20 @@ class WriteExecutor:
             return _plan_vertex_deletion(records, reader, self._max_edges)
 
         graph_planners = {"VERTEX": plan_vertex_batch, "EDGE": _plan_edge_deletion}
-        return self._write_in_batches(_BatchedStatement(statement, graph_planners.get(statement.kind, plan_batch)))
+        planner = graph_planners.get(statement.kind, plan_batch)
+        return self._write_in_batches(_BatchedStatement(statement, planner, is_selected))
 
     def truncate(self, statement: Truncate) -> int:
         """Delete all records of a class or record cluster, or the records with the given ids."""
         target = statement.target
-        if isinstance(target, ClassTarget) and not statement.polymorphic:
-            with self._database.open_view() as view:
-                _check_subclasses_empty(target.name, view.schema)
-        return self.delete(Delete("", target, unsafe=statement.unsafe))
+        deletion = Delete("", target, unsafe=statement.unsafe)
+        if not isinstance(target, ClassTarget) or statement.polymorphic:
+            return self.delete(deletion)
+        with self._database.open_view() as view:
+            _check_subclasses_empty(target.name, view.schema)
+            own_clusters = set(view.schema.get_class(target.name).cluster_ids)
+        # Another client may add records to a subclass after that check.
+        return self.delete(deletion, lambda record: record.rid.cluster in own_clusters)
 
     def delete_edges_between(self, statement: DeleteEdgesBetween) -> int:
         """Run DELETE EDGE … FROM … TO …, and return the number of deleted edges.

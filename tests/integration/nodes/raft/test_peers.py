@@ -1,4 +1,6 @@
 import asyncio
+import socket
+import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -11,12 +13,14 @@ import pytest
 from dev.harness.waiting import async_until
 from quiesce.addresses import to_internal_address
 from quiesce.internal.v1.peer_pb2 import PeerHello, RaftBatch
+from quiesce.limits import MEBIBYTE
+from quiesce_node.raft.disk import Disk
 from quiesce_node.raft.node import APPEND_MESSAGE
 from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.peer_link import PeerLink
 from quiesce_node.raft.peers import PeerClocks
 from quiesce_node.raft.transport import IncomingCall, PeerServer
-from tests.support.nodes.raft_group import RaftGroup, RaftMember, free_address
+from tests.support.nodes.raft_group import RaftGroup, RaftMember, command, free_address
 
 APPEND = APPEND_MESSAGE + bytes(100)
 HEARTBEAT = b"\x08\x08"
@@ -94,6 +98,70 @@ async def test_stalled_append_connection_is_opened_again(monkeypatch: pytest.Mon
         link.enqueue(APPEND)
 
         await async_until(lambda: peer.messages == [APPEND])
+
+
+async def test_peer_is_down_once_its_host_rejects_connections(tmp_path: Path) -> None:
+    async with RaftGroup(tmp_path) as group:
+        peers = group.nodes[1].consensus.peers
+        await async_until(lambda: not peers.is_down(2) and not peers.is_down(3))
+
+        await group.stop(2)
+        await async_until(lambda: peers.is_down(2))
+        assert not peers.is_down(3)
+
+        await group.start(2)
+        await async_until(lambda: not peers.is_down(2))
+
+
+async def test_silent_peer_is_down_only_after_a_long_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quiesce_node.raft.options.PEER_KEEPALIVE_S", 0)
+    losses: list[int] = []
+    with socket.create_server(("127.0.0.1", 0)) as hanging:
+        link = create_link(f"127.0.0.1:1@{hanging.getsockname()[1]}", losses.append)
+        link.start()
+        await async_until(lambda: losses)
+
+        assert not link.is_peer_down()
+        monkeypatch.setattr("quiesce_node.raft.peer_link.PEER_DOWN_S", 0.5)
+        assert link.is_peer_down()
+        await link.stop()
+
+
+class SlowLeaderDisk(Disk):
+    """In `directory`, a write of more than 1 MiB waits until `released` is set."""
+
+    def __init__(self) -> None:
+        self.directory: Path | None = None
+        self.is_waiting = False
+        self.released = threading.Event()
+
+    def write(self, descriptor: int, data: bytes, path: Path) -> None:
+        if len(data) > MEBIBYTE and self.directory in path.parents:
+            self.is_waiting = True
+            self.released.wait(120)
+        super().write(descriptor, data, path)
+
+
+@pytest.mark.long
+async def test_leader_stays_during_a_slow_large_write_but_not_if_its_disk_hangs(tmp_path: Path) -> None:
+    disk = SlowLeaderDisk()
+    async with RaftGroup(tmp_path, disk=disk) as group:
+        leader = await group.leader()
+        disk.directory = leader.directory
+        follower = next(node.consensus for node in group.nodes.values() if node is not leader)
+        term = follower.get_status().term
+        write = asyncio.create_task(leader.consensus.propose(command("large", 16 * MEBIBYTE), timeout_s=120))
+        try:
+            await async_until(lambda: disk.is_waiting)
+
+            # Without heartbeats, an election starts after at most two election timeouts.
+            await asyncio.sleep(2.5 * group.options.election_ticks * group.options.tick_ms / 1000)
+            assert follower.get_status().term == term
+
+            await async_until(lambda: follower.get_status().term > term)
+        finally:
+            disk.released.set()
+            await asyncio.gather(write, return_exceptions=True)
 
 
 async def test_link_leaves_an_address_at_which_another_node_answers() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -10,7 +11,15 @@ import pytest
 
 from quiesce.client import GetResult, WriteResult, WrittenRecord
 from quiesce.client.record_change import RecordChange
-from quiesce.errors import InvalidRequest, NotApplied, OutcomeUnknown, QuiesceError, StaleVersion, UnknownRecord
+from quiesce.errors import (
+    InvalidRequest,
+    NoAnswer,
+    NotApplied,
+    OutcomeUnknown,
+    QuiesceError,
+    StaleVersion,
+    UnknownRecord,
+)
 from quiesce.records import RID, Document, Record, RecordKind, encode_document
 from quiesce.v1.records_pb2 import Operation
 from tests.support.virtual_time import in_virtual_time
@@ -156,6 +165,37 @@ async def test_conflicts_end_with_the_timeout() -> None:
     cluster.timeout_s = 0.05
     cluster.troubles = [increment_concurrently] * 1_000_000
     with pytest.raises(StaleVersion):
+        await change(cluster, count)
+
+
+class SlowClient(SingleRecordClient):
+    """Each call takes `call_s`, and fails like the real client if its timeout is shorter."""
+
+    call_s = 0.0
+
+    async def get(self, ids: Iterable[RID], *, timeout: float) -> GetResult:
+        await asyncio.sleep(min(timeout, self.call_s))
+        if timeout < self.call_s:
+            raise NoAnswer(addresses="a:1", seconds=timeout, detail="no answer")
+        return await super().get(ids, timeout=timeout)
+
+    async def write(self, operations: Sequence[Operation], *, timeout: float) -> WriteResult:
+        await asyncio.sleep(min(timeout, self.call_s))
+        if timeout < self.call_s:
+            raise OutcomeUnknown(detail="no answer")
+        return await super().write(operations, timeout=timeout)
+
+
+@pytest.mark.parametrize("call_s", [0.3, 0.7, 0.9, 1.3, 2.4, 3.5])
+@in_virtual_time
+async def test_busy_record_ends_with_a_definite_conflict_that_recommends_sql(
+    monkeypatch: pytest.MonkeyPatch, call_s: float
+) -> None:
+    monkeypatch.setattr("quiesce.client.record_change.time.monotonic", asyncio.get_running_loop().time)
+    cluster = SlowClient(count=1)
+    cluster.call_s = call_s
+    cluster.troubles = [increment_concurrently] * 100
+    with pytest.raises(StaleVersion, match="UPDATE #9:1 SET"):
         await change(cluster, count)
 
 

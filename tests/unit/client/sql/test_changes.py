@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import cProfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from decimal import Decimal
 from typing import Any
 from unittest.mock import Mock
@@ -231,6 +233,24 @@ def test_condition_is_rechecked_after_a_concurrent_change(memory: SqlDatabase) -
     assert memory.run("update Person set age = age + 1 where age < 50") == 1
     # Ada still matches, so her new age is incremented. Bob no longer matches.
     assert (read_person(memory, "Ada")["age"], read_person(memory, "Bob")["age"]) == (6, 100)
+
+
+def test_truncate_keeps_a_record_that_is_added_to_a_subclass_after_its_check(
+    memory: SqlDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    memory.run("create class Note", "create class Memo extends Note", "insert into Note set number = 1")
+    open_view = memory.open_view
+
+    @contextmanager
+    def open_view_then_insert() -> Iterator[object]:
+        monkeypatch.undo()
+        with open_view() as view:
+            yield view
+        memory.run("insert into Memo set number = 2")
+
+    monkeypatch.setattr(memory, "open_view", open_view_then_insert)
+    assert memory.run("truncate class Note") == 1
+    assert memory.query("select number from Note") == [{"number": 2}]
 
 
 def test_create_edge_retries_if_its_vertices_have_changed(memory: SqlDatabase) -> None:

@@ -38,6 +38,7 @@ class FakeLeader(ScriptedConsensus):
         self.refuses = False
         self.heard: Callable[[], set[int]] = set
         stand_in: Any = self
+        stand_in.peers.is_down = lambda node: node in self.dead
         self.members = ClusterMembers(
             lineage=Lineage("c", "shop"),
             backup_priority=0,
@@ -127,6 +128,19 @@ async def test_a_refusal_names_the_remedy() -> None:
         await FakeLeader(3).remove(3)
     with raises_error(reasons.membership_change_refused, match="Start or remove node 4 first"):
         await FakeLeader(4, dead=[4]).remove(3)
+
+
+@in_virtual_time
+async def test_node_that_is_only_silent_is_not_taken_for_dead() -> None:
+    leader = FakeLeader(3)
+    leader.heard = lambda: {3}
+    with raises_error(reasons.membership_change_refused, match="node 3 may still be running.*--force"):
+        await leader.remove(3)
+    with raises_error(reasons.membership_change_refused, match="node 3 may still be running"):
+        await leader.members.replace_node(ReplaceNodeRequest(node_id=3), 2)
+    with raises_error(reasons.membership_change_refused, match="node 3 may still be running"):
+        await leader.add_without_id("h:3")
+    assert await leader.remove(3, force=True) == [1, 2]
 
 
 @in_virtual_time

@@ -242,6 +242,28 @@ def test_schema_change_cannot_take_records_out_of_the_graph(graph: Replica) -> N
     graph.apply_ok(write(delete(EDGE)), alter(*removals))
 
 
+@pytest.mark.parametrize(("class_name", "elements"), [("Person", "vertices"), ("knows", "edges")])
+def test_class_with_vertices_or_edges_is_dropped_only_if_unsafe(graph: Replica, class_name: str, elements: str) -> None:
+    assert f"contains {elements}" in graph.apply_refused(alter(SchemaChange(drop_class=class_name)))[1]["detail"]
+    graph.apply_ok(alter(SchemaChange(drop_class=class_name, unsafe=True)))
+
+
+def test_edge_just_before_the_drop_of_its_empty_class_prevents_the_drop(graph: Replica) -> None:
+    graph.apply_ok(write(delete(EDGE)))
+
+    created, dropped = graph(write(knows(ADA, EVE)), alter(SchemaChange(drop_class="Knows")))
+
+    assert created.HasField("write")
+    assert "contains edges" in dropped.failure.fields["detail"]
+
+
+def test_edges_cannot_leave_the_graph_before_their_class_is_dropped(graph: Replica) -> None:
+    release_edges = SchemaChange(alter_class={"definition": {"name": "Knows", "super_classes": ["E"]}})
+    for unsafe in (False, True):
+        changes = alter(release_edges, SchemaChange(drop_class="Knows", unsafe=unsafe))
+        assert "dangling edges" in graph.apply_refused(changes)[1]["detail"]
+
+
 def test_full_vertex_refuses_new_edges_but_loses_old_ones(graph: Replica) -> None:
     free_bytes = RECORD_BYTES - len(read_record(graph, ADA).body) - len('"text":"",')
     graph.apply_ok(write(update(ADA, person(name="Ada", text="x" * free_bytes))))

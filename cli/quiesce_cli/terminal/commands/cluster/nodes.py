@@ -571,7 +571,7 @@ def remove_node(output: Output, node_id: int, force: bool, cluster: str) -> None
 
     If the node is the leader, leadership is transferred first. The command fails unless a majority of the remaining
     voters is reachable. If removing a running node would leave the cluster unable to tolerate a failure, you must add
-    --force.
+    --force. A node counts as running until its host rejects connections, or it has been unreachable for 30 seconds.
     """
     client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
     output.confirm_change(lambda: _describe_node_removal(node_id, client.admin.members().proto))
