@@ -46,7 +46,7 @@ class Status:
     leader: int
     role: int
     transferee: int
-    progress: list[tuple[int, int, int, bool]]
+    progress: list[tuple[int, int, int]]
     voters: list[int]
     learners: list[int]
     changing: bool
@@ -108,7 +108,7 @@ class RaftCore:
     def delay_vote(self, timeout_ticks: int) -> None: ...
     def encode_tail(self, index: int, earlier_bytes: int) -> list[tuple[int, int, bytes]]: ...
     def build_snapshot_message(
-        self, to: int, position: tuple[int, int], data: bytes, voters: list[int], learners: list[int]
+        self, to: int, position: tuple[int, int], voters: list[int], learners: list[int]
     ) -> bytes: ...
     def set_priority(self, priority: int) -> None: ...
     def set_randomized_election_timeout(self, ticks: int) -> None: ...

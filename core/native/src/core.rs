@@ -427,7 +427,6 @@ impl RaftCore {
         py: Python<'py>,
         to: u64,
         position: (u64, u64),
-        data: Vec<u8>,
         voters: Vec<u64>,
         learners: Vec<u64>,
     ) -> PyResult<Bound<'py, PyBytes>> {
@@ -438,9 +437,7 @@ impl RaftCore {
             ..Message::default()
         };
         message.set_msg_type(MessageType::MsgSnapshot);
-        let snapshot = message.mut_snapshot();
-        snapshot.data = data;
-        let metadata = snapshot.mut_metadata();
+        let metadata = message.mut_snapshot().mut_metadata();
         (metadata.index, metadata.term) = position;
         metadata.set_conf_state((voters, learners).into());
         convert::encode(py, &message)

@@ -1,7 +1,7 @@
 //! A read-only copy of the Raft core's state, for monitoring.
 
 use pyo3::prelude::*;
-use raft::{ProgressState, RawNode};
+use raft::RawNode;
 
 use crate::configuration;
 use crate::convert;
@@ -20,8 +20,8 @@ pub struct Status {
     role: u8,
     /// The target of the current leadership transfer, or 0.
     transferee: u64,
-    /// On the leader: [(node, match index, next index, whether it is being sent a state transfer)].
-    progress: Vec<(u64, u64, u64, bool)>,
+    /// On the leader: [(node, match index, next index)].
+    progress: Vec<(u64, u64, u64)>,
     voters: Vec<u64>,
     learners: Vec<u64>,
     /// On the leader: whether a membership change must wait.
@@ -37,8 +37,7 @@ impl Status {
         let mut progress = Vec::new();
         if let Some(tracker) = status.progress {
             for (id, peer) in tracker.iter() {
-                let is_in_state_transfer = peer.state == ProgressState::Snapshot;
-                progress.push((*id, peer.matched, peer.next_idx, is_in_state_transfer));
+                progress.push((*id, peer.matched, peer.next_idx));
             }
         }
         progress.sort_unstable();

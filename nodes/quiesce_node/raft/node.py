@@ -460,7 +460,7 @@ class RaftNode:
     def build_checkpoint_message(self, peer: int, metadata: CheckpointMetadata) -> bytes:
         """Return Raft's snapshot message, which describes a checkpoint to the peer that will install it."""
         voters, learners = self._membership.get_checkpoint_configuration(metadata.membership)
-        return self.core.build_snapshot_message(peer, (metadata.index, metadata.term), b"", voters, learners)
+        return self.core.build_snapshot_message(peer, (metadata.index, metadata.term), voters, learners)
 
     def install_checkpoint(self, directory: Path, message: bytes, index: int, on_done: Callable[[bool], None]) -> None:
         """Have the applier replace the store with a received checkpoint, then restart the log at its `index`.
@@ -604,7 +604,7 @@ class RaftNode:
         unneeded_index = self._retention.find_unneeded_index(
             base_index=status.first_index - 1,
             is_base_in_own_term=self.log.state.base.term == status.term,
-            match_indexes={node: match for node, match, _, _ in status.progress},
+            match_indexes={node: match for node, match, _ in status.progress},
             pins=self.transfers.list_needed_indexes(status),
             reachable=[node for node in self._last_contact_ticks if self.is_peer_active(node)],
             leader_base_index=max(0, self._first_log_indexes.get(status.leader, 0) - 1),
@@ -657,7 +657,7 @@ class RaftNode:
                 last_contact_tick=self._last_contact_ticks.get(node, -1),
                 repairing=node in self._repair_requests,
             )
-            for node, match, _, _ in status.progress
+            for node, match, _ in status.progress
         }
         return ConsensusStatus(
             role=cast("NodeRole.ValueType", status.role),
@@ -683,7 +683,7 @@ class RaftNode:
         status = self.status
         if status.role != NODE_ROLE_LEADER:
             return 0, 0
-        return status.term, next((match for peer_id, match, _, _ in status.progress if peer_id == node), 0)
+        return status.term, next((match for peer_id, match, _ in status.progress if peer_id == node), 0)
 
 
 class PackedEntry(NamedTuple):

@@ -67,7 +67,7 @@ class TransferPlanner:
         if status.role != NODE_ROLE_LEADER:
             return []
         orders = []
-        for peer, _, next_index, _ in status.progress:
+        for peer, _, next_index in status.progress:
             is_behind_log = next_index < status.first_index
             repair = repair_requests.get(peer)
             if repair is None:

@@ -56,7 +56,7 @@ class Invariants:
 
     def _check_leader(self, node: SimulatedNode, status: Status) -> None:
         # See tikv/raft-rs#557 in decision 0001.
-        for peer, match_index, next_index, _ in status.progress:
+        for peer, match_index, next_index in status.progress:
             require(next_index > match_index, f"node {node.id} sends entries that node {peer} has acknowledged")
         other = self.leaders.get(status.term)
         if other == node.id:

@@ -34,7 +34,7 @@ def deliver(cores: dict[int, RaftCore], *, sender: int, receiver: int) -> None:
 
 def matches(leader: RaftCore) -> dict[int, int]:
     """Return the last index that each node is known to have."""
-    return {node: match for node, match, _, _ in leader.status().progress}
+    return {node: match for node, match, _ in leader.status().progress}
 
 
 def exchange(
@@ -138,7 +138,7 @@ def create_cluster_with_follower_behind_the_log() -> tuple[dict[int, RaftCore], 
     for one in connected.values():
         one.compact(20)
     cores[1].report_unreachable(3)
-    return cores, cores[1].build_snapshot_message(3, (22, cores[1].term_at(22) or 0), b"", [1, 2, 3], [])
+    return cores, cores[1].build_snapshot_message(3, (22, cores[1].term_at(22) or 0), [1, 2, 3], [])
 
 
 def test_checkpoint_is_installed_in_any_term_and_role():
@@ -371,7 +371,7 @@ def test_delayed_rejection_causes_no_state_transfer():
 
     leader.report_unreachable(3)
     leader.step(3, [rejection])
-    assert all(next_index > 7 for _, _, next_index, _ in leader.status().progress)
+    assert all(next_index > 7 for _, _, next_index in leader.status().progress)
     leader.propose([b"b"])
     exchange(cores)
     assert matches(leader)[3] == 8

@@ -86,7 +86,7 @@ def test_conflicting_node_is_never_counted_and_notices(new_entries: int, compact
 
     assert run_ticks(cores, 5) == [2]
     assert cores[1].claim() == (2, 0, 16)
-    assert {node: match for node, match, _, _ in cores[2].status().progress}[1] == 0
+    assert {node: match for node, match, _ in cores[2].status().progress}[1] == 0
     assert cores[1].status().last_index == 16
 
 
@@ -95,7 +95,7 @@ def test_leader_counts_an_acknowledgement_only_with_the_term_of_its_own_entry() 
     commit_entries(cores, 1, 3)
     for term, expected_match in ((1, 0), (2, 9)):
         cores[1].step(3, [encode_message(APPEND_RESPONSE, 3, 1, term=2, rest=encode_position(9, term))])
-        assert {node: match for node, match, _, _ in cores[1].status().progress}[3] == expected_match
+        assert {node: match for node, match, _ in cores[1].status().progress}[3] == expected_match
 
 
 def test_old_append_below_a_compacted_log_is_no_conflict() -> None:

@@ -113,7 +113,7 @@ class Node:
             starts=[TermHistory.Start(index=index, term=term) for term, index in sorted(starts.items())],
             last_index=status.commit,
         )
-        match_index = next(match for node, match, _, _ in status.progress if node == self.id)
+        match_index = next(match for node, match, _ in status.progress if node == self.id)
         try:
             response = GetAcknowledgedResponse(term=status.term, index=match_index, history=history)
             self._guard.check_leader_response(leader, response)

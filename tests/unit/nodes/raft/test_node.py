@@ -247,7 +247,7 @@ def commits(sender: int, term: int, index: int) -> bytes:
 
 def test_checkpoint_without_this_member_is_not_installed():
     made, sent = replica(3, [], [])
-    message = made.core.build_snapshot_message(2, (6, 2), b"", [1], [2])
+    message = made.core.build_snapshot_message(2, (6, 2), [1], [2])
     answers = []
     made.install_checkpoint(Path("arrived"), message, 6, answers.append)
     assert (answers, sent.discarded) == ([False], [Path("arrived")])
