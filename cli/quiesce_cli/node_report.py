@@ -25,6 +25,20 @@ class NodeReport:
     error: str | None = None
 
 
+def list_receiving_nodes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) -> set[int]:
+    """Return the nodes to which a state transfer is delivering data, according to their peers.
+
+    A new node cannot report this itself, because it cannot verify a user's token until it has received the store.
+    """
+    return {
+        transfer.node_id
+        for _, status in statuses
+        if isinstance(status, NodeStatus)
+        for transfer in status.state_transfers
+        if transfer.total_bytes and not transfer.obstacle
+    }
+
+
 def build_node_reports(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) -> list[NodeReport]:
     """Return a report for each member. Lag is measured against the highest commit index that any node reported."""
     commit_index = max((status.commit_index for _, status in statuses if isinstance(status, NodeStatus)), default=0)
@@ -37,9 +51,14 @@ def build_node_reports(statuses: Sequence[tuple[Member, NodeStatus | QuiesceErro
         if member.lag_ms
     }
 
+    receiver_ids = list_receiving_nodes(statuses)
+
     def build_report(member: Member, status: NodeStatus | QuiesceError) -> NodeReport:
         if isinstance(status, QuiesceError) and is_error(status, reasons.node_repairing):
             return NodeReport(member.node_id, member.address, serving="repairing", error=status.message())
+        if isinstance(status, QuiesceError) and member.node_id in receiver_ids:
+            role = "learner" if member.learner else "follower"
+            return NodeReport(member.node_id, member.address, role, "catching up", error=status.message())
         if isinstance(status, QuiesceError):
             return NodeReport(member.node_id, member.address, error=status.message())
         role = "learner" if member.learner else format_enum(status, "role")

@@ -16,6 +16,8 @@ from typing import NamedTuple
 
 from quiesce import reasons
 from quiesce.errors import (
+    DeadlineExceeded,
+    NoLeader,
     NotAllowed,
     NotAuthenticated,
     QuiesceError,
@@ -174,7 +176,10 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
         # A node applies nothing during a state transfer, so its lag is not worth a second condition.
         lag_condition = find_lag(state, member, status) if isinstance(status, NodeStatus) and transfer is None else None
         if isinstance(status, QuiesceError):
-            yield from _check_unavailable_node(state, node, member.address, status)
+            # A new node cannot verify a user's token until it has received the store.
+            is_waiting_for_store = transfer is not None and isinstance(status, DeadlineExceeded | NoLeader)
+            if node in silent_members or not is_waiting_for_store:
+                yield from _check_unavailable_node(state, node, member.address, status)
         elif disk_condition := _find_slow_disk(status, is_silent=node in silent_members):
             yield disk_condition
             if disk_condition.severity is _WARNING and lag_condition is not None:

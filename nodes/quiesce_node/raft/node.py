@@ -649,6 +649,8 @@ class RaftNode:
         If the leader is one of the `removed` node ids, it is reported as unknown.
         """
         status = self.status
+        # A voter forgets a silent leader when it starts an election, but a learner would remember it for ever.
+        is_leader_lost = self.node_id not in status.voters and not self.is_peer_active(status.leader)
         peers = {
             node: PeerProgress(
                 match=match,
@@ -662,7 +664,7 @@ class RaftNode:
         return ConsensusStatus(
             role=cast("NodeRole.ValueType", status.role),
             term=status.term,
-            leader_id=0 if status.leader in removed else status.leader,
+            leader_id=0 if is_leader_lost or status.leader in removed else status.leader,
             commit_index=status.commit,
             applied_index=self._applier.applied,
             first_index=status.first_index,

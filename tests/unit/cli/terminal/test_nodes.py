@@ -1,4 +1,4 @@
-"""quiesce nodes add --promote: what its user sees while a node does not catch up."""
+"""What the user of `quiesce nodes` sees while a new node catches up, or fails to."""
 
 from __future__ import annotations
 
@@ -8,12 +8,16 @@ from typing import Any
 import pytest
 
 from quiesce import reasons
+from quiesce.errors import NoLeader
 from quiesce.rpc.conversion import to_model
-from quiesce.v1.node_pb2 import MemberList, NodeStatus
+from quiesce.v1.node_pb2 import Member, MemberList, NodeStatus
+from quiesce_cli.node_report import build_node_reports
 from quiesce_cli.terminal.commands.cluster import nodes
 from quiesce_cli.terminal.main import run
 
 ADD_NODE = ["nodes", "add", "4=10.0.0.4:7101", "--promote"]
+# In place of a match index, this stands for a second in which the cluster has no leader.
+LEADERLESS = -1
 
 
 def script_cluster(monkeypatch: pytest.MonkeyPatch, steps: list[tuple[int, dict[str, Any]]]) -> None:
@@ -26,6 +30,9 @@ def script_cluster(monkeypatch: pytest.MonkeyPatch, steps: list[tuple[int, dict[
     def promote(_node: int) -> object:
         if now[0] < len(steps):
             match, _ = steps[int(now[0])]
+            if match == LEADERLESS:
+                now[0] += 1
+                raise NoLeader
             raise reasons.membership_change_refused(detail="node 4 does not answer", match_index=match, last_index=30)
         return members
 
@@ -61,3 +68,17 @@ def test_wait_expires_if_the_node_lacks_disk_space(
     script_cluster(monkeypatch, [(0, {"needed_free_bytes": 5 << 30, "free_bytes": 2 << 30})] * 60)
     assert run([*ADD_NODE, "--wait", "20s"]) != 0
     assert "node 4 needs 5.0 GiB of free disk space, but has 2.0 GiB" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("leaderless_s", "succeeds"), [(15, True), (25, False)])
+def test_wait_includes_the_time_without_a_leader(
+    monkeypatch: pytest.MonkeyPatch, leaderless_s: int, succeeds: bool
+) -> None:
+    script_cluster(monkeypatch, [(LEADERLESS, {})] * leaderless_s)
+    assert (run([*ADD_NODE, "--wait", "20s"]) == 0) == succeeds
+
+
+def test_receiver_that_cannot_verify_tokens_is_listed_as_catching_up() -> None:
+    leader = NodeStatus(node_id=1, state_transfers=[{"node_id": 4, "total_bytes": 60}])
+    _, receiver = build_node_reports([(Member(node_id=1), leader), (Member(node_id=4, learner=True), NoLeader())])
+    assert (receiver.role, receiver.serving) == ("learner", "catching up")

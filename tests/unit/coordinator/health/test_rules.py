@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from quiesce.errors import Unavailable
+from quiesce.errors import NoLeader, Unavailable
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce.v1.conditions_pb2 import ArchiveStatus, CoordinatorStatus
@@ -251,6 +251,19 @@ def test_state_transfer_is_shown_with_its_numbers(transfer: dict[str, Any], seve
     condition = find_problems(nodes=nodes)[ConditionKind.STATE_TRANSFER]
     assert (condition.subject, condition.severity) == ("2", severity)
     assert detail in condition.detail
+
+
+@pytest.mark.parametrize("is_active", [True, False])
+def test_receiver_that_cannot_verify_tokens_is_down_only_if_the_leader_does_not_hear_it(is_active: bool) -> None:
+    leader = NodeStatus(
+        node_id=1,
+        leader_id=1,
+        serving=SERVING_STATE_SERVING,
+        members=[{"node_id": 2, "active": is_active}],
+        state_transfers=[{"node_id": 2, "total_bytes": 100}],
+    )
+    problems = find_problems(nodes=[(Member(node_id=1), leader), (Member(node_id=2, learner=True), NoLeader())])
+    assert (ConditionKind.NODE_DOWN in problems) != is_active
 
 
 def test_slow_response_is_not_reported_as_clock_skew() -> None:

@@ -245,6 +245,16 @@ def commits(sender: int, term: int, index: int) -> bytes:
     return bytes([0x08, HEARTBEAT, 0x10, 1, 0x18, sender, 0x20, term, 0x40, index])
 
 
+def test_learner_does_not_report_a_silent_leader():
+    learner, _ = replica(1, [2], [1])
+    learner.process_events([PeerMessages(2, [commits(2, 2, 5)], 0)])
+    learner.tick()
+    assert learner.build_status().leader_id == 2
+    for _ in range(ConsensusOptions().election_ticks):
+        learner.tick()
+    assert learner.build_status().leader_id == 0
+
+
 def test_checkpoint_without_this_member_is_not_installed():
     made, sent = replica(3, [], [])
     message = made.core.build_snapshot_message(2, (6, 2), [1], [2])

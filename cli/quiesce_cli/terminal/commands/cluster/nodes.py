@@ -15,7 +15,7 @@ from quiesce import reasons
 from quiesce.addresses import parse_node_address
 from quiesce.client import Client
 from quiesce.client.admin import to_status_protos
-from quiesce.errors import InvalidConfiguration, InvalidRequest, QuiesceError, is_error
+from quiesce.errors import InvalidConfiguration, InvalidRequest, NoLeader, QuiesceError, is_error
 from quiesce.text import (
     escape_to_single_line,
     format_amount,
@@ -25,7 +25,7 @@ from quiesce.text import (
     format_size,
 )
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease, StateTransferStatus
-from quiesce_cli.node_report import NodeReport, build_node_reports
+from quiesce_cli.node_report import NodeReport, build_node_reports, list_receiving_nodes
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.commands.cluster.check import check_node
 from quiesce_cli.terminal.commands.cluster.salvage import salvage_data
@@ -121,9 +121,12 @@ def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) ->
             yield f"Node {lease.node_id} {state} {lease.owner}: {lease.reason}"
 
     has_tie = any(status.repair.tied_nodes for status in reachable_statuses)
+    receiver_ids = list_receiving_nodes(statuses)
     for member, status in statuses:
         if isinstance(status, QuiesceError) and is_error(status, reasons.node_repairing):
             yield status.message()
+        elif member.node_id in receiver_ids:
+            yield f"Node {member.node_id} is receiving a copy of the store. To see its progress: quiesce status"
         elif isinstance(status, QuiesceError) and is_error(status, reasons.awaiting_replacement):
             yield _describe_stopped_node(member.node_id, status, has_tie=has_tie)
         elif isinstance(status, QuiesceError):
@@ -412,6 +415,12 @@ def _iter_promotion_attempts(
     while True:
         try:
             client.admin.promote_node(node_id)
+        except NoLeader:
+            # A state transfer continues without a leader. The client has already waited for one, so do not pause.
+            if time.monotonic() - progressed_at_s >= patience_s:
+                raise
+            output.print_message("Still waiting: the cluster has no leader. See `quiesce status`.")
+            continue
         except QuiesceError as error:
             # The error contains the node's progress only if waiting helps.
             if not (is_error(error, reasons.membership_change_refused) and "match_index" in error.fields):
