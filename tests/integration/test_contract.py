@@ -133,6 +133,7 @@ LIMITS = {
     "User.databases": USER_DATABASES,
     "User.roles": len(ROLE_RIGHTS),
     "User.tokens": TOKENS,
+    "VoteDelay.awaited_node_ids": NODES,
     "WriteResponse.written": BATCH_OPERATIONS,
 }
 # A call that starts a job returns only its own kind. A drill has an event only for a takeover, a cancel and its end.

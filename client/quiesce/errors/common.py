@@ -421,7 +421,7 @@ class DamagedStore(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
 
     template = (
         "The store in {path} is damaged: {detail}. The node repairs itself automatically if a majority of the nodes "
-        "are healthy. If it does not, see docs/runbooks/node-damaged.md."
+        "are healthy. If it does not, see `quiesce nodes replace --help`."
     )
 
 

@@ -72,7 +72,7 @@ def membership_change_refused(*, detail: object, match_index: object = None, las
     QuiesceError,
     Status.FAILED_PRECONDITION,
     message="Node {node_id} refuses the state transfer, because {detail}.",
-    remedy="See docs/runbooks/node-damaged.md.",
+    remedy="Run `quiesce status` to see which nodes are damaged or tied.",
 )
 def state_transfer_refused(*, node_id: object, detail: object) -> None: ...
 
@@ -259,8 +259,8 @@ def log_rolled_back(*, node_id: object, last: object, leader_id: object, acknowl
     message="The cluster has lost acknowledged writes. Node {node_id} has log entries {first} to {last}, but the other "
     "nodes elected a leader without them, because a disk had lost its copy. Node {node_id} has stopped, and has kept "
     "its files.",
-    remedy="To read the lost writes, stop the node and run `quiesce nodes salvage` on its data directory. Then replace "
-    "the node with `quiesce nodes replace {node_id}`. See docs/runbooks/node-damaged.md#writes-were-lost",
+    remedy="To read the lost writes, stop the node and salvage its data directory: see `quiesce nodes salvage --help`. "
+    "Then replace the node with `quiesce nodes replace {node_id}`.",
 )
 def writes_lost(*, node_id: object, first: object, last: object) -> None: ...
 

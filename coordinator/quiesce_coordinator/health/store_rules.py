@@ -14,11 +14,6 @@ from quiesce_coordinator.health.state import HealthState
 
 _RUNBOOK = "docs/runbooks/node-damaged.md"
 _REPAIR_REMEDY = f"Check its disk. If the automatic repair is stuck, fix the cause or replace the node. See {_RUNBOOK}"
-_TIE_REMEDY = (
-    "Start any voter that is down and still has its data, because it may break the tie. Otherwise, compare each node's "
-    "data with a snapshot, and name the correct node with `quiesce nodes resolve-tie ID`. "
-    f"See {_RUNBOOK}"
-)
 
 
 def has_tie(state: HealthState) -> bool:
@@ -60,8 +55,8 @@ def build_lost_writes_condition(node: int, lost_entries: str) -> Condition:
         str(node),
         Severity.ERROR,
         f"The cluster has lost acknowledged writes, and node {node} has stopped because it still has them.",
-        "To read the lost writes, stop the node and run `quiesce nodes salvage` on its data directory. Then replace "
-        f"the node. See {_RUNBOOK}#writes-were-lost",
+        "To read the lost writes, stop the node and salvage its data directory. Then replace the node. "
+        f"See {_RUNBOOK}#writes-were-lost",
         detail=f"The other nodes elected a leader without log entries {lost_entries}",
     )
 
@@ -139,7 +134,9 @@ def _check_faults(status: NodeStatus, *, has_diverged: bool) -> Iterator[Conditi
             str(node),
             Severity.ERROR,
             f"The data on node {node} differs from {others}, and there is no majority to decide which is correct.",
-            _TIE_REMEDY,
+            "Start any voter that is down and still has its data, because it may break the tie. Otherwise, compare "
+            f"each node's data with a snapshot. If node {node} is the correct one, run "
+            f"`quiesce nodes resolve-tie {node}`. See {_RUNBOOK}",
             detail="Until the tie is resolved, backups fail, and no node can be added, replaced, "
             "or sent a store. A node that was copied from one side cannot break the tie",
         )

@@ -402,8 +402,8 @@ def test_loaded_store_equals_applied_store(people: Replica, tmp_path: Path) -> N
     assert [key for key, _ in new[PAGES]] == [key for key, _ in old[PAGES] if key[-1] != 1]
     assert {value for _, value in new.pop(PAGES)} == {keys.STAMP.pack(index)}
     old.pop(PAGES)
-    # Snapshots do not contain the highest versions.
-    old[META] = [row for row in old[META] if not row[0].startswith(keys.HIGHEST_VERSION_PREFIX)]
+    # Snapshots do not contain the highest versions, or the term history.
+    old[META] = [row for row in old[META] if not row[0].startswith((keys.HIGHEST_VERSION_PREFIX, keys.TERMS))]
     # A restored cluster never creates the first administrator, even if its nodes have the original configuration.
     assert loaded.state.store.state.is_first_admin_closed
     new[META] = [row for row in new[META] if row[0] != keys.FIRST_ADMIN_CLOSED]

@@ -268,13 +268,13 @@ def release_space(output: Output, node_id: int, cluster: str) -> None:
 @cluster_option
 @pass_output
 def resolve_tie(output: Output, node_id: int, cluster: str) -> None:
-    """Name the node whose data is correct, if replicas differ and there is no majority.
+    """Name the correct node when replicas are in a tie.
 
     $ quiesce nodes resolve-tie 2
 
-    The nodes that differ from NODE_ID replace their data with a copy of its data. They keep their old stores for 24
-    hours. The command needs no quorum, and does not affect later ties. To find out which node is correct, see
-    docs/runbooks/node-damaged.md.
+    In a tie, replicas differ and no majority agrees. The nodes that differ from NODE_ID replace their data with a copy
+    of its data, and keep their old stores for 24 hours. The command needs no quorum, and does not affect later ties. To
+    find out which node is correct, see docs/runbooks/node-damaged.md.
     """
     client = connect_cluster(cluster)
     output.confirm_change(lambda: _describe_tie_resolution(client, node_id))
