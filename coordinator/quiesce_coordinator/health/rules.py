@@ -456,12 +456,16 @@ def _check_disks(state: HealthState) -> Iterator[Condition]:
         yield from _check_held_space(node, status)
 
 
+def _is_space_low(status: NodeStatus) -> bool:
+    return status.disk.full or status.disk.free_bytes < 2 * status.disk.reserve_bytes
+
+
 def _check_free_space(node: int, status: NodeStatus) -> Iterator[Condition]:
     disk = status.disk
     if disk.full:
         severity = _ERROR
         summary = f"The disk of node {node} is full, so the node cannot accept writes."
-    elif disk.free_bytes < 2 * disk.reserve_bytes:
+    elif _is_space_low(status):
         severity = _WARNING
         summary = f"The disk of node {node} is nearly full."
     else:
@@ -475,9 +479,20 @@ def _check_free_space(node: int, status: NodeStatus) -> Iterator[Condition]:
 
 def _check_held_space(node: int, status: NodeStatus) -> Iterator[Condition]:
     """Yield a condition if open views or checkpoints prevent the node from freeing disk space."""
-    holders = status.disk.holders
+    holders = list(status.disk.holders)
+    other_holders = [holder for holder in holders if holder.kind != SpaceHolder.KIND_STATE_TRANSFER]
+    is_sending_store = len(other_holders) < len(holders)
+    if not _is_space_low(status):
+        # It is normal for a state transfer to hold space, and releasing the space would discard its progress.
+        holders = other_holders
     if not holders:
         return
+    remedy = (
+        "Wait for these operations to finish, or release the space now. If you release it, the affected clients and "
+        "backups move to another node or fail."
+    )
+    if is_sending_store:
+        remedy += f" The state transfer from node {node} then restarts from the beginning."
     held_size = format_size(max(holder.bytes for holder in holders))
     descriptions = [_describe_space_holder(holder) for holder in holders]
     held_by = descriptions[0]
@@ -490,9 +505,8 @@ def _check_held_space(node: int, status: NodeStatus) -> Iterator[Condition]:
         str(node),
         _WARNING,
         f"About {held_size} of disk space on node {node} is held by {held_by}.",
-        "Wait for these operations to finish, or release the space now. If you release it, the affected clients and "
-        "backups move to another node or fail.",
-        command=f"quiesce nodes release-space {node}",
+        remedy,
+        command=f"quiesce nodes release-space {node}" if _is_space_low(status) or not is_sending_store else "",
         detail=detail,
     )
 

@@ -11,9 +11,16 @@ from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce.v1.conditions_pb2 import ArchiveStatus, CoordinatorStatus
 from quiesce.v1.jobs_pb2 import Job
-from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING, Member, NodeStatus, ReplicaLease
+from quiesce.v1.node_pb2 import (
+    SERVING_STATE_DRAINED,
+    SERVING_STATE_SERVING,
+    Member,
+    NodeStatus,
+    ReplicaLease,
+    SpaceHolder,
+)
 from quiesce.v1.snapshots_pb2 import RepositoryStatus
-from quiesce_coordinator.health.conditions import ConditionKind, Severity
+from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
 from quiesce_coordinator.health.coordinators import CoordinatorRecord, is_obsolete
 from quiesce_coordinator.health.monitor import find_working_buckets
 from quiesce_coordinator.health.rules import find_conditions
@@ -264,6 +271,26 @@ def test_receiver_that_cannot_verify_tokens_is_down_only_if_the_leader_does_not_
     )
     problems = find_problems(nodes=[(Member(node_id=1), leader), (Member(node_id=2, learner=True), NoLeader())])
     assert (ConditionKind.NODE_DOWN in problems) != is_active
+
+
+def test_checkpoint_of_a_state_transfer_is_reported_only_if_space_is_low() -> None:
+    transfer = SpaceHolder(kind=SpaceHolder.KIND_STATE_TRANSFER, bytes=50)
+    backup = SpaceHolder(kind=SpaceHolder.KIND_BACKUP, bytes=50)
+
+    def find_held_space(free_bytes: int, *holders: SpaceHolder) -> Condition | None:
+        disk = {"free_bytes": free_bytes, "reserve_bytes": 100, "holders": holders}
+        return find_problems({"disk": disk}).get(ConditionKind.SPACE_HELD)
+
+    assert find_held_space(1_000, transfer) is None
+
+    with_backup = find_held_space(1_000, transfer, backup)
+    assert with_backup is not None
+    assert not with_backup.command
+
+    with_low_space = find_held_space(150, transfer)
+    assert with_low_space is not None
+    assert with_low_space.command == "quiesce nodes release-space 1"
+    assert "restarts from the beginning" in with_low_space.remedy
 
 
 def test_slow_response_is_not_reported_as_clock_skew() -> None:

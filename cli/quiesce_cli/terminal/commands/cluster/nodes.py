@@ -248,7 +248,7 @@ def release_space(output: Output, node_id: int, cluster: str) -> None:
 
     A node keeps old versions of its data on disk while scans, queries, exports or backups are reading them. This
     command discards those versions, which interrupts those operations. They continue on another node if they can,
-    and fail otherwise.
+    and fail otherwise. A state transfer whose checkpoint is released restarts from the beginning.
     """
     response = connect_cluster(cluster).admin.release_space(node_id).proto
     views = response.views
@@ -257,6 +257,8 @@ def release_space(output: Output, node_id: int, cluster: str) -> None:
         text = (
             f"Node {node_id} released {format_amount(views, 'views')} and {format_amount(checkpoints, 'checkpoints')}."
         )
+        if checkpoints:
+            text += " If a state transfer was using a released checkpoint, it restarts from the beginning."
     else:
         text = f"No views or checkpoints are holding space on node {node_id}."
     output.print_result(response, text)
