@@ -25,6 +25,7 @@ from quiesce.errors import (
     DiskFailed,
     InvalidRequest,
     QuiesceError,
+    Unavailable,
     UnknownDatabase,
     WrongCluster,
 )
@@ -123,6 +124,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         """Stream all changes. The limits of `Watch` do not apply, so that clients cannot delay the archive."""
         if request.database:
             raise InvalidRequest(detail="WatchAll does not accept a database; use Watch instead")
+        self._check_not_awaiting_store()
         await self._stream_changes(request, context)
 
     async def ConfirmChanges(
@@ -202,8 +204,19 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         self._calls.check_cluster_id(context)
         if self._calls.gate.stopping:
             raise self._calls.build_not_serving_error()
+        self._check_not_awaiting_store()
         await self._consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
         self._abstain_if_diverged()
+
+    def _check_not_awaiting_store(self) -> None:
+        """Raise Unavailable during a state transfer to this node, because no read barrier completes until it ends.
+
+        The caller then treats this node as unreachable, without waiting for a timeout. The node must not abstain,
+        because that would lower the number of confirmations that the archiver requires. See docs/decisions/0191.
+        """
+        node_id = self._state.node_id
+        if any(transfer.node_id == node_id for transfer in self._consensus.list_state_transfers()):
+            raise Unavailable(addresses=f"node {node_id}", seconds=0, detail="it is waiting for a state transfer")
 
     def _abstain_if_diverged(self) -> None:
         if self._state.node_id in self._state.store.state.diverged.named_at:

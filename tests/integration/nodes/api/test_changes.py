@@ -12,7 +12,16 @@ import pytest
 
 from quiesce import reasons
 from quiesce.client import WatchEvent
-from quiesce.errors import ChangesTrimmed, InvalidRequest, NoLeader, OutOfService, UnknownDatabase, WrongCluster
+from quiesce.errors import (
+    ChangesTrimmed,
+    InvalidRequest,
+    NoLeader,
+    OutOfService,
+    Unavailable,
+    UnknownDatabase,
+    WrongCluster,
+)
+from quiesce.internal import methods_pb2 as internal_rpc
 from quiesce.internal.v1 import change_log_pb2_grpc
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.limits import BATCH_BYTES, CHANGE_LOG_KEPT_S, RECORD_BYTES
@@ -62,6 +71,7 @@ class WatchedNode(node_pb2_grpc.NodeServicer):
     def __init__(self, replica: LoggingReplica, threads: ThreadPoolExecutor) -> None:
         self.replica = replica
         self.is_cut_off = False
+        self.state_transfers: list[node_pb2.StateTransferStatus] = []
         self.gate = ServingGate(clock_ms=lambda: 0, monotonic=lambda: 0.0, grace_s=0.0)
         self.gate.step(CaughtUp(1))
         calls = ClientCalls(
@@ -95,6 +105,9 @@ class WatchedNode(node_pb2_grpc.NodeServicer):
 
     async def ListMembers(self, _request: Any, _context: Any) -> node_pb2.MemberList:  # noqa: N802
         return self.members
+
+    def list_state_transfers(self) -> list[node_pb2.StateTransferStatus]:
+        return self.state_transfers
 
     async def await_read_barrier(self, *, timeout_s: float) -> None:
         if self.is_cut_off:
@@ -317,6 +330,22 @@ async def test_watches_are_limited_and_end_with_their_node(
     for stream in (watch, archiver):
         with pytest.raises(OutOfService):
             await asyncio.wait_for(stream, 120)
+
+
+async def test_receiver_of_a_state_transfer_counts_as_unreachable_for_the_archiver(
+    replica: LoggingReplica, nodes: list[WatchedNode], client: DaemonClient
+) -> None:
+    for node in nodes:
+        node.state_transfers = [node_pb2.StateTransferStatus(node_id=2, sender_id=1, total_bytes=100)]
+    sender, receiver = (member.address for member in nodes[0].members.members)
+    token = token_of(replica).to_message()
+    connections = client._calls.connections  # noqa: SLF001
+
+    await connections.call(sender, internal_rpc.ChangeLog.GetChangeLog(), 60)
+    with pytest.raises(Unavailable, match="waiting for a state transfer"):
+        await connections.call(receiver, internal_rpc.ChangeLog.ConfirmChanges(after=token, until=token.position), 60)
+    with pytest.raises(Unavailable, match="waiting for a state transfer"):
+        await nodes[1].service.WatchAll(WatchRequest(), FakeCallContext())
 
 
 # --- trimming
