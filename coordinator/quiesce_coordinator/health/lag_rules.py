@@ -69,6 +69,11 @@ def _suggest_remedy(status: NodeStatus, leader: NodeStatus) -> str:
     missing_entries = leader.commit_index - status.commit_index
     if unapplied_entries > max(missing_entries, 0):
         return "Check the node's processor and disk, or reduce the write load."
+    if status.leader_id == status.node_id:
+        return (
+            "The leader cannot commit writes until a majority of the voters has stored its entries. Start the voters "
+            "that are down, wait for any state transfer to finish, and check the disks and the network."
+        )
     return "Check the network between the node and the leader in both directions, or reduce the write load."
 
 

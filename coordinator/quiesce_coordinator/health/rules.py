@@ -172,7 +172,8 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
     for member, status in state.nodes:
         node = member.node_id
         if (transfer := _find_state_transfer(state, leader, node)) is not None:
-            yield _build_transfer_condition(transfer)
+            is_sender_down = transfer.sender_id in silent_members and transfer.sender_id not in state.statuses
+            yield _build_transfer_condition(transfer, is_sender_down=is_sender_down)
         # A node applies nothing during a state transfer, so its lag is not worth a second condition.
         lag_condition = find_lag(state, member, status) if isinstance(status, NodeStatus) and transfer is None else None
         if isinstance(status, QuiesceError):
@@ -326,7 +327,7 @@ def _find_state_transfer(state: HealthState, leader: NodeStatus, node: int) -> S
     return None
 
 
-def _build_transfer_condition(transfer: StateTransferStatus) -> Condition:
+def _build_transfer_condition(transfer: StateTransferStatus, *, is_sender_down: bool) -> Condition:
     node = transfer.node_id
     if transfer.needed_free_bytes:
         missing_bytes = transfer.needed_free_bytes - transfer.free_bytes
@@ -339,6 +340,16 @@ def _build_transfer_condition(transfer: StateTransferStatus) -> Condition:
             "docs/guide/membership.md",
             detail=f"It has {format_size(transfer.free_bytes)} of free space, and needs {format_size(missing_bytes)} "
             "more to store the copy beside its own data and its reserve",
+        )
+    if is_sender_down and not transfer.installing:
+        return Condition(
+            Kind.STATE_TRANSFER,
+            str(node),
+            _ERROR,
+            f"The state transfer to node {node} has stalled, because node {transfer.sender_id} is unreachable.",
+            f"Start node {transfer.sender_id}, or restore its network. If the transfer cannot continue, the leader "
+            "starts a new one automatically. See docs/guide/membership.md",
+            detail=f"{format_size(transfer.received_bytes)} of {format_size(transfer.total_bytes)} have arrived",
         )
     if transfer.obstacle:
         return Condition(

@@ -110,6 +110,8 @@ class ReadinessMonitor:
             return "its disk is full"
         if status.applied_index < status.commit_index:
             return "it is behind in applying the log"
+        if status.leader_id == self._consensus.node_id:
+            return "it is the leader, and is waiting for a majority of the voters to store its entries"
         return "it is waiting for log entries or responses from the leader"
 
     def _update_member_lags(self, status: ConsensusStatus, now_s: float) -> None:

@@ -101,3 +101,7 @@ def test_replacement_is_reported_until_the_learner_votes() -> None:
 
 def test_drain_for_a_backup_raises_nothing() -> None:
     assert not check_cluster(3, {"serving": SERVING_STATE_DRAINED, "backup_lease": {"node_id": 2}})
+
+
+def test_leader_that_is_not_ready_needs_a_majority() -> None:
+    assert "until a majority of the voters has stored its entries" in find_problems(make_unready())[LAGGING].remedy

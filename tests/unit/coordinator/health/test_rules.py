@@ -273,6 +273,24 @@ def test_receiver_that_cannot_verify_tokens_is_down_only_if_the_leader_does_not_
     assert (ConditionKind.NODE_DOWN in problems) != is_active
 
 
+def test_state_transfer_from_an_unreachable_sender_has_no_rate() -> None:
+    leader = NodeStatus(
+        node_id=1,
+        leader_id=1,
+        members=[{"node_id": 2, "active": False}, {"node_id": 3, "active": True}],
+        state_transfers=[
+            {"node_id": 3, "sender_id": 2, "total_bytes": 90, "received_bytes": 40, "bytes_per_second": 5}
+        ],
+    )
+    problems = find_problems(
+        nodes=[(Member(node_id=1), leader), (Member(node_id=2), NO_ANSWER), (Member(node_id=3), NoLeader())]
+    )
+    condition = problems[ConditionKind.STATE_TRANSFER]
+    assert "node 2 is unreachable" in condition.summary
+    assert condition.detail == "40 B of 90 B have arrived"
+    assert "do not restart" not in condition.remedy
+
+
 def test_checkpoint_of_a_state_transfer_is_reported_only_if_space_is_low() -> None:
     transfer = SpaceHolder(kind=SpaceHolder.KIND_STATE_TRANSFER, bytes=50)
     backup = SpaceHolder(kind=SpaceHolder.KIND_BACKUP, bytes=50)

@@ -127,3 +127,9 @@ def test_leader_names_a_member_that_responds_but_stores_nothing(node: IdleNode) 
     node.status = replace(node.status, peers=dict.fromkeys((2, 3), PeerProgress(119, active=True)))
     node.run(STEP_S, PROMPT)
     assert not node.monitor.find_lagging_members()
+
+
+def test_leader_that_cannot_commit_waits_for_a_majority(node: IdleNode) -> None:
+    node.status = ConsensusStatus(leader_id=node.node_id)
+    node.run(2 * NOT_READY_AFTER_S, NEVER)
+    assert "waiting for a majority" in node.monitor.problem
