@@ -24,6 +24,7 @@ from quiesce.v1 import conditions_pb2
 from quiesce.v1.conditions_pb2_grpc import ConditionsServicer
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.jobs_pb2 import Job
+from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_coordinator.cluster_state.leadership import Leadership
 from quiesce_coordinator.cluster_state.standbys import StandbyRosterStore
@@ -117,6 +118,8 @@ class HealthMonitor(ConditionsServicer):
         self._repositories = context.repositories
         self._leadership = leadership
         self._checks = checks
+        # The last status of each member, so that a node's repair is still known while the node is down.
+        self._last_statuses: dict[int, NodeStatus] = {}
         self.registry = CoordinatorRegistry(
             client,
             holder=config.own_name,
@@ -255,6 +258,9 @@ class HealthMonitor(ConditionsServicer):
             # No node returned its status. Keep the last known members and role, and mark every member as failed.
             nodes = [(member, cluster_error) for member, _ in self.state.nodes]
             replication = self.state.replication
+        known_statuses = self._last_statuses | node_state.statuses
+        member_ids = {member.node_id for member, _ in nodes}
+        self._last_statuses = {node: status for node, status in known_statuses.items() if node in member_ids}
         return replace(
             self.state,
             # Use the start time, so that a backup that succeeds during a slow read does not appear overdue.
@@ -264,7 +270,7 @@ class HealthMonitor(ConditionsServicer):
             awaits_restore=node_state.awaits_restore,
             clocks=node_state.clocks,
             replication=replication,
-            diverged_nodes=find_diverged_nodes(fields.get("backups", self.state.backups), node_state.statuses.values()),
+            diverged_nodes=find_diverged_nodes(fields.get("backups", self.state.backups), known_statuses.values()),
             coordinators=self.registry.list_coordinators(),
             leadership_error=self._find_leadership_error(),
             read_error=read_error,

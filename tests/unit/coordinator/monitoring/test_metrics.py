@@ -14,6 +14,7 @@ from prometheus_client import Metric
 
 from quiesce.errors import NoLeader
 from quiesce.v1.jobs_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.node_pb2 import Member, NodeStatus
 from quiesce_coordinator.config import parse_coordinator_config
 from quiesce_coordinator.health.conditions import ConditionKind
 from quiesce_coordinator.health.metrics import build_metrics
@@ -172,3 +173,26 @@ async def test_hanging_file_system_does_not_hide_others(tmp_path: Path, monkeypa
     may_end.set()
     shown = show([], spaces={"default": RepositorySpace(free=5, total=9)})
     assert [values(shown, f"repository_{name}_bytes") for name in ("free", "size")] == [{"default": 5}, {"default": 9}]
+
+
+async def test_repaired_node_is_not_diverged_while_it_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    fetch_node_state = AsyncMock()
+    monkeypatch.setattr("quiesce_coordinator.health.monitor.fetch_node_state", fetch_node_state)
+    cluster = InProcessCluster()
+    context = make_context(cluster, AnyRepositories(), int)
+    list_backups = AsyncMock(return_value=[Job(started_ms=NOW, backup={"diverged_nodes": [1]})])
+    config = parse_coordinator_config({"cluster": "node-1:7101"})
+    checks = make_monitor(cluster, context.repositories, int)
+    monitor = HealthMonitor(config, context, Mock(is_leader=True), WorkQueue(context), checks, list_backups)
+
+    async def is_diverged(answer: NodeStatus | NoLeader) -> bool:
+        fetch_node_state.return_value = HealthState(now_ms=NOW, nodes=[(Member(node_id=1), answer)])
+        await monitor.refresh()
+        return 1 in monitor.state.diverged_nodes
+
+    fetch_node_state.return_value = HealthState(now_ms=NOW)
+    running = asyncio.create_task(monitor.run())
+    assert await is_diverged(NoLeader())
+    assert not await is_diverged(NodeStatus(node_id=1, repair={"store_replaced_ms": NOW + 1}))
+    assert not await is_diverged(NoLeader())
+    running.cancel()
