@@ -102,7 +102,7 @@ class NodeLeadership:
         """Transfer leadership to `target_id`, or to any serving node if it is 0. Return the new leader's id.
 
         Raises:
-            InvalidRequest: the node is drained or has diverged.
+            InvalidRequest: the node is drained, has diverged, or is receiving a state transfer.
             The errors of `hand_over`.
         """
         if not target_id:
@@ -110,6 +110,9 @@ class NodeLeadership:
         if (handicap := self._get_handicap(target_id)) >= Handicap.DRAINED:
             reason = "is drained" if handicap is Handicap.DRAINED else "has diverged"
             raise InvalidRequest(detail=f"node {target_id} {reason} and cannot be the leader")
+        if self._consensus.is_leader and self._is_receiving_store(target_id):
+            # The attempt would block writes for an election timeout, and then fail.
+            raise InvalidRequest(detail=f"node {target_id} cannot be the leader until its state transfer has finished")
         return await self._consensus.transfer_leadership(target_id, timeout_s=timeout_s)
 
     async def step_down(self, timeout_s: float, *, leaving: bool = False) -> None:
@@ -126,6 +129,14 @@ class NodeLeadership:
             return
         except QuiesceError as error:
             _log.warning("leadership transfer failed", error=str(error))
+
+    def _is_receiving_store(self, node_id: int) -> bool:
+        """Return whether a node still lacks data of a state transfer, or the disk space for that data."""
+        return any(
+            transfer.received_bytes < transfer.total_bytes or transfer.needed_free_bytes > 0
+            for transfer in self._consensus.list_state_transfers()
+            if transfer.node_id == node_id
+        )
 
     def _get_handicap(self, node_id: int) -> Handicap:
         """Return the strongest known reason why a node should not lead."""

@@ -7,7 +7,7 @@ from typing import Any
 
 from quiesce.errors import NoLeader, NotLeader, QuiesceError
 from quiesce.internal.v1.peer_pb2 import DivergedNodes
-from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, ReplicaLease
+from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, ReplicaLease, StateTransferStatus
 from quiesce_node.raft import ConsensusOptions, ConsensusStatus, PeerProgress
 from quiesce_node.raft.peers import DiskState, Peers
 from quiesce_node.serving.leadership import NodeLeadership
@@ -22,6 +22,7 @@ class ScriptedConsensus:
     def __init__(self, voters: int = 3) -> None:
         self.leader_id = 1
         self.priority = 0
+        self.transfers: list[StateTransferStatus] = []
         self.progress = {node: PeerProgress(10 + node, active=True) for node in range(1, voters + 1)}
         self.peers = Peers(
             node_id=1,
@@ -58,6 +59,9 @@ class ScriptedConsensus:
 
     def build_not_leader_error(self) -> QuiesceError:
         return NotLeader(node_id=1, leader_address=f"h:{self.leader_id}") if self.leader_id else NoLeader()
+
+    def list_state_transfers(self) -> list[StateTransferStatus]:
+        return self.transfers
 
     def set_priority(self, priority: int) -> None:
         self.priority = priority

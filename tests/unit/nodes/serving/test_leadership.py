@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quiesce.errors import ClusterDegraded, InvalidRequest, NotLeader
+from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_node.raft import PeerProgress
 from quiesce_node.raft.peers import DiskState
 from tests.support.nodes.scripted_consensus import ScriptedConsensus
@@ -73,3 +74,11 @@ async def test_operator_can_choose_node_with_full_disk(target_id: int) -> None:
     assert await leadership.hand_over_to(target_id, 1) == 3
     with pytest.raises(NotLeader):
         await leadership.hand_over_to(0, 1)
+
+
+async def test_operator_cannot_choose_receiver_of_a_state_transfer() -> None:
+    leader = make_leader("ok ok ok")
+    leader.transfers = [StateTransferStatus(node_id=2, total_bytes=100, received_bytes=40)]
+    with pytest.raises(InvalidRequest, match="node 2 cannot be the leader until its state transfer has finished"):
+        await leader.leadership.hand_over_to(2, 1)
+    assert await leader.leadership.hand_over_to(3, 1) == 3
