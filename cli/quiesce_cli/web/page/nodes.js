@@ -6,7 +6,8 @@ import { Headline, StatusIcon, TableHead, Time, formatNumber, formatSize } from 
 const MAX_CHANGES = 64;
 
 function getNodeStatus(node) {
-  if (node.error) return "bad";
+  // A node that is receiving the store may be unable to report its status, because it cannot verify tokens yet.
+  if (node.error && node.serving !== "catching up") return "bad";
   return node.serving === "serving" ? "good" : "note";
 }
 
