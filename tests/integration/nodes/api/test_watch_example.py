@@ -36,7 +36,8 @@ from tests.support.virtual_time import JumpingLoop
 
 NAME = "people"
 CLASSES = "ABC"
-KINDS = {*db.SchemaChange.DESCRIPTOR.fields_by_name, "drop_database", "publish_recovered"}
+SCHEMA_CHANGES = db.SchemaChange.DESCRIPTOR.oneofs_by_name["change"].fields
+KINDS = {*(field.name for field in SCHEMA_CHANGES), "drop_database", "publish_recovered"}
 
 
 class StoreClient:
