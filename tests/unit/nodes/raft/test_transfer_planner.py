@@ -16,7 +16,7 @@ RECEIVER = 3
 
 def build_status(*, role: int = NODE_ROLE_LEADER, next_index: int = 1) -> Any:
     """Return the status of node 1. `next_index` is the entry that the receiver needs."""
-    progress = [(2, APPLIED_INDEX, APPLIED_INDEX + 1, False), (RECEIVER, 0, next_index, False)]
+    progress = [(2, APPLIED_INDEX, APPLIED_INDEX + 1), (RECEIVER, 0, next_index)]
     return SimpleNamespace(role=role, first_index=FIRST_INDEX, voters=[1, 2], learners=[RECEIVER], progress=progress)
 
 
