@@ -47,6 +47,17 @@ def build_snapshot_id(time_ms: int, random_bits: int) -> str:
     return f"{timestamp:%Y%m%dT%H%M%SZ}-{random_bits & 0xFFFFFF:06x}"
 
 
+def may_be_newer(snapshot_id: str, other_id: str) -> bool:
+    """Return whether a snapshot may be newer than another one, judging only by their ids.
+
+    Ids sort by time, except within one second, where their random suffixes decide the order.
+    """
+    if is_generated_snapshot_id(other_id):
+        other_timestamp, _ = other_id.split("-")
+        return snapshot_id > other_timestamp
+    return snapshot_id > other_id
+
+
 # Only a snapshot with deltas has a format above 1.
 FORMAT_VERSION = 1
 FORMAT_WITH_DELTAS = 3

@@ -299,7 +299,7 @@ def test_api_deletes_the_snapshot_of_a_short_id_and_returns_its_full_id(site: Si
 
         assert snapshots.delete(full_id[:-1]) == full_id
 
-        assert [summary.id for summary in snapshots.list()] == sorted(site.snapshot_ids)
+        assert [summary.id for summary in snapshots.list()] == list(site.snapshot_ids)
 
 
 def test_damaged_snapshot_can_be_deleted_by_its_short_id(site: Site, capsys: Capture) -> None:

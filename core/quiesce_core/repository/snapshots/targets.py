@@ -41,7 +41,7 @@ from quiesce_core.snapshot.lineage import (
     is_timeline_of,
     select_cluster_snapshots,
 )
-from quiesce_core.snapshot.manifest import LATEST, Manifest, Takeover, build_snapshot_id
+from quiesce_core.snapshot.manifest import LATEST, Manifest, Takeover, build_snapshot_id, may_be_newer
 from quiesce_core.snapshot.short_ids import is_short_snapshot_id, list_matching_ids, select_only_match
 
 _MAX_NAMED_STATEMENTS = 5
@@ -166,7 +166,7 @@ def _find_latest(repository: Repository, source_cluster: str, lineage: Lineage |
     candidates = select_cluster_snapshots(manifests, source_cluster)
     newest_id = max((manifest.snapshot_id for manifest in candidates if manifest.complete), default="")
     newest_damaged_id = max(window.damaged_manifests, default="")
-    if newest_damaged_id > newest_id:
+    if may_be_newer(newest_damaged_id, newest_id):
         raise window.damaged_manifests[newest_damaged_id]
 
     latest = find_latest_snapshot(manifests, source_cluster, repository.location)
@@ -441,7 +441,7 @@ def _explain_hidden_end(window: RecoveryWindow, timeline: Timeline, selector: st
     # Snapshot ids sort by time, so turn the end of the archive into an id for the comparison.
     archive_end_id = build_snapshot_id(last.end_ms, -1) if last.span else ""
     damaged_id = max(window.damaged_manifests, default="")
-    if damaged_id > max(last.snapshot.snapshot_id, archive_end_id):
+    if may_be_newer(damaged_id, last.snapshot.snapshot_id) and damaged_id > archive_end_id:
         return f"the manifest of snapshot {damaged_id} is damaged, and that snapshot may be newer"
 
     is_selected_by_id = selector not in ("", last.snapshot.cluster_name)

@@ -16,12 +16,13 @@ from quiesce.errors import (
     RepositoryUnusable,
     UnknownSnapshot,
 )
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.snapshots_pb2 import VerifyProgress
 from quiesce_core.repository import RecoveryPoint, Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key, summarise_keys
 from quiesce_core.repository.maintenance.summary import DrillError, DrillRecord, put_drill_record, read_verified_times
 from quiesce_core.repository.snapshots.check import Depth, check_repository
-from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.containers import MalformedObject, compute_digest, seal_json, unseal_json_as
 from tests.support.errors import raises_error
@@ -160,6 +161,23 @@ def test_damaged_manifest_does_not_hide_others(address: str) -> None:
     damages: list[DamagedObject] = []
     assert repository.list_snapshots(damages.append) == [first]
     assert [damage.fields["object"] for damage in damages] == [name]
+
+
+def test_damaged_manifest_of_the_same_second_is_not_skipped_silently(address: str) -> None:
+    store = build_sample_store(pages=1)
+    repository = open_repository(address, create=True)
+    take_snapshot(store, repository, "20270103T030103Z-b3f15a")
+    # The random suffix makes the newer id sort before the older one.
+    take_snapshot(store, repository, "20270103T030103Z-1f4bb4")
+    overwrite_object(repository, "snapshots/20270103T030103Z-1f4bb4.manifest", b"damaged")
+
+    with pytest.raises(DamagedObject, match="1f4bb4"):
+        find_snapshot(repository, "latest")
+    with pytest.raises(QuiesceError, match="1f4bb4 is damaged, and that snapshot may be newer"):
+        resolve_target(repository, RecoveryTarget(end=True))
+
+    newest, _ = take_snapshot(store, repository, "20270103T030104Z-000000")
+    assert find_snapshot(repository, "latest") == newest
 
 
 def test_a_manifest_with_the_name_of_another_is_refused(address: str) -> None:
