@@ -2,7 +2,7 @@
 
     with LinkedCluster(tmp_path) as cluster:
         cluster.links.limit(3, megabits_per_s=8)  # in each direction, shared by all connections of node 3
-        cluster.links.cut([1], [3])  # the messages of node 1 no longer reach node 3, but those of node 3 reach node 1
+        cluster.links.cut([1], [3])  # node 1 can no longer send to node 3, but still receives from it
         cluster.links.isolate(3)
         cluster.links.heal()
 

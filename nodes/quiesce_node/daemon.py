@@ -98,7 +98,7 @@ from quiesce_node.membership.replacement import (
     serve_until_replaced,
     take_replacement_cause,
 )
-from quiesce_node.raft import Consensus, ConsensusOptions
+from quiesce_node.raft import Consensus, ConsensusOptions, StateTransferChecks
 from quiesce_node.raft.disk import mark_rollback_and_exit
 from quiesce_node.raft.options import HOLD_BYTES
 from quiesce_node.raft.timing import build_timing_metrics
@@ -340,7 +340,6 @@ def _build_consensus_options(config: NodeConfig, data: DataDirectory, watermark:
         get_spare_bytes=watermark.get_spare_log_bytes,
         get_reserve_bytes=watermark.get_state_transfer_threshold,
         checkpoint_rate=config.checkpoint_rate,
-        verify_file=verify_store_file,
         level=LEVEL,
         on_fatal=partial(mark_rollback_and_exit, data.path, before_exit=restart),
     )
@@ -485,9 +484,9 @@ class RunningNode:
             directory=self._data.raft,
             state=self._state,
             on_removed=self._on_removed,
-            options=replace(
-                options,
-                on_fatal=partial(self._on_fatal, options.on_fatal),
+            options=replace(options, on_fatal=partial(self._on_fatal, options.on_fatal)),
+            transfer_checks=StateTransferChecks(
+                verify_file=verify_store_file,
                 verify_records=partial(verify_checkpoint_records, identity.node_id),
                 on_damage_found=lambda: self._scrubber.record_damage(),  # noqa: PLW0108 - it is created later
                 check_store_sender=lambda sender: self._replica_monitor.check_store_sender(sender),  # noqa: PLW0108 - it is created later

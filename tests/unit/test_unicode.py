@@ -50,7 +50,6 @@ EXEMPT = {
     "core/quiesce_core/snapshot/pages.py": "only for the text of an error about a damaged object",
     "core/quiesce_core/snapshot/containers.py": "only for bytes",
     "client/quiesce/records/types.py": "apply only takes constants from it",
-    "core/quiesce_core/server/majority.py": "the store only takes a constant from it",
     "nodes/quiesce_node/store/__init__.py": "only for the names of its attributes",
     "nodes/quiesce_node/store/rocksdb_files.py": "only for bytes",
     "nodes/quiesce_node/store/engine.py": "only for the errors of RocksDB, which stop one node",

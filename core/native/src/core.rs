@@ -460,8 +460,8 @@ impl RaftCore {
         Ok(())
     }
 
-    /// Reports that appends to a node may have been lost. A leader steps down if that keeps happening
-    /// for so many followers that it cannot commit.
+    /// Reports that appends to a node may have been lost. A leader steps down if appends keep
+    /// failing, and the remaining followers cannot form a quorum with it.
     fn report_unreachable(&mut self, node_id: u64) {
         self.node.report_unreachable(node_id);
         let raft = &mut self.node.raft;

@@ -20,7 +20,7 @@ fn measure_memory(entry: &Entry) -> u64 {
 /// The part of the log that is only on disk when the node starts.
 pub struct OlderEntries {
     pub last_index: u64,
-    /// (index, term) of each entry whose term differs from that of the entry before it.
+    /// (index, term) of each entry that begins a new term.
     pub term_starts: Vec<(u64, u64)>,
 }
 
@@ -30,7 +30,7 @@ pub struct LogView {
     /// Index and term of the last compacted entry, which precedes the first entry of the log.
     base_index: u64,
     base_term: u64,
-    /// (index, term) of each entry whose term differs from that of the entry before it.
+    /// (index, term) of each entry that begins a new term.
     term_starts: Vec<(u64, u64)>,
     /// The entries from `first_cached` to the end of the log, and their size in memory.
     cache: VecDeque<Entry>,

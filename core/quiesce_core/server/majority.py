@@ -2,9 +2,6 @@
 
 A linearizable read proves that a replica has applied the log, but not that its store is intact. A replica may have
 diverged without having detected it yet. See docs/decisions/0191.
-
-`count_witnesses` is the rule by which a store and its copies count as one replica. Self-repair and the verification of
-a backup use it too. See docs/decisions/0204.
 """
 
 from __future__ import annotations
@@ -13,7 +10,7 @@ import asyncio
 import contextlib
 import math
 import time
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
@@ -31,11 +28,11 @@ from quiesce.internal.v1.change_log_pb2 import (
     GetReplicationResponse,
     SystemState,
 )
-from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency, RpcCall
 from quiesce.v1.changes_pb2 import Change, WatchRequest, WatchResponse
 from quiesce_core.base import event_log
+from quiesce_core.snapshot.witnesses import can_overrule, count_witnesses, list_tied_stores
 
 # At first, only enough voters for a majority are queried. After this long without a response, another one is added.
 _HEDGE_DELAY_S = 0.25
@@ -44,42 +41,10 @@ _MEMBERS_TTL_S = 5.0
 MAX_COMPARISONS = 12
 # If a majority consists of a store and its copy, the other voters get this long to contradict it.
 _OBJECTION_TIMEOUT_S = 4 * _HEDGE_DELAY_S
-# The origin of a store whose provenance was lost. Such a store may be a copy of any other.
-UNKNOWN_ORIGIN = "unknown"
 # The responses that include the provenance of the responding node's store.
 ResponseT = TypeVar(
     "ResponseT", bound=ConfirmChangesResponse | GetChangeLogResponse | GetReplicationResponse | SystemState
 )
-
-
-def count_witnesses(stores: Iterable[Provenance], *, against: str) -> int:
-    """Return how many independent witnesses these stores are against the store with the id `against`.
-
-    Stores with a common origin count as one, because a single fault could have made all of them wrong. They count
-    separately once the opposing store has agreed with either of them, which proves that the copied state was equal to
-    its own. `against` is empty if the opposing store is not known.
-    """
-    # The origins of each group of stores that counts as one witness.
-    groups: list[set[str]] = []
-    for store in stores:
-        origins = {source for source, origin in store.origins.items() if against not in origin.agreed_stores.values()}
-        if UNKNOWN_ORIGIN in origins:
-            return 1
-        related_groups = [group for group in groups if group & origins]
-        groups = [group for group in groups if not group & origins]
-        groups.append(origins.union(*related_groups))
-    return len(groups)
-
-
-def can_overrule(supporters: Collection[Provenance], opponents: Iterable[Provenance], voter_count: int) -> bool:
-    """Return whether the supporters are a majority of independent witnesses against each of the opponents."""
-    return all(2 * count_witnesses(supporters, against=opponent.store_id) > voter_count for opponent in opponents)
-
-
-def list_tied_stores(stores: Iterable[Provenance]) -> list[Provenance]:
-    """Return the stores that are known to contradict these stores, and that no operator has decided against."""
-    ties = [tie for store in stores for tie in store.ties.values() if not tie.decision_index]
-    return [Provenance(store_id=tie.store_id) for tie in ties]
 
 
 def compute_changes_digest(changes: Iterable[Change]) -> bytes:

@@ -54,7 +54,7 @@ class ClusterMembers:
         state: ReplicatedState,
         proposals: Proposer,
         leadership: NodeLeadership,
-        explain_copy_refusal: Callable[[], str] = str,
+        explain_copy_refusal: Callable[[], str],
     ) -> None:
         """`explain_copy_refusal` returns why this node's store must not be copied, or an empty string."""
         self._explain_copy_refusal = explain_copy_refusal

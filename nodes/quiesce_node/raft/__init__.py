@@ -17,7 +17,7 @@ from quiesce_node.raft.consensus import Consensus
 from quiesce_node.raft.disk import Disk
 from quiesce_node.raft.log import INDEX_STEP, INITIAL_INDEX, INITIAL_TERM, initialise_log
 from quiesce_node.raft.node import ConsensusStatus, PeerProgress
-from quiesce_node.raft.options import ConsensusOptions
+from quiesce_node.raft.options import ConsensusOptions, StateTransferChecks
 
 __all__ = [
     "INDEX_STEP",
@@ -31,5 +31,6 @@ __all__ = [
     "Disk",
     "PeerProgress",
     "StateMachine",
+    "StateTransferChecks",
     "initialise_log",
 ]

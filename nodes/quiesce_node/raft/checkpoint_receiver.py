@@ -25,7 +25,7 @@ from quiesce.text import format_duration, format_size
 from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_core._native import describe_snapshot
 from quiesce_node.raft.checkpoint_staging import CheckpointStagingArea, CheckpointWriter
-from quiesce_node.raft.options import DEFAULT_CHECKPOINT_RATE, ConsensusOptions
+from quiesce_node.raft.options import DEFAULT_CHECKPOINT_RATE, ConsensusOptions, StateTransferChecks
 
 _log = structlog.get_logger(__name__)
 _BUSY = "it is busy with another state transfer"
@@ -92,6 +92,7 @@ class CheckpointReceiver:
         check_history: Callable[[TermHistory], Awaitable[bool]],
         install: InstallCheckpoint,
         send_report: Callable[[], None],
+        checks: StateTransferChecks,
         options: ConsensusOptions,
     ) -> None:
         """Set up the receiving side of state transfers. Nothing runs until `start`."""
@@ -101,8 +102,9 @@ class CheckpointReceiver:
         self._check_history = check_history
         self._install = install
         self._send_report = send_report
+        self._checks = checks
         self._options = options
-        self._staging = CheckpointStagingArea(directory, options.disk, self._check_free_space, options.verify_file)
+        self._staging = CheckpointStagingArea(directory, options.disk, self._check_free_space, checks.verify_file)
         # A single thread ensures that the last writes of a cancelled attempt finish before the next one starts.
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="quiesce-checkpoint")
         self._transfer: _IncomingTransfer | None = None
@@ -160,7 +162,7 @@ class CheckpointReceiver:
         if offer.is_withdrawn or not self._is_useful(offer) or not (transfer or self._may_begin(offer)):
             return ReceivedState(is_declined=True)
 
-        self._options.check_store_sender(sender)
+        self._checks.check_store_sender(sender)
         self._cancel_receiving()
         if transfer is None:
             if self._transfer is not None:
@@ -290,7 +292,7 @@ class CheckpointReceiver:
             directory = self._directory / header.checkpoint_id
             if await self._has_intact_records(directory):
                 # Refuse the checkpoint if its sender is no longer trusted: it may have found damage in the meantime.
-                self._options.check_store_sender(transfer.offer.sender_id)
+                self._checks.check_store_sender(transfer.offer.sender_id)
                 transfer.is_installed = await self._install(directory, header.message, transfer.offer.index)
             if transfer.is_installed:
                 self._update_report()
@@ -304,7 +306,7 @@ class CheckpointReceiver:
     async def _has_intact_records(self, directory: Path) -> bool:
         """Check what block checksums cannot show: whether a record was already wrong when its block was written."""
         try:
-            await self._options.verify_records(directory)
+            await self._checks.verify_records(directory)
         except DamagedStore as error:
             _log.error("a received checkpoint is damaged, and was not installed", detail=error.fields["detail"])
             return False

@@ -26,7 +26,7 @@ from quiesce.internal.v1.peer_pb2 import PeerHello, ReceivedState, StateChunk, S
 from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_core.base.throttle import Throttle
 from quiesce_node.raft.applier import CheckpointMetadata, StateMachine
-from quiesce_node.raft.options import ConsensusOptions
+from quiesce_node.raft.options import ConsensusOptions, StateTransferChecks
 from quiesce_node.raft.transfer_planner import TransferOrder
 from quiesce_node.raft.transport import call_peer, open_peer_call
 
@@ -96,6 +96,7 @@ class CheckpointSender:
         get_address: Callable[[int], str],
         build_message: Callable[[int, CheckpointMetadata], Awaitable[bytes]],
         on_ended: Callable[[int], None],
+        checks: StateTransferChecks,
         options: ConsensusOptions,
     ) -> None:
         """Set up the sending side of state transfers. Nothing runs until `start_transfer`."""
@@ -105,6 +106,7 @@ class CheckpointSender:
         self._get_address = get_address
         self._build_message = build_message
         self._on_ended = on_ended
+        self._checks = checks
         self._options = options
         # Shared by all transfers.
         self._throttle = Throttle(options.checkpoint_rate, options.monotonic)
@@ -218,7 +220,7 @@ class CheckpointSender:
             QuiesceError, OSError, _CheckpointRejected: another attempt with this checkpoint would be pointless.
         """
         order = transfer.order
-        self._options.check_may_send_store()
+        self._checks.check_may_send_store()
         async with self._create_checkpoint(transfer) as metadata:
             offer = StateOffer(
                 checkpoint_id=transfer.directory.name,
@@ -250,7 +252,7 @@ class CheckpointSender:
                     else:
                         raise
                 await asyncio.sleep(PAUSE_AFTER_FAILURE_S)
-                self._options.check_may_send_store()
+                self._checks.check_may_send_store()
 
     def _can_resume(self, transfer: _OutgoingTransfer, error: QuiesceError) -> bool:
         """Return whether to keep the checkpoint for another attempt. It pins obsolete tables on this node's disk."""
@@ -347,10 +349,10 @@ class CheckpointSender:
             metadata = await transfer.run_in_thread(self._write_checkpoint, transfer.directory)
             # Check first, so that a damaged store is not sent again and again.
             if self._suspect_name and (suspect := transfer.directory / self._suspect_name).exists():
-                await transfer.run_in_thread(self._options.verify_file, suspect, suspect.name)
+                await transfer.run_in_thread(self._checks.verify_file, suspect, suspect.name)
             self._suspect_name = ""
             if self._suspects_records:
-                await self._options.verify_records(transfer.directory)
+                await self._checks.verify_records(transfer.directory)
             self._suspects_records = False
             yield metadata
         finally:
@@ -368,7 +370,7 @@ class CheckpointSender:
         """Verify a file before its first chunk is sent. Runs on the transfer's thread."""
         if path not in transfer.verified_files:
             try:
-                self._options.verify_file(path, path.name)
+                self._checks.verify_file(path, path.name)
             except DamagedStore:
                 self._suspect_name = path.name
                 raise
@@ -385,7 +387,7 @@ class CheckpointSender:
                 _log.warning("a checkpoint was unusable, but the store does not have the same damage")
         except DamagedStore as error:
             _log.error("a state transfer found damage in this node's store", error=error.message())
-            self._options.on_damage_found()
+            self._checks.on_damage_found()
         except (QuiesceError, OSError) as error:
             _log.warning("could not check the store after a failed state transfer", error=str(error))
 

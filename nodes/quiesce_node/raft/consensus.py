@@ -61,7 +61,7 @@ from quiesce_node.raft.node import (
     RaftThread,
     WaitingReader,
 )
-from quiesce_node.raft.options import ConsensusOptions
+from quiesce_node.raft.options import ConsensusOptions, StateTransferChecks
 from quiesce_node.raft.peers import Peers, PeerService
 from quiesce_node.raft.startup import recover_raft_state
 from quiesce_node.raft.timing import BarrierTimer, OperationTimer
@@ -111,7 +111,8 @@ class Consensus:
         directory: Path,
         state: StateMachine,
         on_removed: Callable[[], None],
-        options: ConsensusOptions | None = None,
+        transfer_checks: StateTransferChecks,
+        options: ConsensusOptions,
         cluster_name: str = "",
     ) -> None:
         """Connect the Raft thread, the peer links and the state transfer components. Nothing runs until `start`.
@@ -121,7 +122,7 @@ class Consensus:
         self.node_id = node_id
         self._directory = directory
         self._state = state
-        self._options = options or ConsensusOptions()
+        self._options = options
         self._priority = self._options.priority
         self._thread = RaftThread(self._options)
         # Puts an event into the inbox of the Raft thread. Any thread may call it.
@@ -183,6 +184,7 @@ class Consensus:
                 partial(self._node.build_checkpoint_message, peer, metadata)
             ),
             on_ended=lambda peer: self._post(lambda: self._node.transfers.record_transfer_ended(peer)),
+            checks=transfer_checks,
             options=self._options,
         )
         self.state_receiver: CheckpointReceiver = CheckpointReceiver(
@@ -192,6 +194,7 @@ class Consensus:
             send_report=self.peers.probe_all,
             check_history=self._check_history,
             install=self._install_checkpoint,
+            checks=transfer_checks,
             options=self._options,
         )
         self._service = PeerService(

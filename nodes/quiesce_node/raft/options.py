@@ -26,8 +26,24 @@ def generate_salt() -> int:
     return secrets.randbits(32)
 
 
-async def _trust_checkpoint(_directory: Path) -> None:
-    """Verify nothing."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StateTransferChecks:
+    """The checks that keep a state transfer from spreading damage. See section 4 of decision 0204.
+
+    Raft does not know the format of the store, so its caller provides them. None of them has a default, because a
+    forgotten check would silently accept every checkpoint.
+    """
+
+    # Verifies each file of a state transfer, at both ends.
+    verify_file: VerifyFile
+    # Raises DamagedStore if the records of the checkpoint in a directory do not match their rolling checksums.
+    verify_records: Callable[[Path], Awaitable[None]]
+    # Raises an error if this node must not accept a checkpoint from the node with this id.
+    check_store_sender: Callable[[int], None]
+    # Raises an error if this node must not send a checkpoint, because its store may be wrong.
+    check_may_send_store: Callable[[], None]
+    # Called on the event loop if a state transfer has found damage in this node's store.
+    on_damage_found: Callable[[], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,12 +106,6 @@ class ConsensusOptions:
     checkpoint_chunk_bytes: int = MEBIBYTE // 4
     # The timeout for sending one chunk. A receiver waits at least this long for a silent sender.
     checkpoint_stall_s: float = 30.0
-    # Verifies each file of a state transfer, at both ends.
-    verify_file: VerifyFile = lambda _path, _name: None
-    # Raises DamagedStore if the records of the checkpoint in a directory do not match their rolling checksums.
-    verify_records: Callable[[Path], Awaitable[None]] = _trust_checkpoint
-    # Called on the event loop if a state transfer has found damage in this node's store.
-    on_damage_found: Callable[[], None] = lambda: None
 
     # A removed node waits at most this long until a majority of the others knows of its removal.
     removal_timeout_s: float = 30.0
@@ -104,10 +114,6 @@ class ConsensusOptions:
     vote_delay_s: float = 30.0
     # False during a repair: the node stores entries and votes, but applies nothing and never campaigns.
     has_store: bool = True
-    # Raises an error if this node must not accept a checkpoint from the node with this id.
-    check_store_sender: Callable[[int], None] = lambda _: None
-    # Raises an error if this node must not send a checkpoint, because its store may be wrong.
-    check_may_send_store: Callable[[], None] = lambda: None
 
     # The highest command level that this node supports. It reports this to the other nodes.
     level: int = 0

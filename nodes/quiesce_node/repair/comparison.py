@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from quiesce.internal.v1.peer_pb2 import ReplicaReport
 from quiesce.internal.v1.provenance_pb2 import Provenance
-from quiesce_core.server.majority import count_witnesses
+from quiesce_core.snapshot.witnesses import can_overrule
 
 _HEALTHY = (ReplicaReport.HEALTH_SOUND, ReplicaReport.HEALTH_VERIFIED)
 
@@ -54,10 +54,14 @@ class ReplicaReports:
         """Return whether an operator has decided a tie against a node's present store."""
         return any(self._get_decision_index(named_id, node_id) for named_id in self._list_named_voters())
 
+    def is_known_wrong(self, node_id: int) -> bool:
+        """Return whether a node is outvoted, or will be as soon as an operator's decision takes effect."""
+        return self.is_overruled(node_id) or self.is_outvoted(node_id)
+
     def is_in_doubt(self, node_id: int) -> bool:
         """Return whether a node reports a fault of its own, has lost against other replicas, or is in a tie."""
         is_faulty = self.reports[node_id].health not in _HEALTHY
-        return is_faulty or self._has_lost(node_id) or bool(self.list_tied_voters(node_id))
+        return is_faulty or self.is_known_wrong(node_id) or bool(self.list_tied_voters(node_id))
 
     def list_tied_voters(self, node_id: int) -> list[int]:
         """Return the voters that are tied with a node. A learner that differs does not put a voter in a tie."""
@@ -67,7 +71,7 @@ class ReplicaReports:
         """Return whether two replicas differ, and neither a majority nor an operator has settled which is correct."""
         if not self.find_difference(node_id, other_id):
             return False
-        if self._has_lost(node_id) or self._has_lost(other_id):
+        if self.is_known_wrong(node_id) or self.is_known_wrong(other_id):
             return False
         return not (self.has_majority_against(node_id, other_id) or self.has_majority_against(other_id, node_id))
 
@@ -150,10 +154,8 @@ class ReplicaReports:
     def _can_overrule(self, voters: Collection[int], node_id: int) -> bool:
         """Return whether voters that agree with each other are a majority of independent witnesses against a node."""
         witnesses = [self._get_provenance(voter) for voter in voters if not self.is_overruled(voter)]
-        return 2 * count_witnesses(witnesses, against=self.find_store_id(node_id)) > len(self.voters)
-
-    def _has_lost(self, node_id: int) -> bool:
-        return self.is_overruled(node_id) or self.is_outvoted(node_id)
+        opponent = Provenance(store_id=self.find_store_id(node_id))
+        return can_overrule(witnesses, [opponent], len(self.voters))
 
     def _list_named_voters(self) -> list[int]:
         """Return the voters that an operator has named as correct, unless a later decision went against them."""

@@ -87,7 +87,7 @@ class ReplicaMonitor:
         """Return why this node's store must not be copied to another node, or an empty string."""
         node_id = self.state.node_id
         replicas = self._collect_reports()
-        if replicas.is_overruled(node_id) or replicas.is_outvoted(node_id):
+        if replicas.is_known_wrong(node_id):
             return f"the data on node {node_id} is known to be wrong. `quiesce status` shows its repair"
         return self._describe_tie(replicas)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Container, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -23,12 +24,14 @@ from quiesce_core.daemon.process import report_ready_to_systemd
 from quiesce_core.server.server import RpcServer
 from quiesce_node.data_directory import DataDirectory, NodeIdentity, write_identity
 from quiesce_node.disk.watermark import Watermark
-from quiesce_node.raft import CommittedEntry, Consensus, ConsensusOptions
+from quiesce_node.raft import CommittedEntry, Consensus, ConsensusOptions, StateTransferChecks
 from quiesce_node.raft.transport import PeerServer
 from quiesce_node.repair.comparison import ReplicaReports
 from quiesce_node.repair.history import RepairHistory, StoreDamage
+from quiesce_node.scrub.scheduler import verify_checkpoint_records
 from quiesce_node.serving.calls import start_rejecting_server
 from quiesce_node.store.store import StoreFileSystem, replace_damaged_store
+from quiesce_node.store.verification import verify_store_file
 
 _POLL_INTERVAL_S = 0.1
 _STOP_GRACE_S = 0.5
@@ -111,11 +114,14 @@ class RepairingNode:
             directory=data.raft,
             state=MissingStore(data, StoreFileSystem(compactions_paused=True), self._finish_repair),
             on_removed=self._removed.set,
-            options=replace(
-                options,
-                has_store=False,
-                get_spare_bytes=self._get_spare_log_bytes,
+            options=replace(options, has_store=False, get_spare_bytes=self._get_spare_log_bytes),
+            transfer_checks=StateTransferChecks(
+                verify_file=verify_store_file,
+                verify_records=partial(verify_checkpoint_records, identity.node_id),
                 check_store_sender=self._check_store_sender,
+                check_may_send_store=self._refuse_to_send_store,
+                # The store is already known to be damaged.
+                on_damage_found=lambda: None,
             ),
         )
 
@@ -190,7 +196,7 @@ class RepairingNode:
         if not self._sources:
             return replicas.explain_missing_sources()
         transfer = self._consensus.state_receiver.report or StateTransferStatus()
-        # Only a leader starts a transfer, but its sender finishes it whoever leads.
+        # Only a leader starts a transfer, but the sender finishes it even after losing leadership.
         if self._sources.isdisjoint([self._consensus.get_status().leader_id, transfer.sender_id]):
             return "there is no leader with a verified store"
         needed_bytes = transfer.needed_free_bytes
@@ -207,6 +213,9 @@ class RepairingNode:
     def _check_store_sender(self, sender: int) -> None:
         if sender not in self._consensus.peers.replica_report.repair_sources or self._is_installed:
             raise self._build_refusal()
+
+    def _refuse_to_send_store(self) -> NoReturn:
+        raise self._build_refusal()
 
     def _finish_repair(self, store_index: int) -> None:
         """Record the repair, and allow the store to be opened. Runs on the applier thread."""

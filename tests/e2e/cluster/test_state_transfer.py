@@ -277,6 +277,34 @@ def test_repair_receives_one_store_despite_elections(tmp_path: Path) -> None:
         check_updates(client, 3, updates)
 
 
+@pytest.mark.timeout(600)
+@pytest.mark.long
+@pytest.mark.promise("P24", fault="the disk of a node under repair damages a table that has just arrived")
+def test_repair_does_not_install_a_table_that_was_damaged_after_it_arrived(tmp_path: Path) -> None:
+    options = {"checkpoint-rate": f"{RATE}B", "log-format": "json"}
+    with Cluster(tmp_path, node_options=options | STABLE_LEADER) as cluster, cluster.client(timeout_s=60) as client:
+        # The restart flushes the first table. The second table keeps the transfer running while the first is damaged.
+        make_leader(client, 1)
+        create_items(client, 2)
+        cluster.nodes[1].stop()
+        cluster.nodes[1].start()
+        make_leader(client, 1)
+        fill(client, 6)
+        cluster.nodes[3].stop()
+        next(cluster.data(3).glob("store/*/MANIFEST-*")).unlink()
+        cluster.nodes[3].start()
+
+        def list_received_tables() -> list[Path]:
+            return [path for path in cluster.data(3).glob("raft/incoming/*/*.sst") if path.stat().st_size > MEBIBYTE]
+
+        [table] = until(list_received_tables, 200, "the first table has arrived")
+        flip_bit(table, table.stat().st_size * 4)
+
+        until(lambda: (status := cluster.status(3, client)) and status.repair.repairs, 200, "node 3 is repaired")
+        assert logged(cluster, "a received checkpoint is damaged, and was not installed")
+        assert not client.admin.status(1).proto.scrub.damage, "the sender is not blamed for the receiver's disk"
+
+
 def settle_tables(cluster: Cluster, client: Client) -> Path:
     """Make node 1 the leader, and return a large table that RocksDB will not rewrite after the next few flushes."""
     tables: list[Path] = []

@@ -65,7 +65,7 @@ MUTANTS = (
         "copy-is-a-witness",
         breaks="a wrong store and its copy overwrite the only correct replica",
         kill="pytest tests/unit/nodes/test_witnesses.py -k descendants",
-        where="quiesce_core.server.majority:count_witnesses",
+        where="quiesce_core.snapshot.witnesses:count_witnesses",
         changes={"not group & origins": "True"},
     ),
     Mutant(
@@ -400,7 +400,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "a-tie-is-published",
         breaks="a snapshot is published although no majority of the replicas confirms it",
         kill="pytest tests/unit/coordinator/backup/test_verification.py -k refused_without_majority",
-        where="quiesce_core.server.majority:can_overrule",
+        where="quiesce_core.snapshot.witnesses:can_overrule",
         changes={"> voter_count": ">= voter_count"},
     ),
     Mutant(

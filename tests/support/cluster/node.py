@@ -138,7 +138,9 @@ class NodeServices(Services):
         return NodeService(
             identity=NodeIdentity.from_lineage(node_id, lineage, addresses),
             address=addresses[node_id],
-            members=ClusterMembers(lineage=lineage, backup_priority=0, nobackup=False, **shared),
+            members=ClusterMembers(
+                lineage=lineage, backup_priority=0, nobackup=False, explain_copy_refusal=lambda: "", **shared
+            ),
             max_lag_entries=10_000,
             data=data,
             serving_control=self._control,

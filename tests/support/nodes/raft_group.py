@@ -26,11 +26,27 @@ from quiesce.internal.v1.peer_pb2 import (
     TermHistory,
 )
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
-from quiesce_node.raft import CheckpointMetadata, CommittedEntry, Consensus, ConsensusOptions, initialise_log
+from quiesce_node.raft import (
+    CheckpointMetadata,
+    CommittedEntry,
+    Consensus,
+    ConsensusOptions,
+    StateTransferChecks,
+    initialise_log,
+)
 from quiesce_node.raft.transport import PeerServer, open_peer_call
 from quiesce_node.state.membership import adopt_initial_members, apply_change, change_addresses
+from quiesce_node.store.verification import verify_store_file
 
 CLUSTER_ID = "c1"
+# The state machines of these tests have neither rolling checksums nor ties, so only their files can be verified.
+FILE_CHECKS = StateTransferChecks(
+    verify_file=verify_store_file,
+    verify_records=lambda _: asyncio.sleep(0),
+    check_store_sender=lambda _: None,
+    check_may_send_store=lambda: None,
+    on_damage_found=lambda: None,
+)
 
 
 class DictStateMachine:
@@ -150,6 +166,7 @@ class RaftMember:
         root: Path,
         options: ConsensusOptions,
         state: Callable[[Path], DictStateMachine] = DictStateMachine,
+        checks: StateTransferChecks = FILE_CHECKS,
     ) -> None:
         self.id = node_id
         self.directory = root / str(node_id)
@@ -162,6 +179,7 @@ class RaftMember:
             directory=self.directory / "raft",
             state=self.state,
             on_removed=self.gone.set,
+            transfer_checks=checks,
             options=options,
         )
         self.server = PeerServer(node_id, to_internal_address(members[node_id]))
@@ -195,10 +213,12 @@ class RaftGroup:
         size: int = 3,
         state: Callable[[Path], DictStateMachine] = DictStateMachine,
         late: Collection[int] = (),
+        checks: StateTransferChecks = FILE_CHECKS,
         **options: object,
     ) -> None:
         self.root = root
         self.state = state
+        self.checks = checks
         # Members that are not started with the others.
         self.late = late
         self.failures: list[BaseException] = []
@@ -245,7 +265,7 @@ class RaftGroup:
         assert self.failures == []
 
     async def start(self, node_id: int, members: dict[int, str] | None = None) -> RaftMember:
-        node = RaftMember(node_id, members or self.members, self.root, self.options, self.state)
+        node = RaftMember(node_id, members or self.members, self.root, self.options, self.state, self.checks)
         await node.start()
         self.nodes[node_id] = node
         return node

@@ -12,7 +12,7 @@ import pytest
 
 from quiesce.internal.v1.peer_pb2 import ReplicaReport
 from quiesce.internal.v1.provenance_pb2 import Provenance
-from quiesce_core.server.majority import count_witnesses
+from quiesce_core.snapshot.witnesses import count_witnesses
 from quiesce_node.repair.comparison import ReplicaReports
 from quiesce_node.repair.ties import record_comparisons, record_decision
 from quiesce_node.store.provenance import PROVENANCE_FILE

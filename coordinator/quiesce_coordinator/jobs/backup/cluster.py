@@ -42,7 +42,7 @@ from quiesce.v1.node_pb2 import (
 from quiesce_coordinator.jobs.backup.replicas import ClusterSurvey, ReplicaContentId, ReplicaStatus
 from quiesce_core.base.leases import find_drain_lease
 from quiesce_core.server.daemon_client import DaemonAdmin
-from quiesce_core.server.majority import count_witnesses
+from quiesce_core.snapshot.witnesses import count_witnesses
 
 log = structlog.get_logger()
 

@@ -15,7 +15,7 @@ from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.text import format_node_ids
 from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, DRAIN_AUTO, DRAIN_NEVER, Drain
 from quiesce.v1.node_pb2 import ReplicaLease
-from quiesce_core.server.majority import can_overrule, list_tied_stores
+from quiesce_core.snapshot.witnesses import can_overrule, list_tied_stores
 
 # Lag is compared in steps of this many log entries. Smaller differences are noise, and must not cause the same replica
 # to be chosen every time.

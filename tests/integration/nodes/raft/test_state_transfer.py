@@ -5,6 +5,7 @@ import contextlib
 import os
 import threading
 from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +16,7 @@ from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.errors import DamagedStore, is_error
 from quiesce_node.raft.applier import CheckpointMetadata
-from quiesce_node.store.verification import verify_store_file
-from tests.support.nodes.raft_group import DictStateMachine, RaftGroup, command
+from tests.support.nodes.raft_group import FILE_CHECKS, DictStateMachine, RaftGroup, command
 
 pytestmark = pytest.mark.extended
 
@@ -36,7 +36,6 @@ OPTIONS = {
     "is_space_low": lambda: True,
     "checkpoint_chunk_bytes": 10 * KIB,
     "checkpoint_rate": 1 << 20,
-    "verify_file": verify_store_file,
 }
 
 
@@ -222,7 +221,11 @@ async def test_released_checkpoint_is_removed_and_the_transfer_restarts(tmp_path
 
 async def test_damaged_store_is_not_sent_again_and_again(tmp_path, logged):
     findings = []
-    options = {**OPTIONS, "checkpoint_rate": 0, "on_damage_found": lambda: findings.append(True)}
+    options = {
+        **OPTIONS,
+        "checkpoint_rate": 0,
+        "checks": replace(FILE_CHECKS, on_damage_found=lambda: findings.append(True)),
+    }
     async with RaftGroup(tmp_path, state=TableStateMachine, late=[LATE], **options) as group:
         leader = group.nodes[await fill_and_compact_leader(group)]
         # This table is sent after all others.
@@ -336,7 +339,7 @@ async def test_damaged_checkpoint_is_rejected_and_a_new_one_is_made(tmp_path, lo
             super().install_checkpoint(directory)
 
     findings = []
-    options = {**OPTIONS, "on_damage_found": lambda: findings.append(True)}
+    options = {**OPTIONS, "checks": replace(FILE_CHECKS, on_damage_found=lambda: findings.append(True))}
     async with RaftGroup(tmp_path, state=RejectingStateMachine, late=[LATE], **options) as group:
         leader = await fill_and_compact_leader(group)
         node = await group.start(LATE)

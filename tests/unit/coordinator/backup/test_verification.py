@@ -23,8 +23,8 @@ from quiesce_coordinator.jobs.backup.history import find_diverged_nodes, find_re
 from quiesce_coordinator.jobs.backup.replicas import ReplicaComparison, ReplicaContentId, compare_replicas
 from quiesce_coordinator.jobs.results import build_job_error
 from quiesce_core.repository import open_repository
-from quiesce_core.server.majority import UNKNOWN_ORIGIN
 from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies
+from quiesce_core.snapshot.witnesses import UNKNOWN_ORIGIN
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.faults import hang
 from tests.support.coordinator.parts import NOTHING, LeadingJobs, new_repository

@@ -47,6 +47,7 @@ class FakeLeader(ScriptedConsensus):
             state=stand_in,
             proposals=stand_in,
             leadership=self.leadership,
+            explain_copy_refusal=lambda: "",
         )
 
     async def propose(self, command: Command, *, timeout_s: float) -> Outcome:

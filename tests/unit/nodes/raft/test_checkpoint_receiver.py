@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import random
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,9 +19,10 @@ from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver, ReceiverPo
 from quiesce_node.raft.checkpoint_sender import list_files, read_missing_chunks, sum_file_sizes
 from quiesce_node.raft.checkpoint_staging import CheckpointStagingArea
 from quiesce_node.raft.disk import Disk
-from quiesce_node.raft.options import ConsensusOptions
+from quiesce_node.raft.options import ConsensusOptions, StateTransferChecks
 from quiesce_node.store.verification import verify_store_file
 from tests.support.errors import raises_error
+from tests.support.nodes.raft_group import FILE_CHECKS
 
 # The index of every checkpoint.
 INDEX = 9
@@ -66,7 +68,7 @@ class FakeSender:
 
 
 class ReceiverHarness:
-    def __init__(self, root: Path, **options: object) -> None:
+    def __init__(self, root: Path, checks: StateTransferChecks = FILE_CHECKS, **options: object) -> None:
         """Create a checkpoint of five 2,500-byte files.
 
         Each file takes three chunks of up to 1,000 bytes, so 4 chunks carry 3,500 bytes and 7 chunks carry 6,000.
@@ -80,6 +82,7 @@ class ReceiverHarness:
         (root / "source").mkdir()
         for number in range(5):
             (root / "source" / f"{number}.dat").write_bytes(bytes([number]) * 2500)
+        self.checks = checks
         self.options = ConsensusOptions(**options)
         self.receiver: CheckpointReceiver
 
@@ -91,6 +94,7 @@ class ReceiverHarness:
             check_history=lambda _: asyncio.sleep(0, result=True),
             install=self.install,
             send_report=lambda: None,
+            checks=self.checks,
             options=self.options,
         )
         await self.receiver.start()
@@ -132,8 +136,8 @@ class ReceiverHarness:
         await async_until(lambda: self.count_received_bytes() >= size)
 
 
-async def start_receiver(root: Path, **options: object) -> ReceiverHarness:
-    harness = ReceiverHarness(root, **options)
+async def start_receiver(root: Path, checks: StateTransferChecks = FILE_CHECKS, **options: object) -> ReceiverHarness:
+    harness = ReceiverHarness(root, checks, **options)
     await harness.start()
     return harness
 
@@ -258,7 +262,7 @@ async def test_checkpoint_with_wrong_records_is_not_installed(tmp_path):
     async def find_damage(directory: Path) -> None:
         raise DamagedStore(path=directory, detail="its records do not match their checksums")
 
-    world = await start_receiver(tmp_path, verify_records=find_damage)
+    world = await start_receiver(tmp_path, replace(FILE_CHECKS, verify_records=find_damage))
     sender = world.sender()
     sender.send(await world.send_offer(sender))
     assert (await world.receive(sender)).is_rejected
