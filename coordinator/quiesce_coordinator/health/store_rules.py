@@ -64,9 +64,18 @@ def build_lost_writes_condition(node: int, lost_entries: str) -> Condition:
 def explain_vote_delay(state: HealthState) -> Condition | None:
     """Return the condition of a cluster without a leader, if a node with a cut log is withholding its vote."""
     repairing_nodes = {member.node_id for member, answer in state.nodes if is_error(answer, reasons.node_repairing)}
+    voters = {member.node_id for member, _ in state.nodes if not member.learner}
+    running_voters = voters & {*state.statuses, *repairing_nodes}
     for node, status in state.statuses.items():
         cause = f"Node {node} may have lost the end of its log"
-        if longest_log_node := status.vote_delay.longest_log_node_id:
+        longest_log_node = status.vote_delay.longest_log_node_id
+        # Stopping that node is a way out only if the remaining voters can elect a leader.
+        has_quorum_without_it = 2 * len(running_voters - {longest_log_node}) > len(voters)
+        if status.vote_delay.awaited_node_ids:
+            awaited_nodes = " and ".join(f"node {voter}" for voter in status.vote_delay.awaited_node_ids)
+            detail = f"{cause}, so it delays its vote until it hears from {awaited_nodes}"
+            remedy = f"Start {awaited_nodes} now. Otherwise, the latest writes may be lost when the delay expires."
+        elif longest_log_node and has_quorum_without_it:
             detail = f"{cause}, so it votes only for a log as up to date as the log of node {longest_log_node}"
             if longest_log_node in repairing_nodes:
                 detail += ", which cannot lead during its repair"
@@ -75,10 +84,6 @@ def explain_vote_delay(state: HealthState) -> Condition | None:
                 f"no leader after a minute, you can accept the loss of the writes that only node {longest_log_node} "
                 "has: stop it, copy its data directory, and start it again once the others have elected a leader."
             )
-        elif status.vote_delay.awaited_node_ids:
-            awaited_nodes = " and ".join(f"node {voter}" for voter in status.vote_delay.awaited_node_ids)
-            detail = f"{cause}, so it delays its vote until it hears from {awaited_nodes}"
-            remedy = f"Start {awaited_nodes} now. Otherwise, the latest writes may be lost when the delay expires."
         else:
             continue
         summary = "The cluster has no leader, because an election could lose acknowledged writes."

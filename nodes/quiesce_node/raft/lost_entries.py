@@ -98,10 +98,9 @@ class LostEntryGuard:
             last_index = status.last_index
         self._claimed_index = 0
         self._last_index_at_claim = 0
-        if response.term < status.term:
-            # The response proves nothing, because a later leader may have legitimately truncated the log.
-            return
-        if response.index > last_index:
+        # An acknowledgement from an older term proves nothing, because a later leader may have truncated the log.
+        # Committed entries never change, so the history counts in any term.
+        if response.term >= status.term and response.index > last_index:
             raise reasons.log_rolled_back(
                 node_id=self._node_id, last=last_index, acknowledged=response.index, leader_id=leader
             )

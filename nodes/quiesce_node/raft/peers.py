@@ -8,6 +8,7 @@ also carries the sender's clock and disk state. transport.py implements the wire
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -110,7 +111,7 @@ class Peers:
         self._is_writing_entries = is_writing_entries
         # What this node reports about its disk.
         self.disk_state = DiskState()
-        # What the voters have reported about their disks.
+        # What the members have reported about their disks.
         self._disk_states: dict[int, DiskState] = {}
         # What this node reports about its store.
         self.replica_report = ReplicaReport()
@@ -215,6 +216,10 @@ class Peers:
         """Return the latest disk state reported by each of the other current voters."""
         return {node: state for node, state in self._disk_states.items() if node in self.voters}
 
+    def find_unready_peers(self) -> set[int]:
+        """Return the other members whose latest report says that they are not ready."""
+        return {node for node, state in self._disk_states.items() if state.not_ready and node in self._members}
+
     def get_supported_levels(self) -> Mapping[int, int]:
         """Return the highest cluster level supported by this node and by each connected peer."""
         return {hello.from_node_id: hello.level for hello in (*self.callers.values(), self.hello)}
@@ -231,6 +236,7 @@ class Peers:
         """
         if node in self.voters:
             self._clocks.record_peer_time(node, clock_ms)
+        if node in self._members:
             self._disk_states[node] = disk_state or DiskState()
         if not address or node == self._node_id:
             return
@@ -265,23 +271,9 @@ class Peers:
 
         Failures are only logged. The final pause limits the rate of queries.
         """
-        address = self._members.get(leader)
-        if address is None:
-            _log.warning(
-                "a node that is not a member claims to be the leader, and contradicts this log",
-                node=leader,
-            )
-        else:
-            try:
-                response = await call_peer(
-                    leader,
-                    to_internal_address(address),
-                    PeerHello.METHOD_GET_ACKNOWLEDGED,
-                    self.hello,
-                    GetAcknowledgedRequest(),
-                    GetAcknowledgedResponse,
-                    timeout_s=_QUERY_TIMEOUT_S,
-                )
+        try:
+            if leader in self._members:
+                response = await self._call_get_acknowledged(leader)
                 _log.warning(
                     "asked the leader which entries this node acknowledged",
                     leader=leader,
@@ -289,13 +281,30 @@ class Peers:
                     index=response.index,
                 )
                 on_response(response)
-            except QuiesceError as error:
+            else:
                 _log.warning(
-                    "the leader contradicts this log, but could not be asked to confirm it",
-                    leader=leader,
-                    error=str(error),
+                    "a node that is not a member claims to be the leader, and contradicts this log", node=leader
                 )
+                # The leader may have joined while this node was down. Any member knows what the cluster has committed.
+                if other_members := [node for node in self._members if node != self._node_id]:
+                    response = await self._call_get_acknowledged(secrets.choice(other_members))
+                    on_response(GetAcknowledgedResponse(history=response.history))
+        except QuiesceError as error:
+            _log.warning(
+                "the leader contradicts this log, but could not be asked to confirm it", leader=leader, error=str(error)
+            )
         await asyncio.sleep(_QUERY_PAUSE_S)
+
+    async def _call_get_acknowledged(self, member: int) -> GetAcknowledgedResponse:
+        return await call_peer(
+            member,
+            to_internal_address(self._members[member]),
+            PeerHello.METHOD_GET_ACKNOWLEDGED,
+            self.hello,
+            GetAcknowledgedRequest(),
+            GetAcknowledgedResponse,
+            timeout_s=_QUERY_TIMEOUT_S,
+        )
 
     def _open_missing_links(self) -> None:
         if self._running:

@@ -40,7 +40,8 @@ class LogRetention:
             reachable: the members that this node has heard from recently.
             leader_base_index: on a follower, the index before the leader's first entry, or 0 if it is unknown.
         """
-        # Nodes that are down are the first to lose their entries, because they may never return.
+        # Nodes that are down are the first to lose their entries, because they may never return. A state transfer
+        # may have run for hours, so its receiver keeps its entries even while it is silent.
         keeps_for_absent = not self._options.is_space_low()
         needed_after = []
 
@@ -49,7 +50,7 @@ class LogRetention:
             if index == 0:
                 if keeps_for_absent and not is_base_in_own_term:
                     needed_after.append(base_index)
-            elif index >= base_index and (keeps_for_absent or member in reachable):
+            elif index >= base_index and (keeps_for_absent or member in reachable or member in pins):
                 needed_after.append(index)
 
         if not match_indexes and keeps_for_absent:

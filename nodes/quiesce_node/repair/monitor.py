@@ -89,6 +89,9 @@ class ReplicaMonitor:
         replicas = self._collect_reports()
         if replicas.is_known_wrong(node_id):
             return f"the data on node {node_id} is known to be wrong. `quiesce status` shows its repair"
+        # A state transfer finds any other damage by itself, but checking the indexes would make it many times slower.
+        if self.scrubber.has_index_damage():
+            return f"the store of node {node_id} is damaged: an index does not match its records"
         return self._describe_tie(replicas)
 
     def check_may_send_store(self) -> None:

@@ -59,6 +59,8 @@ class ScrubReport(msgspec.Struct, frozen=True):
 
     position: ScrubPosition | None
     damage: str = ""
+    # The damage is a mismatch between an index and the records.
+    is_index_damage: bool = False
 
 
 class ScrubProgress(msgspec.Struct, frozen=True):
@@ -74,6 +76,7 @@ class ScrubProgress(msgspec.Struct, frozen=True):
     # When the current pass started, or 0 if no pass is running.
     started_ms: int = 0
     position: ScrubPosition = ScrubPosition()
+    is_index_damage: bool = False
 
     def is_due(self, now_ms: int, period_ms: int) -> bool:
         """Return whether a pass is in progress, or should start now."""
@@ -98,6 +101,10 @@ class ScrubProgress(msgspec.Struct, frozen=True):
             return replace(self, position=report.position)
         if report.damage:
             return ScrubProgress(
-                self.store_id, checked_from_ms=now_ms, completed_ms=self.completed_ms, damage=report.damage
+                self.store_id,
+                checked_from_ms=now_ms,
+                completed_ms=self.completed_ms,
+                damage=report.damage,
+                is_index_damage=report.is_index_damage,
             )
         return ScrubProgress(self.store_id, checked_from_ms=self.started_ms, completed_ms=now_ms)

@@ -147,6 +147,11 @@ class Scrubber:
         if not self._progress.damage:
             self._progress = self._progress.apply_report(ScrubReport(position=None, damage=DAMAGED_FILE), clock_ms())
 
+    def has_index_damage(self) -> bool:
+        """Return whether the last pass found an index that does not match the records."""
+        self._forget_replaced_store()
+        return self._progress.is_index_damage
+
     def is_verified(self) -> bool:
         """Return whether the requested verification has finished without finding damage."""
         return not self.get_status().damage and self._verification is _Verification.FINISHED

@@ -90,11 +90,12 @@ def run_scrub_step(
             if should_end():
                 return ScrubReport(ScrubPosition(stage, next_key))
         if findings.count:
-            # Findings from the other stages contain index keys, which are user data and must not be logged.
-            if stage in (ScrubStage.METADATA, ScrubStage.RECORDS):
+            is_index_damage = stage in (ScrubStage.INDEXED_RECORDS, ScrubStage.INDEX_ENTRIES)
+            # Findings about an index contain its keys, which are user data and must not be logged.
+            if not is_index_damage:
                 for finding in findings.listed[:_MAX_LOGGED_FINDINGS]:
                     warn(finding.to_text())
-            return ScrubReport(position=None, damage=_DAMAGE_BY_STAGE[stage])
+            return ScrubReport(position=None, damage=_DAMAGE_BY_STAGE[stage], is_index_damage=is_index_damage)
     return ScrubReport(position=None)
 
 

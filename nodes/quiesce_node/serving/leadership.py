@@ -84,15 +84,13 @@ class NodeLeadership:
         handicaps = {
             node_id: self._get_handicap(node_id)
             for node_id, voter in voters.items()
-            if voter.active and node_id != self._consensus.node_id
+            if voter.active and node_id != self._consensus.node_id and not self._is_far_behind(node_id, voter)
         }
         candidates = [node_id for node_id, handicap in handicaps.items() if handicap < below]
         if not candidates:
             raise ClusterDegraded(detail="no other node can take over as the leader")
         # A voter can have the whole log and still be far behind in applying it, which would stall all writes.
-        unready = {
-            node_id for node_id, report in self._consensus.peers.get_voter_disk_states().items() if report.not_ready
-        }
+        unready = self._consensus.peers.find_unready_peers()
         target_id = min(
             candidates, key=lambda node_id: (node_id in unready, handicaps[node_id], -voters[node_id].match, node_id)
         )
@@ -130,10 +128,16 @@ class NodeLeadership:
         except QuiesceError as error:
             _log.warning("leadership transfer failed", error=str(error))
 
+    def _is_far_behind(self, node_id: int, progress: PeerProgress) -> bool:
+        """Return whether a leadership transfer to a node would only block writes until it times out."""
+        lacks_entries = progress.match < self._consensus.get_status().commit_index
+        is_unready = node_id in self._consensus.peers.find_unready_peers()
+        return (lacks_entries and is_unready) or self._is_receiving_store(node_id)
+
     def _is_receiving_store(self, node_id: int) -> bool:
-        """Return whether a node still lacks data of a state transfer, or the disk space for that data."""
+        """Return whether a node is receiving or verifying a checkpoint, or lacks the disk space for one."""
         return any(
-            transfer.received_bytes < transfer.total_bytes or transfer.needed_free_bytes > 0
+            transfer.received_bytes < transfer.total_bytes or transfer.installing or transfer.needed_free_bytes > 0
             for transfer in self._consensus.list_state_transfers()
             if transfer.node_id == node_id
         )

@@ -133,8 +133,7 @@ class ReadinessMonitor:
         """Return the members that lag or are not ready. Only the leader knows this about other nodes."""
         unready = set(self.find_lagging_members())
         if self._consensus.is_leader:
-            reports = self._consensus.peers.get_voter_disk_states()
-            unready.update(node_id for node_id, report in reports.items() if report.not_ready)
+            unready.update(self._consensus.peers.find_unready_peers())
         if self.problem:
             unready.add(self._consensus.node_id)
         return unready

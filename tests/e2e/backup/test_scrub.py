@@ -40,16 +40,15 @@ def lead(cluster: Cluster, client: Client, node: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.promise("P5", fault="a state transfer spreads damage")
-def test_damage_that_a_state_transfer_spreads_reaches_no_snapshot(tmp_path: Path) -> None:
+@pytest.mark.promise("P5", fault="two replicas have the same damage")
+def test_damage_that_two_replicas_share_reaches_no_snapshot(tmp_path: Path) -> None:
     """Two of three replicas get the same wrong record, and then the same wrong checksum. The third one is right."""
-    with Cluster(tmp_path, size=2, spare=1, node_options=STABLE_LEADER) as cluster, cluster.client() as client:
+    with Cluster(tmp_path, node_options=STABLE_LEADER) as cluster, cluster.client() as client:
         people = make_database(client, 2_100)
         assert backup(cluster)[0].code == 0
-        flip_silently(cluster, 1, client.raw.get_definition(DATABASE).id, people[7])
+        for node in (1, 3):
+            flip_silently(cluster, node, client.raw.get_definition(DATABASE).id, people[7])
         lead(cluster, client, 1)
-        cluster.grow(3, client)
-        assert "checkpoint created" in cluster.nodes[1].log.read_text(), "node 3 has copied the store of node 1"
         reconnect_coordinator(cluster)
 
         # The page has no write. So the damaged replica takes it from the base, and the others start no worker.

@@ -28,7 +28,7 @@ _LAST_WRITES = 5
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with Cluster(tmp_path, node_options={"log-retention": "4MiB"}) as cluster:
+    with Cluster(tmp_path, spare=1, node_options={"log-retention": "4MiB"}) as cluster:
         with cluster.client() as client:
             make_database(client, 10)
         yield cluster
@@ -129,6 +129,18 @@ def test_node_with_lost_writes_stops_and_keeps_them(cluster: Cluster, is_noticed
         assert cluster.wait_until_lost(1) is reasons.writes_lost
         assert quiesce("nodes", "replace", "1", "--yes", "--cluster", cluster.addresses).code == 0
         assert "later" in read_notes(client)
+
+
+@pytest.mark.long
+def test_node_with_lost_writes_stops_although_it_does_not_know_the_leader(cluster: Cluster) -> None:
+    elect_leader_without_last_writes(cluster)
+    with cluster.client() as client:
+        cluster.grow(4, client)
+        client.admin.transfer_leadership(4)
+
+    cluster.nodes[1].start()
+
+    assert cluster.wait_until_lost(1) is reasons.writes_lost
 
 
 def test_node_under_repair_passes_on_the_writes_that_only_its_log_has(cluster: Cluster) -> None:

@@ -21,7 +21,7 @@ from quiesce_coordinator.health.conditions import ConditionKind
 from quiesce_node.data_directory import DataDirectory
 from tests.support.e2e.people import DATABASE, contents, make_database
 from tests.support.e2e.replicas import backup, restored_contents
-from tests.support.nodes.damages import alter_store, change_record_with_checksum
+from tests.support.nodes.damages import alter_store, change_record_with_checksum, lost_entry
 
 pytestmark = [
     pytest.mark.timeout(600),
@@ -156,6 +156,28 @@ def test_returning_voter_gets_no_store_during_a_tie(cluster: Cluster, client: Cl
     assert client.admin.resolve_tie(2) == [1]
     wait_for_repair(cluster, client, 1)
     cluster.wait_until_serving()
+    assert_node_is_correct(client, 3, expected)
+
+
+@pytest.mark.long
+def test_leader_that_knows_of_a_damaged_index_does_not_send_its_store(cluster: Cluster, client: Client) -> None:
+    expected = contents(client)
+    write_past_log_retention(cluster, client, absent_node=3)
+    cluster.nodes[2].stop()
+    cluster.nodes[1].stop()
+    alter_store(cluster.data(1), lost_entry)
+    # A node that cannot read the progress of its scrub starts a new pass at once.
+    (DataDirectory(cluster.data(1)).scrub / "progress").write_text("damaged")
+    cluster.nodes[1].start()
+    until(lambda: (status := cluster.status(1, client)) and status.scrub.damage, _TIMEOUT_S, "the damage is found")
+
+    cluster.nodes[3].start()
+    until(lambda: "an index does not match" in cluster.nodes[1].log.read_text(), _TIMEOUT_S, "the leader refuses")
+
+    cluster.nodes[2].start()
+    wait_for_repair(cluster, client, 1)
+    cluster.wait_until_serving()
+    assert not client.admin.status(3).proto.scrub.damage
     assert_node_is_correct(client, 3, expected)
 
 

@@ -63,6 +63,9 @@ class InstantPeers:
     def get_voter_disk_states(self) -> dict[int, DiskState]:
         return {}
 
+    def find_unready_peers(self) -> set[int]:
+        return set()
+
 
 class InstantConsensus:
     """The methods of `Consensus` that the services of one node use."""

@@ -22,6 +22,7 @@ class ScriptedConsensus:
     def __init__(self, voters: int = 3) -> None:
         self.leader_id = 1
         self.priority = 0
+        self.commit_index = 0
         self.transfers: list[StateTransferStatus] = []
         self.progress = {node: PeerProgress(10 + node, active=True) for node in range(1, voters + 1)}
         self.peers = Peers(
@@ -55,7 +56,12 @@ class ScriptedConsensus:
 
     def get_status(self) -> ConsensusStatus:
         role = NODE_ROLE_LEADER if self.is_leader else NODE_ROLE_FOLLOWER
-        return ConsensusStatus(role=role, leader_id=self.leader_id, peers=self.progress if self.is_leader else {})
+        return ConsensusStatus(
+            role=role,
+            leader_id=self.leader_id,
+            commit_index=self.commit_index,
+            peers=self.progress if self.is_leader else {},
+        )
 
     def build_not_leader_error(self) -> QuiesceError:
         return NotLeader(node_id=1, leader_address=f"h:{self.leader_id}") if self.leader_id else NoLeader()

@@ -17,6 +17,7 @@ from quiesce.v1.node_pb2 import (
     SERVING_STATE_SERVING,
     Member,
     NodeStatus,
+    VoteDelay,
 )
 from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
 from tests.support.coordinator.health import find_problems
@@ -105,3 +106,23 @@ def test_drain_for_a_backup_raises_nothing() -> None:
 
 def test_leader_that_is_not_ready_needs_a_majority() -> None:
     assert "until a majority of the voters has stored its entries" in find_problems(make_unready())[LAGGING].remedy
+
+
+@pytest.mark.parametrize(
+    ("node_3", "awaited_nodes", "advises_start", "advises_stop"),
+    [
+        pytest.param(UNREACHABLE, [3], True, False, id="the delay still waits for node 3"),
+        pytest.param(UNREACHABLE, [], False, False, id="no quorum would remain"),
+        pytest.param(NodeStatus(node_id=3), [], False, True, id="all nodes are running"),
+    ],
+)
+def test_longest_log_is_given_up_only_if_that_leads_to_an_election(
+    node_3: NodeStatus | QuiesceError, awaited_nodes: list[int], advises_start: bool, advises_stop: bool
+) -> None:
+    node_1 = NodeStatus(node_id=1, vote_delay=VoteDelay(awaited_node_ids=awaited_nodes, longest_log_node_id=2))
+    nodes = [(Member(node_id=1), node_1), (Member(node_id=2), REPAIRING), (Member(node_id=3), node_3)]
+
+    remedy = find_problems(nodes=nodes)[ConditionKind.NO_LEADER].remedy
+
+    assert ("Start node 3 now" in remedy) == advises_start
+    assert ("accept the loss" in remedy) == advises_stop

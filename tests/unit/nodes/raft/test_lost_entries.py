@@ -132,7 +132,7 @@ def test_abandoned_history_is_refused_but_stops_no_node() -> None:
 
 
 def test_response_of_a_deposed_leader_stops_no_node() -> None:
-    response = GetAcknowledgedResponse(term=1, index=100, history=build_history({3: 6}, 100))
+    response = GetAcknowledgedResponse(term=1, index=100, history=build_history({1: 1}, 100))
     create_guard(lose_entries()[1]).check_leader_response(2, response)
 
 

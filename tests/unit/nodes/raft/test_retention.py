@@ -69,6 +69,12 @@ def test_absent_members_lose_their_entries_first_when_space_is_low():
     assert ask_follower(retention, leader_base_index=30) is None
 
 
+def test_silent_receiver_of_a_state_transfer_keeps_its_entries_when_space_is_low():
+    retention = LogRetention(LOW_SPACE)
+    assert ask_leader(retention, {2: 0, 3: 50}, reachable=(3,), pins={2: 40}) == 40
+    assert ask_follower(retention, leader_base_index=60, pins={2: 40}) == 40
+
+
 def test_limit_shrinks_with_the_free_space():
     def compute_limit(spare_bytes: int) -> int:
         options = ConsensusOptions(compact_bytes=10, hold_bytes=100, get_spare_bytes=lambda: spare_bytes)

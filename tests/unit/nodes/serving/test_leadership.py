@@ -82,3 +82,23 @@ async def test_operator_cannot_choose_receiver_of_a_state_transfer() -> None:
     with pytest.raises(InvalidRequest, match="node 2 cannot be the leader until its state transfer has finished"):
         await leader.leadership.hand_over_to(2, 1)
     assert await leader.leadership.hand_over_to(3, 1) == 3
+
+
+@pytest.mark.parametrize("received_bytes", [40, 100])
+async def test_leader_does_not_step_down_for_the_receiver_of_a_state_transfer(received_bytes: int) -> None:
+    leader = make_leader("full full ok")
+    is_complete = received_bytes == 100
+    leader.transfers = [
+        StateTransferStatus(node_id=3, total_bytes=100, received_bytes=received_bytes, installing=is_complete)
+    ]
+    await leader.leadership.step_down(1)
+    assert leader.leader_id == 1
+
+
+@pytest.mark.parametrize(("condition", "expected_leader"), [("behind", 1), ("ok", 3)])
+async def test_unready_node_takes_over_only_with_all_committed_entries(condition: str, expected_leader: int) -> None:
+    leader = make_leader(f"full full {condition}")
+    leader.commit_index = leader.progress[1].match
+    leader.report_disks(DiskState(not_ready=True), 3)
+    await leader.leadership.step_down(1)
+    assert leader.leader_id == expected_leader
