@@ -404,8 +404,8 @@ def _describe_connect_failure(detail: str, credentials: Credentials) -> str:
         return "the server does not use TLS"
     if detail.endswith("Socket closed") and not credentials["ca"]:
         return (
-            "Socket closed. If the cluster uses TLS, select its context with --context, set QUIESCE_CA, pass `ca=` to "
-            "the Python client, or set `certificates` in the daemon's configuration"
+            "Socket closed. If the cluster uses TLS, select its context with --context instead of giving an address, "
+            "set QUIESCE_CA, pass `ca=` to the Python client, or set `certificates` in the daemon's configuration"
         )
     return detail.rpartition(": ")[2]
 

@@ -123,8 +123,8 @@ def snapshot_exists(*, snapshot_id: object, repository: object) -> None: ...
     Status.DATA_LOSS,
     message="The snapshot from node {node_id} was rejected, because the node's data differs from the other replicas: "
     "{detail}.",
-    remedy="The node repairs itself automatically if a majority of the nodes are healthy. Run `quiesce status` to "
-    "follow the repair, or to see how to resolve a tie.",
+    remedy="Run `quiesce status`. If a majority has outvoted the node, it repairs itself. In a tie, the node may be "
+    "the correct one, and the status explains how to decide.",
 )
 def replica_diverged(*, node_id: object, detail: object) -> None: ...
 

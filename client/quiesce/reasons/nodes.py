@@ -97,6 +97,16 @@ def membership_changing() -> None: ...
 
 
 @define_error(
+    NotApplied,
+    Status.FAILED_PRECONDITION,
+    retryable=True,
+    message="Node {node_id} cannot become the leader now, because {detail}.",
+    remedy="Choose another node, or try again once `quiesce nodes` shows that it is serving.",
+)
+def node_cannot_lead(*, node_id: object, detail: object) -> None: ...
+
+
+@define_error(
     QuiesceError,
     Status.UNAVAILABLE,
     scope=Scope.NODE,

@@ -136,13 +136,16 @@ class AlertTracker:
         return due_alerts + self._find_resolved_alerts(now.unix_ms)
 
     def find_alerts_ended_by_stop(self, now_ms: int) -> list[Alert]:
-        """Return the alerts that a shutdown resolves. `wrong-cluster` lasts only as long as this process."""
+        """Return the alerts that a shutdown resolves. `wrong-cluster` lasts only as long as this process.
+
+        Alerts about missing nodes end too, because they refer to a cluster that the next process may never see.
+        """
         if (ConditionKind.WRONG_CLUSTER, "") not in self._firing:
             return []
         return [
             replace(alert, is_resolved=True, sent_ms=now_ms)
             for alert in self._firing.values()
-            if alert.condition.kind in BLINDING_KINDS
+            if alert.condition.kind in (*BLINDING_KINDS, ConditionKind.NODE_DOWN, ConditionKind.NO_FAULT_TOLERANCE)
         ]
 
     def _record_sightings(self, conditions: Sequence[Condition], now_ms: int) -> None:

@@ -133,6 +133,8 @@ def _describe_fault(state: HealthState, node: int, answer: NodeStatus | QuiesceE
     if isinstance(answer, QuiesceError):
         if is_error(answer, reasons.node_repairing):
             return "is repairing its store"
+        if is_error(answer, reasons.awaiting_replacement):
+            return "is waiting to be replaced"
         # The leader may be able to reach a node that the observer cannot.
         if not leaders_view.active:
             return "is unreachable"

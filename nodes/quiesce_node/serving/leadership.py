@@ -10,6 +10,7 @@ import enum
 
 import structlog
 
+from quiesce import reasons
 from quiesce.errors import ClusterDegraded, InvalidRequest, QuiesceError
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce_node.raft import Consensus, PeerProgress
@@ -84,7 +85,7 @@ class NodeLeadership:
         handicaps = {
             node_id: self._get_handicap(node_id)
             for node_id, voter in voters.items()
-            if voter.active and node_id != self._consensus.node_id and not self._is_far_behind(node_id, voter)
+            if node_id != self._consensus.node_id and not self._find_obstacle(node_id, voter)
         }
         candidates = [node_id for node_id, handicap in handicaps.items() if handicap < below]
         if not candidates:
@@ -100,7 +101,8 @@ class NodeLeadership:
         """Transfer leadership to `target_id`, or to any serving node if it is 0. Return the new leader's id.
 
         Raises:
-            InvalidRequest: the node is drained, has diverged, or is receiving a state transfer.
+            InvalidRequest: the node is drained or has diverged.
+            NodeCannotLead: the node is unreachable or far behind. Writes were not interrupted.
             The errors of `hand_over`.
         """
         if not target_id:
@@ -108,9 +110,9 @@ class NodeLeadership:
         if (handicap := self._get_handicap(target_id)) >= Handicap.DRAINED:
             reason = "is drained" if handicap is Handicap.DRAINED else "has diverged"
             raise InvalidRequest(detail=f"node {target_id} {reason} and cannot be the leader")
-        if self._consensus.is_leader and self._is_receiving_store(target_id):
-            # The attempt would block writes for an election timeout, and then fail.
-            raise InvalidRequest(detail=f"node {target_id} cannot be the leader until its state transfer has finished")
+        progress = self.get_voters_as_leader().get(target_id)
+        if progress is not None and (obstacle := self._find_obstacle(target_id, progress)):
+            raise reasons.node_cannot_lead(node_id=target_id, detail=obstacle)
         return await self._consensus.transfer_leadership(target_id, timeout_s=timeout_s)
 
     async def step_down(self, timeout_s: float, *, leaving: bool = False) -> None:
@@ -128,11 +130,16 @@ class NodeLeadership:
         except QuiesceError as error:
             _log.warning("leadership transfer failed", error=str(error))
 
-    def _is_far_behind(self, node_id: int, progress: PeerProgress) -> bool:
-        """Return whether a leadership transfer to a node would only block writes until it times out."""
+    def _find_obstacle(self, node_id: int, progress: PeerProgress) -> str:
+        """Return why a leadership transfer to a voter would only block writes until it times out, or else ""."""
+        if not progress.active:
+            return "it does not respond to the leader"
+        if self._is_receiving_store(node_id):
+            return "its state transfer has not finished"
         lacks_entries = progress.match < self._consensus.get_status().commit_index
-        is_unready = node_id in self._consensus.peers.find_unready_peers()
-        return (lacks_entries and is_unready) or self._is_receiving_store(node_id)
+        if lacks_entries and node_id in self._consensus.peers.find_unready_peers():
+            return "it is still catching up with the log"
+        return ""
 
     def _is_receiving_store(self, node_id: int) -> bool:
         """Return whether a node is receiving or verifying a checkpoint, or lacks the disk space for one."""

@@ -114,6 +114,10 @@ def test_cluster_recovers_from_writing_until_refusal(tmp_path: Path, number: int
             # as docs/runbooks/disk-full.md says.
             if has_refused_state_transfer(cluster, node):
                 enlarge_disk(disk, STATE_TRANSFER_BYTES)
+            # A restart normally frees the write-ahead log, but the sender of a state transfer had already flushed it.
+            # On these tiny disks, the ballast file alone is smaller than the output of one compaction.
+            elif "checkpoint created" in cluster.nodes[node].log.read_text():
+                enlarge_disk(disk, MEBIBYTE)
         junk_bytes = len(acknowledged["junk"]) * BLOB_BYTES
         fillers = [filler for disk in disks.values() for filler in disk.glob("filler")]
         drop_and_await_writes(cluster, client, [filler for filler in fillers if filler.stat().st_size > junk_bytes])

@@ -108,3 +108,15 @@ def test_node_that_is_cut_off_is_not_removed_as_dead(tmp_path: Path) -> None:
         cluster.nodes[follower].kill()
         cluster.links.heal()
         assert follower in client.admin.remove_node(follower).removed_node_ids
+
+
+@pytest.mark.long
+def test_leadership_transfer_to_a_node_that_is_cut_off_names_that_node(tmp_path: Path) -> None:
+    with LinkedCluster(tmp_path, node_options=STABLE_LEADER) as cluster, cluster.client(timeout_s=10) as client:
+        leader = cluster.leader()
+        follower = cluster.followers()[0]
+        cluster.links.isolate(follower)
+        until(lambda: not all(member.active for member in client.admin.status(leader).members), 30, "it is missed")
+
+        with raises_error(reasons.node_cannot_lead, match=f"Node {follower} .* does not respond to the leader"):
+            client.admin.transfer_leadership(follower)

@@ -196,7 +196,10 @@ def _print_report(output: Output, survivor: Survivor, report: SalvageReport, pat
         "If the cluster uses TLS, add --certificates with the certificate directory of this node.\n"
     )
     if survivor.has_lost_writes:
-        text += "Use it only to read the lost writes, and delete it afterwards."
+        text += (
+            "Use it only to read the lost writes, and delete it afterwards. With TLS, first set QUIESCE_CA and "
+            f"QUIESCE_TOKEN.\nquiesce console --cluster {to_client_address(address)}"
+        )
     else:
         text += (
             "With systemd, replace the old data directory with this one, and start the service instead.\n"
