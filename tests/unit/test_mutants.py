@@ -1,3 +1,5 @@
+import ast
+
 import pytest
 
 from tests.robustness.mutants.catalog import MUTANTS
@@ -24,6 +26,14 @@ def mutant(changes, function="Log.append"):
 
 def test_names_are_unique():
     assert len({one.name for one in MUTANTS}) == len(MUTANTS)
+
+
+def test_catalog_quotes_whole_expressions_or_statements():
+    """A single fragment would keep `make test-mutants` from starting, and CI does not run that suite."""
+    for entry in MUTANTS:
+        for original, replacement in entry.changes.items():
+            ast.parse(original, filename=entry.name)
+            ast.parse(replacement, filename=entry.name)
 
 
 def test_expressions_and_statements_are_replaced_at_once_whatever_their_formatting():

@@ -11,7 +11,8 @@ import pytest
 
 from dev.harness.archiving import wait_for_report
 from dev.harness.cli import Answer, quiesce
-from dev.harness.cluster import Cluster
+from dev.harness.cluster import Cluster, free_ports
+from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
 from quiesce import RID, Client, reasons
 from quiesce.errors import MembershipChangeRefused
@@ -138,6 +139,37 @@ def test_lost_node_is_replaced_only_after_the_tie_is_resolved(cluster: Cluster, 
     assert client.admin.resolve_tie(2) == [1]
     until(lambda: (status := cluster.status(1, client)) and len(status.repair.repairs) == 2, 200, "a second repair")
     assert client.admin.replace_node(3).replacements
+
+
+def query_temporary_copy(cluster: Cluster, node: int, statement: str) -> str:
+    """Query the data of a stopped node, as docs/runbooks/node-damaged.md describes."""
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    copy = cluster.directory / f"salvaged-{node}"
+    salvage = quiesce("nodes", "salvage", str(cluster.data(node)), "--data", str(copy), "--address", address, "--yes")
+    assert salvage.code == 0, salvage.error
+    daemon = Daemon(
+        ["node", "--node-id", str(node), "--data", str(copy), "--listen", address], copy.with_suffix(".log")
+    )
+    daemon.start()
+    try:
+        answer = quiesce("console", "--cluster", address, "--database", DATABASE, "-c", statement)
+    finally:
+        daemon.stop()
+    assert answer.code == 0, answer.error
+    return answer.output
+
+
+@pytest.mark.long
+def test_tied_nodes_can_be_compared_without_a_quorum(cluster: Cluster, client: Client) -> None:
+    database_id = client.raw.get_definition(DATABASE).id
+    cluster.nodes[3].stop()
+    falsify_store(cluster, 1, database_id)
+    wait_for_tie(cluster, client, 1, [2])
+    cluster.stop()
+
+    statement = f"SELECT name FROM {_FIRST_PERSON}"
+    assert "Persom 0" in query_temporary_copy(cluster, 1, statement)
+    assert "Person 0" in query_temporary_copy(cluster, 2, statement)
 
 
 @pytest.mark.long

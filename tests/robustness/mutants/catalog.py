@@ -94,7 +94,7 @@ MUTANTS = (
         breaks="an old leader answers a linearizable read from a history that the cluster has lost",
         kill="pytest tests/integration/nodes/raft/test_read_barriers.py -k term",
         where="quiesce_node.raft.read_barriers:ReadBarriers.pop_ready_readers",
-        changes={" and self.ready[0][1] <= applied_term": ""},
+        changes={"self.ready[0][1] <= applied_term": "True"},
     ),
     Mutant(
         "state-transfer-overwrites-lost-writes",
@@ -159,7 +159,11 @@ self._submit_checkpoint(directory, finish_installation)
         breaks="a read is answered before its node has applied the leader's index",
         kill=_SIMULATION,
         where="quiesce_node.raft.node:RaftNode._release_readers",
-        changes={"self._barriers.pop_ready_readers(applied,": "self._barriers.pop_ready_readers(1 << 62,"},
+        changes={
+            "self._barriers.pop_ready_readers(applied, self.core.term_at(applied) or 0)": (
+                "self._barriers.pop_ready_readers(1 << 62, self.core.term_at(applied) or 0)"
+            )
+        },
     ),
     Mutant(
         "current-names-a-store-that-is-not-there",
@@ -401,7 +405,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a snapshot is published although no majority of the replicas confirms it",
         kill="pytest tests/unit/coordinator/backup/test_verification.py -k refused_without_majority",
         where="quiesce_core.snapshot.witnesses:can_overrule",
-        changes={"> voter_count": ">= voter_count"},
+        changes={"voter_count": "voter_count - 1"},
     ),
     Mutant(
         "old-record-stays-in-the-checksum",
@@ -593,7 +597,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a client returns to a lagging node after every delayed read",
         kill="pytest tests/integration/client/client/test_client.py -k reads_are_late",
         where="quiesce.client.calls:Discovery._is_usable",
-        changes={"return is_prompt and ": "return "},
+        changes={"is_prompt": "True"},
     ),
     Mutant(
         "tokens-are-trusted-for-ever",
