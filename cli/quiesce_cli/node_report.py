@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError, is_error
+from quiesce.errors import NodeRepairing, QuiesceError
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, SERVING_STATE_SERVING, Member, NodeStatus
 from quiesce_cli.json_forms import format_enum
 
@@ -54,7 +53,7 @@ def build_node_reports(statuses: Sequence[tuple[Member, NodeStatus | QuiesceErro
     receiver_ids = list_receiving_nodes(statuses)
 
     def build_report(member: Member, status: NodeStatus | QuiesceError) -> NodeReport:
-        if isinstance(status, QuiesceError) and is_error(status, reasons.node_repairing):
+        if isinstance(status, QuiesceError) and isinstance(status, NodeRepairing):
             return NodeReport(member.node_id, member.address, serving="repairing", error=status.message())
         if isinstance(status, QuiesceError) and member.node_id in receiver_ids:
             role = "learner" if member.learner else "follower"

@@ -25,7 +25,7 @@ import importlib as _importlib
 import typing as _typing
 
 if _typing.TYPE_CHECKING:
-    from quiesce import errors, models, reasons, records
+    from quiesce import errors, models, records
     from quiesce.client import (
         AsyncClient,
         AsyncCoordinator,
@@ -175,13 +175,12 @@ __all__ = [
     "expect",
     "expect_free_key",
     "models",
-    "reasons",
     "records",
     "to_json",
     "update",
 ]
 
-_PUBLIC_MODULES = ("errors", "models", "reasons", "records")
+_PUBLIC_MODULES = ("errors", "models", "records")
 # The other public names are searched for in these modules, from the fastest import to the slowest.
 _SOURCE_MODULES = ("errors", "records", "client", "client.coordinator.snapshot_records", "client.sql.transactions")
 

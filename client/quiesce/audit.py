@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping, Sequence
 
-from quiesce import reasons
+from quiesce.errors import AuditLogChanged
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
 
 
@@ -29,14 +29,14 @@ def check_chain(entries: Sequence[AuditEntry], state: AuditChainState) -> None:
     for entry in entries:
         number += 1
         if entry.number != number:
-            raise reasons.audit_log_changed(detail=f"entry {number} is missing")
+            raise AuditLogChanged(detail=f"entry {number} is missing")
         if expected_hash and entry.previous_hash != expected_hash:
-            raise reasons.audit_log_changed(detail=f"entry {number - 1} was modified")
+            raise AuditLogChanged(detail=f"entry {number - 1} was modified")
         expected_hash = hash_entry(entry)
     if number != state.last_number:
-        raise reasons.audit_log_changed(detail=f"entry {number + 1} is missing")
+        raise AuditLogChanged(detail=f"entry {number + 1} is missing")
     if expected_hash and expected_hash != state.last_hash:
-        raise reasons.audit_log_changed(detail=f"entry {number} was modified")
+        raise AuditLogChanged(detail=f"entry {number} was modified")
 
 
 def check_copies(copies: Mapping[int, Sequence[AuditEntry]]) -> None:
@@ -56,4 +56,4 @@ def check_copies(copies: Mapping[int, Sequence[AuditEntry]]) -> None:
         hashes = {hash_entry(entries[chain, number]) for entries in entries_by_node}
         if len(hashes) > 1:
             node_ids = ", ".join(map(str, copies))
-            raise reasons.audit_log_changed(detail=f"entry {number} differs between nodes {node_ids}")
+            raise AuditLogChanged(detail=f"entry {number} differs between nodes {node_ids}")

@@ -66,9 +66,9 @@ class Contexts(msgspec.Struct, forbid_unknown_fields=True):
     def find(self, name: str) -> ClusterContext:
         """Return the context with this name, or raise UnknownContext."""
         if name not in self.get_all():
-            from quiesce import reasons
+            from quiesce.errors import UnknownContext
 
-            raise reasons.unknown_context(context=name, known=", ".join(sorted(self.get_all())))
+            raise UnknownContext(context=name, known=", ".join(sorted(self.get_all())))
         return self.get_all()[name]
 
 

@@ -22,8 +22,7 @@ from typing import Any, NamedTuple
 
 from msgspec import UNSET
 
-from quiesce import reasons
-from quiesce.errors import InvalidDocument
+from quiesce.errors import IndexNotBuilt, IndexNotMaintained, InvalidDocument, build_error_from_reason
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.unicode import fold_case, format_short_repr, to_ascii_digits, to_lower_case, to_upper_case
 from quiesce.v1.databases_pb2 import IndexDefinition, IndexField, PropertyDefinition
@@ -75,12 +74,12 @@ def check_usable(index: IndexDefinition) -> None:
         IndexNotMaintained: only the definition of the index is stored, not its entries.
     """
     if index.build.failure:
-        error = reasons.build_error_from_reason(index.build.failure, dict(index.build.fields))
-        raise reasons.index_not_built(index=index.name, detail=f"its build failed. {error}".removesuffix("."))
+        error = build_error_from_reason(index.build.failure, dict(index.build.fields))
+        raise IndexNotBuilt(index=index.name, detail=f"its build failed. {error}".removesuffix("."))
     if index.HasField("build"):
-        raise reasons.index_not_built(index=index.name, detail="it is still being built")
+        raise IndexNotBuilt(index=index.name, detail="it is still being built")
     if not index.maintained:
-        raise reasons.index_not_maintained(index=index.name, type=index.type)
+        raise IndexNotMaintained(index=index.name, type=index.type)
 
 
 def plan_index(database_id: int, index: IndexDefinition) -> IndexPlan:

@@ -14,7 +14,7 @@ from dev.harness.daemon import SMALL_BALLAST, Daemon, named_error
 from dev.harness.launcher import Forked
 from dev.harness.paths import ROOT
 from dev.harness.waiting import PATIENCE
-from quiesce.errors import ErrorKind
+from quiesce.errors import QuiesceError
 from quiesce_core.base.store_timeouts import TEST_VARIABLE
 
 
@@ -25,12 +25,12 @@ class Answer:
     error: str
 
     @property
-    def failure(self) -> ErrorKind | None:
+    def failure(self) -> type[QuiesceError] | None:
         """The error that it ended with."""
         return named_error(self.error, self.code)
 
 
-def refused(answer: Answer, error: ErrorKind, *named: str) -> None:
+def refused(answer: Answer, error: type[QuiesceError], *named: str) -> None:
     """Check that a command failed with this error, and that its message has these words."""
     assert answer.failure is error, f"{answer.code}: {answer.error}"
     assert "Traceback" not in answer.error

@@ -19,11 +19,11 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
-from quiesce import Client, reasons
+from quiesce import Client
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.client import Coordinator
 from quiesce.client.blocking.coordinator import Backups, Snapshots
-from quiesce.errors import ErrorKind, QuiesceError, suppress_errors
+from quiesce.errors import AwaitingReplacement, MembershipChangeRefused, QuiesceError, list_error_classes
 from quiesce.rpc import tls
 from quiesce.rpc.credentials import Credentials
 from quiesce.v1 import node_pb2
@@ -196,7 +196,7 @@ class RunningCluster:
 
             until(serving, timeout_s, "every node serves, and has the same leader")
 
-    def wait_until_lost(self, node: int) -> ErrorKind:
+    def wait_until_lost(self, node: int) -> type[QuiesceError]:
         """Wait until a node waits for `quiesce nodes replace`, and return the error that has stopped it."""
         with self.client(timeout_s=2) as client:
 
@@ -205,12 +205,12 @@ class RunningCluster:
                 try:
                     client.admin.status(self.members[node])
                 except QuiesceError as error:
-                    if error.kind is reasons.awaiting_replacement:
+                    if type(error) is AwaitingReplacement:
                         return error.fields["cause"]
                 return ""
 
             cause = until(fetch_cause, 60, f"node {node} waits for its replacement")
-        return next(kind for kind in reasons.list_error_kinds() if kind.name == cause)
+        return next(kind for kind in list_error_classes() if kind.name == cause)
 
     def check_alive(self) -> None:
         """Fail if a daemon has ended by itself, and show the end of its log."""
@@ -363,14 +363,14 @@ class Cluster(RunningCluster):
 
         def promoted() -> bool:
             self.check_alive()
-            with suppress_errors(reasons.membership_change_refused):
+            with contextlib.suppress(MembershipChangeRefused):
                 client.admin.promote_node(node)
                 return True
             return False
 
         until(promoted, timeout_s, f"node {node} has caught up")
 
-    def shrink(self, node: int, client: Client) -> ErrorKind | None:
+    def shrink(self, node: int, client: Client) -> type[QuiesceError] | None:
         """Remove a node that runs, and return the error with which it ended."""
         client.admin.remove_node(node)
         daemon = self.nodes.pop(node)

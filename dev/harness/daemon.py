@@ -16,8 +16,7 @@ from typing import Any, ClassVar
 from dev.harness.launcher import Forked, Launcher
 from dev.harness.paths import ROOT
 from dev.harness.waiting import until
-from quiesce.errors import ErrorKind
-from quiesce.reasons import list_error_kinds
+from quiesce.errors import QuiesceError, list_error_classes
 
 # Run by the child itself, not as preexec_fn: gRPC's threads in this process do not go with code between fork and exec.
 _QUIESCE = """
@@ -104,7 +103,7 @@ class Daemon:
             )
 
     @property
-    def failure(self) -> ErrorKind | None:
+    def failure(self) -> type[QuiesceError] | None:
         """The error that it ended with."""
         return named_error(self.tail(), self.exit_code)
 
@@ -149,7 +148,7 @@ class Daemon:
         assert self._process is not None, "not started"
         return self._process.wait(timeout_s)
 
-    def wait_for_failure(self) -> ErrorKind | None:
+    def wait_for_failure(self) -> type[QuiesceError] | None:
         """Wait until it ends by itself, and return its error."""
         self.wait(60)
         return self.failure
@@ -189,10 +188,10 @@ def _find_descendants(pid: int, text: str) -> Iterator[int]:
 _NAME = re.compile(r'^quiesce: (\w+): |"reason":"(\w+)"', re.MULTILINE)
 
 
-def named_error(text: str, code: int | None) -> ErrorKind | None:
+def named_error(text: str, code: int | None) -> type[QuiesceError] | None:
     """Return the last error that a process has printed, if the process ended with its exit code."""
     names = [max(found) for found in _NAME.findall(text)]
     return next(
-        (e for e in list_error_kinds() if names and names[-1] in (e.name, e.reason) and code == e.exit_code),
+        (e for e in list_error_classes() if names and names[-1] in (e.name, e.reason) and code == e.exit_code),
         None,
     )

@@ -14,8 +14,7 @@ import click
 
 from dev.harness.paths import PACKAGE_DIRECTORIES, ROOT
 from dev.scripts.check_structure import GENERATED
-from quiesce import reasons  # noqa: F401 - importing it registers the errors
-from quiesce.errors import ERROR_KINDS
+from quiesce.errors import ERROR_CLASSES
 from quiesce_cli.terminal.main import cli
 
 _MIN_FUNCTION_LINES = 21
@@ -64,7 +63,7 @@ def iter_messages() -> Iterator[str]:
     """Yield each help text and each error template."""
     for text, place in collect_help_texts(click.Context(cli, info_name="quiesce")).items():
         yield f"Help of `{place}`\n{text}"
-    for reason, kind in sorted(ERROR_KINDS.items()):
+    for reason, kind in sorted(ERROR_CLASSES.items()):
         yield f"Error {reason}\n{kind.template}"
 
 

@@ -8,15 +8,14 @@ from dev.harness.protocol import PUBLIC_PACKAGE, list_methods
 from dev.scripts.conditions_page import render_conditions
 from dev.scripts.limit_pages import render_internal_limits, render_limits
 from dev.scripts.references import render_references
-from quiesce.errors import ErrorKind, ExitCode, NotApplied
-from quiesce.reasons import list_error_kinds
+from quiesce.errors import ExitCode, NotApplied, QuiesceError, list_error_classes
 from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, RIGHT_WRITE, Right, Role
 from quiesce_core.server.access import ROLE_RIGHTS, format_right, get_required_right
 
 DOCS = ROOT / "docs"
 
 ERRORS_PAGE = """\
-<!-- Written by `make generate` from client/quiesce/errors/ and client/quiesce/reasons/. Change it there. -->
+<!-- Written by `make generate` from client/quiesce/errors/. Change it there. -->
 # Errors
 
 This page lists every error that Quiesce reports. The `quiesce` command prints errors as `quiesce: NAME: MESSAGE`. With
@@ -96,7 +95,7 @@ available to users who are restricted to specific databases.
 FURTHER_RIGHTS = {"/quiesce.v1.Recoveries/Upload": [RIGHT_WRITE]}
 
 
-def format_error_row(error: ErrorKind) -> str:
+def format_error_row(error: type[QuiesceError]) -> str:
     message = error.template.replace(":duration}", "}").replace(":shell}", "}").replace("|", "\\|")
     flags = ("yes" if flag else "" for flag in (isinstance(error(), NotApplied), error.retryable))
     names = (f"`{name}`" for name in (error.name, error.reason, type(error()).__name__))
@@ -106,7 +105,7 @@ def format_error_row(error: ErrorKind) -> str:
 
 def render_errors() -> str:
     codes = "\n".join(f"| {code} | {code.meaning} |" for code in ExitCode)
-    return ERRORS_PAGE.format(codes=codes, errors="\n".join(map(format_error_row, list_error_kinds())))
+    return ERRORS_PAGE.format(codes=codes, errors="\n".join(map(format_error_row, list_error_classes())))
 
 
 def render_rights() -> str:

@@ -22,9 +22,8 @@ from typing import Any
 import structlog
 from prometheus_client import Metric
 
-from quiesce import reasons
 from quiesce.addresses import format_members, to_client_address, to_internal_address
-from quiesce.errors import DamagedStore, QuiesceError, is_error
+from quiesce.errors import DamagedStore, NodeRemoved, PeersUnreachable, QuiesceError, build_disk_error
 from quiesce.internal.v1 import (
     audit_log_pb2_grpc,
     change_log_pb2_grpc,
@@ -167,7 +166,7 @@ async def run_daemon(config: NodeConfig) -> None:
     try:
         await _acquire_resources_and_run_node(config, data, stop)
     except QuiesceError as error:
-        has_successor = is_error(error, reasons.node_removed) and await is_replaced(config)
+        has_successor = isinstance(error, NodeRemoved) and await is_replaced(config)
         if (has_successor or can_await_replacement(config, error)) and not stop.is_set():
             restart_to_await_replacement(error)
         raise
@@ -203,7 +202,7 @@ async def _acquire_resources_and_run_node(config: NodeConfig, data: DataDirector
         elif not config.await_restore:
             check_bootstrap_config(config)
     elif identity.removed:
-        raise reasons.node_removed(node_id=identity.node_id, cluster_id=identity.cluster_id)
+        raise NodeRemoved(node_id=identity.node_id, cluster_id=identity.cluster_id)
 
     # Open both ports before locking the directory, so that nothing is written if an address is in use.
     server = _open_client_server(config)
@@ -356,7 +355,7 @@ async def _wait_for_disk_reserve(config: NodeConfig, data: DataDirectory, stop: 
         needed_bytes = await asyncio.to_thread(free_space_for_start, data, _get_reserve_bytes(config))
         return await wait_for_free_space(data.path, needed_bytes, stop, read_free_bytes)
     except OSError as error:
-        raise reasons.build_disk_error("freeing space", data.path, error) from error
+        raise build_disk_error("freeing space", data.path, error) from error
 
 
 def _get_reserve_bytes(config: NodeConfig) -> int:
@@ -911,5 +910,5 @@ async def warn_while_leaderless(
             warned_at = now
             _log.warning("no leader: too many nodes are unreachable or under repair", members=describe_members())
         if not had_leader and require_within_s and now - started_at >= require_within_s:
-            raise reasons.peers_unreachable(members=describe_members(), seconds=f"{require_within_s:g}")
+            raise PeersUnreachable(members=describe_members(), seconds=f"{require_within_s:g}")
         await asyncio.sleep(_POLL_INTERVAL_S)

@@ -19,9 +19,16 @@ from typing import Any
 import msgspec
 from google.protobuf import json_format
 
-from quiesce import reasons
 from quiesce.addresses import parse_members, parse_node_id
-from quiesce.errors import DamagedStore, DiskFailed, FileUnusable, InvalidConfiguration
+from quiesce.errors import (
+    DamagedStore,
+    DataDirectoryTooOld,
+    DirectoryNotEmpty,
+    DiskFailed,
+    FileUnusable,
+    InvalidConfiguration,
+    build_disk_error,
+)
 from quiesce.v1 import node_pb2
 from quiesce_core.base.durable_files import make_directories, remove_tree, sync_directory, write_durably
 from quiesce_core.base.failpoints import hit_failpoint
@@ -116,7 +123,7 @@ class DataDirectory:
             make_directories(self.path)
             self._lock_descriptor = lock_directory(self.path, _LOCK_FILE)
         except OSError as error:
-            raise reasons.build_disk_error("open", self.path, error) from error
+            raise build_disk_error("open", self.path, error) from error
 
     def wait_while_frozen(self) -> None:
         """Block this thread while the locked directory's file system is frozen, for example by `fsfreeze`.
@@ -143,7 +150,7 @@ class DataDirectory:
             DiskFailed: the directory cannot be read.
         """
         if self._list_contents():
-            raise reasons.directory_not_empty(path=self.path)
+            raise DirectoryNotEmpty(path=self.path)
 
     def save_identity_copy(self, identity: NodeIdentity) -> None:
         """Keep a copy of the identity next to the Raft log, whose votes belong to this node id. Raises DiskFailed."""
@@ -174,7 +181,7 @@ class DataDirectory:
         try:
             names = {entry.name for entry in self.path.iterdir()} if self.path.exists() else set()
         except OSError as error:
-            raise reasons.build_disk_error("reading", self.path, error) from error
+            raise build_disk_error("reading", self.path, error) from error
         return set() if _UNFINISHED_MARKER in names else names.difference(_IGNORED_FILES)
 
     def set_aside_contents(self, successor_id: int) -> Path | None:
@@ -206,7 +213,7 @@ class DataDirectory:
                 sync_directory(self.path)
                 hit_failpoint("node.replace.moved_file")
         except OSError as error:
-            raise reasons.build_disk_error("rename", self.path, error) from error
+            raise build_disk_error("rename", self.path, error) from error
         return target
 
     def begin_initialization(self, *, for_restore: bool = False) -> None:
@@ -229,7 +236,7 @@ class DataDirectory:
                 else:
                     leftover.unlink(missing_ok=True)
         except OSError as error:
-            raise reasons.build_disk_error("bootstrap", self.path, error) from error
+            raise build_disk_error("bootstrap", self.path, error) from error
         if not for_restore:
             self.remove_restore_files()
 
@@ -245,7 +252,7 @@ class DataDirectory:
             (self.path / _UNFINISHED_MARKER).touch()
             sync_directory(self.path)
         except OSError as error:
-            raise reasons.build_disk_error("discard", self.path, error) from error
+            raise build_disk_error("discard", self.path, error) from error
         self.begin_initialization(for_restore=for_restore)
         if not (self.path / _RESTORE_DIRECTORY).exists():
             self.finish_initialization()
@@ -267,7 +274,7 @@ class DataDirectory:
             self._prepared_path.parent.mkdir(exist_ok=True)
             sync_directory(self.path)
         except OSError as error:
-            raise reasons.build_disk_error("create", self._prepared_path.parent, error) from error
+            raise build_disk_error("create", self._prepared_path.parent, error) from error
         write_durably(self._prepared_path, seal_json(_PreparedRestores(cluster_ids)))
 
     def read_prepared_cluster_ids(self) -> list[str]:
@@ -297,7 +304,7 @@ class DataDirectory:
             (self.path / _UNFINISHED_MARKER).unlink(missing_ok=True)
             sync_directory(self.path)
         except OSError as error:
-            raise reasons.build_disk_error("fsync", self.path, error) from error
+            raise build_disk_error("fsync", self.path, error) from error
 
     def list_checkpoint_epochs(self) -> list[int]:
         """Return the lease epochs for which a checkpoint exists, in ascending order."""
@@ -364,7 +371,7 @@ class DataDirectory:
             temporary_path.write_bytes(seal_json({**content, "boot": _read_boot_id()}))
             temporary_path.replace(self._log_position_path)
         except OSError as error:
-            raise reasons.build_disk_error("writing", self._log_position_path, error) from error
+            raise build_disk_error("writing", self._log_position_path, error) from error
 
 
 class _PreparedRestores(msgspec.Struct, frozen=True):
@@ -434,7 +441,7 @@ def read_identity(directory: Path) -> NodeIdentity | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise reasons.build_disk_error("read", path, error) from error
+        raise build_disk_error("read", path, error) from error
     except (MalformedObject, ValueError) as error:
         raise DamagedStore(path=path, detail=str(error)) from error
     try:
@@ -516,7 +523,7 @@ def _read_identity_file(path: Path) -> Any:
     if not is_format_1:
         document = unseal_json(data)
     if document.get("format") in _OLDER_FORMATS:
-        raise reasons.data_directory_too_old(path=path.parent)
+        raise DataDirectoryTooOld(path=path.parent)
     return document
 
 
@@ -539,7 +546,7 @@ def read_bootstrap_record(directory: Path) -> BootstrapRecord | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise reasons.build_disk_error("read", path, error) from error
+        raise build_disk_error("read", path, error) from error
     except (MalformedObject, ValueError) as error:
         raise DamagedStore(path=path, detail=f"{type(error).__name__}: {error}") from error
 

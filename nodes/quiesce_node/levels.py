@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from quiesce import reasons
+from quiesce.errors import LevelTooLow, NodeBelowLevel
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.v1.node_pb2 import ClusterLevel
 
@@ -53,7 +53,7 @@ def set_and_check_level(command: Command, cluster_level: ClusterLevel) -> None:
     """
     command.level = get_required_level(command)
     if command.level > cluster_level.level and not command.HasField("raise_level"):
-        raise reasons.level_too_low(level=cluster_level.level, needed=command.level)
+        raise LevelTooLow(level=cluster_level.level, needed=command.level)
 
 
 def describe_unsupported_level(command: Command) -> str | None:
@@ -70,7 +70,7 @@ def check_level_supported(cluster_level: ClusterLevel) -> None:
         NodeBelowLevel: the cluster level is higher than this version supports.
     """
     if cluster_level.level > LEVEL:
-        raise reasons.node_below_level(supported=LEVEL, level=cluster_level.level, version=cluster_level.version)
+        raise NodeBelowLevel(supported=LEVEL, level=cluster_level.level, version=cluster_level.version)
 
 
 def apply_level_raise(current: ClusterLevel, target: ClusterLevel) -> ClusterLevel:

@@ -17,9 +17,19 @@ from typing import Any
 
 import structlog
 
-from quiesce import __version__, reasons
+from quiesce import __version__
 from quiesce.addresses import format_members, parse_node_address, to_client_address
-from quiesce.errors import DamagedObject, InvalidConfiguration, InvalidRequest, QuiesceError, RepositoryMissing
+from quiesce.errors import (
+    AwaitingRestore,
+    DamagedObject,
+    DirectoryLost,
+    InvalidConfiguration,
+    InvalidRequest,
+    NodeRemoved,
+    QuiesceError,
+    RepositoryMissing,
+    RestoreRunning,
+)
 from quiesce.internal.v1 import node_restore_pb2, node_restore_pb2_grpc
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
@@ -104,7 +114,7 @@ async def _check_no_member_runs(config: NodeConfig, prepared_cluster_ids: Collec
         if isinstance(status, BaseException) or not status.cluster_id or status.cluster_id in prepared_cluster_ids:
             continue
         if status.cluster_name == config.cluster_name:
-            raise reasons.directory_lost(
+            raise DirectoryLost(
                 node_id=config.node_id, cluster_id=config.cluster_name, witness=status.node_id, path=config.data
             )
 
@@ -122,7 +132,7 @@ async def serve_until_restored(
     service = RestoringService(config, _build_snapshot_loader(config, data), server.authorizer)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
     node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(service, server.grpc)
-    await start_rejecting_server(server, lambda: reasons.awaiting_restore(node_id=config.node_id))
+    await start_rejecting_server(server, lambda: AwaitingRestore(node_id=config.node_id))
     _log.info("waiting for a snapshot to be restored", address=server.address)
 
     stopped = asyncio.ensure_future(stop.wait())
@@ -137,7 +147,7 @@ async def serve_until_restored(
     await server.stop(_GRACE_S)
 
     if successor is not None:
-        raise reasons.node_removed(node_id=config.node_id, cluster_id=successor.cluster_id)
+        raise NodeRemoved(node_id=config.node_id, cluster_id=successor.cluster_id)
     if not service.restored.done():
         return None
     # Read the identity from disk, because the restore added the ancestors and possibly the cluster name.
@@ -277,7 +287,7 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
 
     def _refuse_second_restore(self) -> None:
         if self._attempt is not None and self._attempt.may_succeed():
-            raise reasons.restore_running(node_id=self._node_id)
+            raise RestoreRunning(node_id=self._node_id)
 
     def _on_load_finished(self, load_task: asyncio.Future[None], identity: NodeIdentity) -> None:
         error = None if load_task.cancelled() else load_task.exception()
@@ -288,7 +298,7 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
             self.restored.set_result(identity)
 
     async def _refuse_call(self, _request: Any, _context: Context) -> Any:
-        raise reasons.awaiting_restore(node_id=self._node_id)
+        raise AwaitingRestore(node_id=self._node_id)
 
     refuse: Any = _refuse_call
     ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = refuse

@@ -9,11 +9,10 @@ import pytest
 
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
-from quiesce import Client, errors, reasons
+from quiesce import Client, errors
 from quiesce.records import create, update
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING
 from tests.support.cluster import AnyCluster, InProcessCluster
-from tests.support.errors import raises_error
 
 CLUSTERS: dict[str, Callable[[Path], AnyCluster]] = {
     "in memory": lambda _: InProcessCluster(size=3),
@@ -67,7 +66,7 @@ def check_index_build(client: Client) -> None:
 
 
 def check_watch(client: Client) -> None:
-    with raises_error(reasons.change_log_off):
+    with pytest.raises(errors.ChangeLogOff):
         next(client.database("shop").watch())
 
 

@@ -14,8 +14,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 from dev.harness.protocol import INTERNAL_PACKAGE, PROTOS, PUBLIC_PACKAGE, list_methods, list_proto_files, list_services
-from quiesce import reasons
-from quiesce.errors import is_error
+from quiesce.errors import MaxResponseBytesExceeded
 from quiesce.indexing import MAX_KEY_BYTES
 from quiesce.limits import (
     ASSERTIONS,
@@ -242,7 +241,7 @@ async def test_no_handler_exceeds_what_its_caller_accepts(oversized: grpc.aio.Ch
     for method in (METHODS if EXHAUSTIVE else by_kind).values():
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await call(method, b"")
-        assert is_error(from_rpc_error(refused.value, addresses="a"), reasons.max_response_bytes_exceeded), method.name
+        assert isinstance(from_rpc_error(refused.value, addresses="a"), MaxResponseBytesExceeded), method.name
         if "max_response_bytes" in method.input_type.fields_by_name:
             allows: Any = message_factory.GetMessageClass(method.input_type)(max_response_bytes=5 << 20)
             assert len(await call(method, allows.SerializeToString())) > RESPONSE_BYTES

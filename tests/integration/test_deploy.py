@@ -20,8 +20,7 @@ from ruamel.yaml import YAML
 
 from dev.harness.paths import program
 from quiesce.client.connections import split_addresses
-from quiesce.errors import ExitCode, Scope
-from quiesce.reasons import list_error_kinds
+from quiesce.errors import ExitCode, Scope, list_error_classes
 from quiesce_cli.terminal.commands.cluster.coordinator import start_coordinator
 from quiesce_cli.terminal.commands.cluster.node import start_node
 from quiesce_cli.terminal.main import cli
@@ -62,7 +61,9 @@ def test_a_unit_starts_its_daemon_with_its_file(project_root: Path, daemon: str)
 
 
 def test_a_node_is_not_restarted_if_an_operator_must_act_first() -> None:
-    final = {error.name for error in list_error_kinds() if error.exit_code in (2, 8, 10) and error.scope is Scope.NODE}
+    final = {
+        error.name for error in list_error_classes() if error.exit_code in (2, 8, 10) and error.scope is Scope.NODE
+    }
     of_data = {"DamagedLog", "DamagedStore", "DiskFailed", "DirectoryNotEmpty", "DirectoryLost", "LogRolledBack"}
     of_data |= {"DatabaseNotRestored", "DataDirectoryTooOld", "StandbyOutdated", "WritesLost"}
     assert final == {"InvalidConfiguration", "NodeBelowLevel", "NodeRemoved", "UpgradeRequired", *of_data}

@@ -12,15 +12,13 @@ from dev.benchmarks.terabyte.operations import PROCESSES, run_process
 from dev.benchmarks.terabyte.store import CountingStore
 from dev.harness.archives import publish_empty_snapshot
 from dev.harness.waiting import until
-from quiesce import reasons
-from quiesce.errors import DamagedObject
+from quiesce.errors import DamagedObject, LastSnapshot
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.outline import RELISTED_GROUPS, describe_archive
 from quiesce_core.repository.removal import remove_for_operator
 from quiesce_core.repository.storage import storage
-from tests.support.errors import raises_error
 
 pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("small_groups")]
 _GROUP_COUNT = 3 * RELISTED_GROUPS
@@ -109,7 +107,7 @@ def test_manifest_in_directory_is_cached_until_it_changes(tmp_path: Path, monkey
         # Bit rot changes no time of the file. The last readable snapshot must stay nevertheless.
         get = repository.objects.get
         patch.setattr(repository.objects, "get", lambda other, *limit: rotten if other == name else get(other, *limit))
-        with raises_error(reasons.last_snapshot):
+        with pytest.raises(LastSnapshot):
             remove_for_operator(repository, old.snapshot_id, force=False, now_ms=0)
     (tmp_path / name).write_bytes(rotten)
     with pytest.raises(DamagedObject):

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from quiesce import reasons
+from quiesce.errors import DatabaseImporting
 from quiesce.limits import PARQUET_COLUMNS
 from quiesce.records.schema import Schema
 from quiesce.unicode import to_upper_case
@@ -70,7 +70,7 @@ def select_datasets(
     """
     database = schema.definition
     if database.state == DATABASE_STATE_IMPORTING:
-        raise reasons.database_importing(database=database.name)
+        raise DatabaseImporting(database=database.name)
 
     included = {schema.get_class(name).name for name in include_classes or ()}
     excluded = {schema.get_class(name).name for name in exclude_classes}

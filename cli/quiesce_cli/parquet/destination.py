@@ -17,8 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from quiesce import reasons
-from quiesce.errors import FileUnusable, RepositoryFull, RepositoryUnusable
+from quiesce.errors import FileExists, FileUnusable, RepositoryFull, RepositoryUnusable
 from quiesce_core.base.durable_files import build_write_error, fsync, make_directories, write_user_file
 from quiesce_core.base.paths import Bucket
 
@@ -201,7 +200,7 @@ class ExportDestination:
                     raise FileUnusable(file=self.location, detail=detail)
                 names.add(name)
         if names and not self._may_overwrite:
-            raise reasons.file_exists(file=self.location)
+            raise FileExists(file=self.location)
         return names
 
     def _is_export_file(self, name: str) -> bool:

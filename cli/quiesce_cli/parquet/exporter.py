@@ -11,8 +11,7 @@ from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime, time, tzinfo
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError
+from quiesce.errors import ExtraMissing, QuiesceError
 from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.records.schema import Schema
 from quiesce.sql.times import attach_time_zone
@@ -67,9 +66,7 @@ def require_pyarrow() -> None:
     try:
         importlib.import_module("pyarrow.parquet")
     except ImportError as error:
-        raise reasons.extra_missing(
-            feature="Parquet export", package="pyarrow", extra="parquet", detail=error
-        ) from None
+        raise ExtraMissing(feature="Parquet export", package="pyarrow", extra="parquet", detail=error) from None
 
 
 async def export_parquet(

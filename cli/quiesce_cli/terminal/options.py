@@ -139,7 +139,7 @@ def resolve_repository(ctx: click.Context, text: str, opener: RepositoryOpener) 
         UnsupportedAddress: the text is neither a name nor a valid address.
         click.UsageError: the command needs an address, and the coordinator did not provide the address for a name.
     """
-    from quiesce import reasons
+    from quiesce.errors import AmbiguousRepository
     from quiesce_core.base.paths import is_repository_name
 
     name = text.removeprefix(_NAME_PREFIX)
@@ -158,7 +158,7 @@ def resolve_repository(ctx: click.Context, text: str, opener: RepositoryOpener) 
         return directory
     if not _is_same_directory(directory, configured.address):
         address = configured.address or "whose address could not be looked up"
-        raise reasons.ambiguous_repository(name=name, directory=directory, address=address)
+        raise AmbiguousRepository(name=name, directory=directory, address=address)
 
     # Both readings are the same repository. Prefer the coordinator, because the user then needs no key.
     has_own_key = _HAS_KEY_FILE_KEY in ctx.meta and opener is RepositoryOpener.EITHER
@@ -406,11 +406,11 @@ def check_context_cluster_id(context_name: str, context: ClusterContext) -> None
     Raises:
         ContextOutdated: a different cluster responded, for example a restored one.
     """
-    from quiesce import reasons
+    from quiesce.errors import ContextOutdated
 
     actual_id = fetch_cluster_id(context.cluster, find_credentials(context.cluster))
     if actual_id and actual_id != context.cluster_id:
-        raise reasons.context_outdated(
+        raise ContextOutdated(
             context=context_name, expected=context.cluster_id, actual=actual_id, addresses=context.cluster
         )
 

@@ -227,9 +227,9 @@ class Output:
             return
         if not (sys.stdin and sys.stdin.isatty() and self._err.isatty()):
             # Imported here, because the error classes import gRPC, and `quiesce --help` must be fast.
-            from quiesce import reasons
+            from quiesce.errors import ConfirmationRequired
 
-            raise reasons.confirmation_required(loss=text.partition("\n")[0])
+            raise ConfirmationRequired(loss=text.partition("\n")[0])
 
         click.echo(escape_control_characters(text), file=self._err)
         try:

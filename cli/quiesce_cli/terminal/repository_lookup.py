@@ -6,10 +6,9 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 
-from quiesce import reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.client.connections import split_addresses
-from quiesce.errors import NotAllowed, QuiesceError, is_error
+from quiesce.errors import NotAllowed, QuiesceError, UnknownRepository
 from quiesce.rpc.credentials import Credentials
 
 # A command that can work without a cluster must not wait for a failover, which takes up to 20 s.
@@ -73,5 +72,5 @@ async def _ask_coordinator(
                 statuses = await coordinator.snapshots.list_repositories(name)
         except (QuiesceError, TimeoutError) as error:
             # The coordinator is running, so assume that the name exists unless the coordinator denies it.
-            return None if is_error(error, reasons.unknown_repository) else NamedRepository(address="")
+            return None if isinstance(error, UnknownRepository) else NamedRepository(address="")
         return NamedRepository(statuses[0].address_with_profile)

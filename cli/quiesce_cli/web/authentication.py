@@ -13,9 +13,8 @@ from dataclasses import replace
 
 from starlette.requests import Request
 
-from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import NotApplied, is_error
+from quiesce.errors import LogInFailed, NotApplied
 from quiesce.limits import HTTP_IMPORT_EXPORT_S, HTTP_REQUEST_S, HTTP_UNAUTHENTICATED_S, HTTP_WAIT_S
 from quiesce_cli.web.capacity import WebCapacity
 from quiesce_cli.web.connections import HttpConnection
@@ -136,7 +135,7 @@ class Authenticator:
             try:
                 token = await self._client.users.log_in(source.name, password)
             except NotApplied as error:
-                if not is_error(error, reasons.log_in_failed):
+                if not isinstance(error, LogInFailed):
                     raise
                 # The leader also delays logins after a failure. Start or restart our delay now, so that it expires
                 # after the leader's. Otherwise the leader could reject the next attempt that we let through.

@@ -15,9 +15,8 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
-from quiesce import reasons
 from quiesce.client import AsyncCoordinator
-from quiesce.errors import QuiesceError, RepositoryMissing
+from quiesce.errors import QuiesceError, RepositoryMissing, build_error_from_reason
 from quiesce.limits import STATUS_JOBS, STATUS_POLICIES, STATUS_SNAPSHOTS
 from quiesce.records.changes import ChangePosition
 from quiesce.rpc.conversion import to_datetime, to_protos
@@ -336,7 +335,7 @@ class BackupReader:
         """Add a repository's snapshots to the inventory, or the error that prevents listing them."""
         if status.error_reason:
             # Reuse the reported error, because another request to this repository could hang.
-            status_error = reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
+            status_error = build_error_from_reason(status.error_reason, dict(status.error_fields))
             if isinstance(status_error, RepositoryMissing) and not status.expected.id:
                 # No backup has created it yet.
                 inventory.snapshots[status.name] = {}

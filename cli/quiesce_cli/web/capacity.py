@@ -14,9 +14,8 @@ from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from quiesce import reasons
 from quiesce.client.sql.statements import StatementThread
-from quiesce.errors import InvalidRequest, QuiesceError, wrap_errors_after_change
+from quiesce.errors import InvalidRequest, QuiesceError, StatementTooLarge, wrap_errors_after_change
 from quiesce.limits import (
     HTTP_CONNECTIONS,
     HTTP_IMPORTS_EXPORTS,
@@ -103,7 +102,7 @@ class LimitedStatementThread(StatementThread):
         except RecursionError:
             error = build_nesting_error()
         except MemoryError:
-            error = reasons.statement_too_large(
+            error = StatementTooLarge(
                 limit=HTTP_STATEMENT_BYTES // MEBIBYTE,
                 unit="MiB",
                 purpose="one statement in `quiesce web`",

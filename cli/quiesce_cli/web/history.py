@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 from collections.abc import Mapping
 from typing import Any
 
-from quiesce import reasons
 from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords
-from quiesce.errors import InvalidRequest, RepositoryMissing, suppress_errors
+from quiesce.errors import (
+    ChangeLogOff,
+    InvalidRequest,
+    NoArchive,
+    ReadOnlyCluster,
+    RepositoryMissing,
+    UnknownRepository,
+)
 from quiesce.records.changes import format_statement_id
 from quiesce.rpc.conversion import to_datetime
 from quiesce.v1.history_pb2 import GetHistoryResponse, StatementSummary
@@ -34,11 +41,11 @@ async def fetch_history(records: AsyncSnapshotRecords, database: str, options: M
     repositories = [requested] if requested else ["", *await records.list_repositories()]
     for name in repositories:
         # These errors mean that this repository cannot provide a history, so try the next one.
-        with suppress_errors(
-            reasons.change_log_off,
-            reasons.read_only_cluster,
-            reasons.no_archive,
-            reasons.unknown_repository,
+        with contextlib.suppress(
+            ChangeLogOff,
+            ReadOnlyCluster,
+            NoArchive,
+            UnknownRepository,
             RepositoryMissing,
         ):
             history = await records.get_history(database, user=options.get("user", ""), repository=name, **filters)

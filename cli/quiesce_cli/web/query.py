@@ -12,10 +12,9 @@ from weakref import WeakKeyDictionary
 
 import grpc.aio
 
-from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.client.sql.statements import StatementThread, execute_command, execute_query
-from quiesce.errors import DeadlineExceeded, NotAuthenticated, wrap_errors_after_change
+from quiesce.errors import DeadlineExceeded, MaxResponseBytesExceeded, NotAuthenticated, wrap_errors_after_change
 from quiesce.limits import HTTP_REQUESTS, HTTP_STATEMENT_S
 from quiesce.records import Document, RecordKind, encode_columns, encode_document
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER, FORWARDED_HOST
@@ -186,7 +185,7 @@ def _run_command(
             response.rows.append(message)
             size_bytes += message.ByteSize()
         if response.ByteSize() > limit:
-            raise reasons.max_response_bytes_exceeded(limit=limit)
+            raise MaxResponseBytesExceeded(limit=limit)
     return response
 
 

@@ -14,7 +14,6 @@ from starlette.datastructures import Headers, QueryParams
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
-from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.client.sql.statements import StatementThread
 from quiesce.errors import (
@@ -22,17 +21,23 @@ from quiesce.errors import (
     DatabaseExists,
     DeadlineExceeded,
     DuplicateKey,
-    ErrorKind,
+    DuplicateKeyInExport,
     FileUnusable,
     InvalidStatement,
+    MalformedExport,
     NotAllowed,
+    NotAnExport,
     NotAuthenticated,
+    OrientDbBackupFile,
     QuiesceError,
+    RequestTooLarge,
     StaleVersion,
     StatementNotSupported,
+    StatementTooLarge,
+    TruncatedExport,
+    UnfitRecordInExport,
     UnknownDatabase,
     UnknownRecord,
-    is_error,
 )
 from quiesce.limits import (
     HTTP_BODY_BYTES,
@@ -164,8 +169,8 @@ class WebRequest:
             if size_bytes > max_bytes:
                 path = self._request.scope["path"][:100]
                 if max_bytes >= MEBIBYTE:
-                    raise reasons.request_too_large(method=path, limit=max_bytes // MEBIBYTE, unit="MiB")
-                raise reasons.request_too_large(method=path, limit=max_bytes // 1024, unit="KiB")
+                    raise RequestTooLarge(method=path, limit=max_bytes // MEBIBYTE, unit="MiB")
+                raise RequestTooLarge(method=path, limit=max_bytes // 1024, unit="KiB")
             yield chunk
 
     def reserve_memory(self, size_bytes: int) -> None:
@@ -244,7 +249,7 @@ class ResponseBuffer:
         """
         self._size += len(chunk)
         if self._size > HTTP_RESPONSE_BYTES:
-            raise reasons.statement_too_large(
+            raise StatementTooLarge(
                 limit=HTTP_RESPONSE_BYTES // MEBIBYTE, unit="MiB", purpose="the response", remedy="add a LIMIT"
             )
         self._parts.append(chunk)
@@ -271,7 +276,7 @@ def build_json_response(
 class _ErrorMapping(NamedTuple):
     """How to report some kinds of non-retryable error to OrientDB clients."""
 
-    kinds: tuple[ErrorKind, ...]
+    kinds: tuple[type[QuiesceError], ...]
     status: HTTPStatus
     # Clients read OrientDB's exception class from the start of the message.
     prefix: str
@@ -279,13 +284,13 @@ class _ErrorMapping(NamedTuple):
 
 _CORE = "com.orientechnologies.orient.core"
 _INVALID_EXPORT_ERRORS = (
-    reasons.malformed_export,
-    reasons.not_an_export,
-    reasons.orient_db_backup_file,
-    reasons.truncated_export,
+    MalformedExport,
+    NotAnExport,
+    OrientDbBackupFile,
+    TruncatedExport,
     FileUnusable,
-    reasons.duplicate_key_in_export,
-    reasons.unfit_record_in_export,
+    DuplicateKeyInExport,
+    UnfitRecordInExport,
 )
 # The first matching entry is used.
 _ERROR_MAPPINGS = [
@@ -300,9 +305,7 @@ _ERROR_MAPPINGS = [
     _ErrorMapping((ConstraintViolated,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.exception.OValidationException"),
     _ErrorMapping((UnknownDatabase,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.exception.OStorageException"),
     _ErrorMapping((DatabaseExists,), HTTPStatus.CONFLICT, f"{_CORE}.exception.ODatabaseException"),
-    _ErrorMapping(
-        (reasons.request_too_large,), HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"{_CORE}.exception.ODatabaseException"
-    ),
+    _ErrorMapping((RequestTooLarge,), HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"{_CORE}.exception.ODatabaseException"),
     _ErrorMapping((QuiesceError,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.exception.OCommandExecutionException"),
 ]
 
@@ -318,7 +321,7 @@ def build_error_response(error: QuiesceError | HttpError) -> Response:
         content = f"{_CORE}.exception.ODatabaseException: {error.message()}"
         headers = None
     else:
-        mapping = next(mapping for mapping in _ERROR_MAPPINGS if is_error(error, *mapping.kinds))
+        mapping = next(mapping for mapping in _ERROR_MAPPINGS if isinstance(error, mapping.kinds))
         status = mapping.status
         content = f"{mapping.prefix}: {error.message()}"
         headers = None

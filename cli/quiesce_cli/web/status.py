@@ -21,11 +21,10 @@ from zoneinfo import ZoneInfo
 from starlette.datastructures import Headers
 from starlette.responses import Response
 
-from quiesce import reasons
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.admin import to_status_protos
 from quiesce.client.coordinator.snapshot_records import AsyncServedDatabase, AsyncSnapshotRecords
-from quiesce.errors import ErrorKind, InvalidDocument, InvalidRequest, NotAllowed, QuiesceError, is_error
+from quiesce.errors import InvalidDocument, InvalidRequest, NotAllowed, QuiesceError, RequestTooLarge
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
 from quiesce.records.schema import Schema
 from quiesce.records.types import EDGE_FIELD_PREFIXES
@@ -307,11 +306,11 @@ def _build_error_response(status: HTTPStatus, reason: str, message: str) -> Resp
 
 def build_page_error_response(error: QuiesceError) -> Response:
     """Return an error response in the status page's format."""
-    statuses: dict[ErrorKind, HTTPStatus] = {
+    statuses: dict[type[QuiesceError], HTTPStatus] = {
         NotAllowed: HTTPStatus.FORBIDDEN,
-        reasons.request_too_large: HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+        RequestTooLarge: HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
     }
-    status = next((status for kind, status in statuses.items() if is_error(error, kind)), HTTPStatus.BAD_REQUEST)
+    status = next((status for kind, status in statuses.items() if isinstance(error, kind)), HTTPStatus.BAD_REQUEST)
     return _build_error_response(
         HTTPStatus.SERVICE_UNAVAILABLE if error.retryable else status, error.reason, error.message()
     )

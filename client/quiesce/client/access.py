@@ -11,11 +11,11 @@ from typing import Any
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from quiesce import models, reasons
+from quiesce import models
 from quiesce.audit import check_chain, check_copies
 from quiesce.client.admin import AsyncAdmin
 from quiesce.client.calls import CallDispatcher, fetch_pages
-from quiesce.errors import NotLeader, QuiesceError, is_error
+from quiesce.errors import AuditLogChanged, NotLeader, QuiesceError
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
 from quiesce.records.arguments import Duration
@@ -334,10 +334,8 @@ class AsyncAuditLog:
             try:
                 copies[member.node_id] = await self._read_verified_entries(member.address)
             except QuiesceError as error:
-                if is_error(error, reasons.audit_log_changed):
-                    raise reasons.audit_log_changed(
-                        detail=f"on node {member.node_id}, {error.fields['detail']}"
-                    ) from None
+                if isinstance(error, AuditLogChanged):
+                    raise AuditLogChanged(detail=f"on node {member.node_id}, {error.fields['detail']}") from None
                 unreachable_ids.append(member.node_id)
                 failure = error
         if not copies and failure is not None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import math
 
-from quiesce import models, reasons
+from quiesce import models
 from quiesce.addresses import to_client_address
 from quiesce.client.calls import CallDispatcher
-from quiesce.errors import QuiesceError
+from quiesce.errors import QuiesceError, UnknownNode
 from quiesce.records import arguments
 from quiesce.records.arguments import Duration
 from quiesce.rpc import methods_pb2 as rpc
@@ -401,7 +401,7 @@ class AsyncAdmin:
             member_list = await self.members()
             members = {member.node_id: member.address for member in member_list.members}
         if node_id not in members:
-            raise reasons.unknown_node(node_id=node_id, known=", ".join(map(str, sorted(members))))
+            raise UnknownNode(node_id=node_id, known=", ".join(map(str, sorted(members))))
         return members[node_id]
 
 

@@ -11,8 +11,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from quiesce import reasons
-from quiesce.errors import DeadlineExceeded, OutcomeUnknown, QuiesceError, is_error
+from quiesce.errors import (
+    DeadlineExceeded,
+    MaxResponseBytesExceeded,
+    OutcomeUnknown,
+    QuiesceError,
+    build_error_from_reason,
+)
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.v1 import records_pb2
 
@@ -138,7 +143,7 @@ class BatchedMethod:
             except TimeoutError:
                 raise DeadlineExceeded(operation="the call", seconds=f"{timeout:g}") from None
             except QuiesceError as error:
-                if not is_error(error, reasons.max_response_bytes_exceeded):
+                if not isinstance(error, MaxResponseBytesExceeded):
                     raise
                 # The response is too large for a batch, so repeat the request on its own.
         return await self._method(request, timeout=max(0.0, deadline_s - loop.time()), metadata=metadata)
@@ -174,8 +179,8 @@ class BatchedMethod:
     def _unpack_part(self, part: records_pb2.CombineResponse.Part) -> Any:
         if not part.HasField("error"):
             return getattr(part, self._kind)
-        return reasons.build_error_from_reason(
-            part.error.reason, dict(part.error.metadata), retryable=part.error.retryable
+        return build_error_from_reason(
+            part.error.reason, part.error.metadata, message=part.error.message, retryable=part.error.retryable
         )
 
 

@@ -9,10 +9,10 @@ import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from quiesce import reasons
 from quiesce.client import schema
-from quiesce.client.calls import LOST_ATTEMPT, CallDispatcher, RetryState, fetch_pages
+from quiesce.client.calls import LOST_ATTEMPT, CallDispatcher, fetch_pages
 from quiesce.client.results import WriteResult, scan_batches
+from quiesce.client.retries import RetryState
 from quiesce.client.sql.options import StatementOptions
 from quiesce.client.watch import RawWatchEvent, build_watch_request, stream_raw_events
 from quiesce.client.writes import SessionWriter, check_batch
@@ -21,6 +21,7 @@ from quiesce.errors import (
     InvalidRequest,
     InvalidSchemaChange,
     OutcomeUnknown,
+    build_error_from_reason,
     wrap_errors_after_change,
 )
 from quiesce.limits import MESSAGE_BYTES
@@ -357,7 +358,7 @@ class AsyncRawClient:
                     leftover = f"Index `{index.name}` was created but cannot be built, and must be dropped"
                     with wrap_errors_after_change(leftover):
                         await self.alter_schema(database.name, [SchemaChange(drop_index=index.name)])
-                    raise reasons.build_error_from_reason(index.build.failure, dict(index.build.fields))
+                    raise build_error_from_reason(index.build.failure, dict(index.build.fields))
 
             progress_count = sum(index.build.records + index.build.entries for index in building)
             if progress_count != last_count:

@@ -11,9 +11,16 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol, TypeAlias
 
-from quiesce import reasons
 from quiesce.client.results import GetResult, WriteResult
-from quiesce.errors import InvalidRequest, NotApplied, OutcomeUnknown, QuiesceError, StaleVersion, UnknownRecord
+from quiesce.errors import (
+    InvalidRequest,
+    NotApplied,
+    OutcomeUnknown,
+    QuiesceError,
+    RecordTooBusy,
+    StaleVersion,
+    UnknownRecord,
+)
 from quiesce.records import RID, Document, Record, arguments, encode_document, update
 from quiesce.records.record import remove_assigned_keys
 from quiesce.v1.records_pb2 import Operation
@@ -187,7 +194,7 @@ class RecordChange:
         """Raise StaleVersion if there was a conflict, and too little time is left for another write."""
         remaining_s = self._deadline_s - time.monotonic()
         if self._conflict is not None and remaining_s < self._timeout_s * _LAST_WRITE_FRACTION:
-            raise reasons.record_too_busy(
+            raise RecordTooBusy(
                 rid=self._rid,
                 attempts=self._conflict_count,
                 actual=self._conflict.fields["actual"],

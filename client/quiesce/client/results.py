@@ -9,7 +9,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterable, 
 from dataclasses import dataclass
 from typing import Self
 
-from quiesce.client.calls import CallDispatcher, is_outcome_ambiguous
+from quiesce.client.calls import CallDispatcher
+from quiesce.client.retries import is_outcome_ambiguous
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Record
 from quiesce.records.changes import WatchToken

@@ -13,8 +13,9 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal
 
-from quiesce.client.calls import CallDispatcher, is_outcome_ambiguous
+from quiesce.client.calls import CallDispatcher
 from quiesce.client.connections import build_selector
+from quiesce.client.retries import is_outcome_ambiguous
 from quiesce.errors import InvalidRequest, QuiesceError
 from quiesce.records import RID, RawRecord, Record, RecordKind, arguments
 from quiesce.records.changes import (

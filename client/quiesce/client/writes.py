@@ -21,24 +21,28 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import cast
 
-from quiesce import reasons
-from quiesce.client.calls import LOST_ATTEMPT, CallDispatcher, RetryState, describe_failure, is_outcome_ambiguous
+from quiesce.client.calls import LOST_ATTEMPT, CallDispatcher
 from quiesce.client.connections import cancel_tasks
+from quiesce.client.retries import RetryState, describe_failure, is_outcome_ambiguous
 from quiesce.client.routing import RoutingTarget
 from quiesce.errors import (
     FINAL_OUTCOME_FIELD,
     BatchTooLarge,
     ClusterReplaced,
+    EarlierWriteOpen,
     FailedAfterChange,
     InvalidRequest,
     NoAnswer,
+    NodeOverloaded,
     NotApplied,
     NotAuthenticated,
+    OutcomeForgotten,
     OutcomeUnknown,
     QuiesceError,
+    RecordTooLarge,
+    SessionExpired,
     WrongCluster,
     denies_change,
-    is_error,
 )
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, count_operations
 from quiesce.records import arguments
@@ -221,7 +225,7 @@ class SessionWriter:
                 pending.close()
                 return response
             except QuiesceError as error:
-                if is_error(error, reasons.session_expired):
+                if isinstance(error, SessionExpired):
                     pending.close()
                     if self._session is session:
                         self._session = None
@@ -257,9 +261,7 @@ class SessionWriter:
         while self._abandoned_writes:
             remaining_s = attempts.started_s + attempts.timeout_s - time.monotonic()
             if remaining_s <= 0:
-                raise reasons.earlier_write_open(
-                    seconds=f"{attempts.timeout_s:g}", detail=describe_failure(self._settle_error)
-                )
+                raise EarlierWriteOpen(seconds=f"{attempts.timeout_s:g}", detail=describe_failure(self._settle_error))
             settle_task = self._start_settle_task()
             await asyncio.wait({settle_task}, timeout=remaining_s)
             self._calls.connections.check_usable()
@@ -272,10 +274,10 @@ class SessionWriter:
             # answer the settle request, so waiting longer would not help.
             refusal = self._settle_error.__cause__ if isinstance(self._settle_error, FailedAfterChange) else None
             if isinstance(refusal, NotAuthenticated | WrongCluster):
-                raise refusal.kind(**refusal.fields)
+                raise refusal.with_fields()
             if isinstance(refusal, QuiesceError):
                 seconds = f"{time.monotonic() - attempts.started_s:.3g}"
-                raise reasons.earlier_write_open(seconds=seconds, detail=refusal.message())
+                raise EarlierWriteOpen(seconds=seconds, detail=refusal.message())
 
     def _drop_inherited_session(self) -> None:
         """After a fork, leave the session and its open writes to the parent.
@@ -339,7 +341,7 @@ class SessionWriter:
                 lambda node: node.write, request, attempts, target=RoutingTarget.LEADER
             )
         except QuiesceError as call_error:
-            if is_error(call_error, reasons.session_expired, reasons.outcome_forgotten):
+            if isinstance(call_error, SessionExpired | OutcomeForgotten):
                 pending.close()
                 raise OutcomeUnknown(detail=call_error.message()) from None
 
@@ -423,7 +425,7 @@ class SessionWriter:
                     self._woken_waiters -= 1
                     self._wake_waiting_writes()
                 if isinstance(error, TimeoutError):
-                    raise reasons.node_overloaded(
+                    raise NodeOverloaded(
                         node_id="(this client)", detail=f"{SESSION_WINDOW} writes are in flight", retry_ms=100
                     ) from None
                 raise
@@ -502,7 +504,7 @@ def check_batch(operations: Sequence[Operation]) -> None:
         if message_bytes > RECORD_BYTES:
             largest_body_bytes = max(_measure_body_sizes(operation), default=0)
             if largest_body_bytes > RECORD_BYTES:
-                raise reasons.record_too_large(size=largest_body_bytes, limit=RECORD_BYTES)
+                raise RecordTooLarge(size=largest_body_bytes, limit=RECORD_BYTES)
     if total_message_bytes > BATCH_BYTES:
         total_body_bytes = sum(sum(_measure_body_sizes(operation)) for operation in operations)
         if total_body_bytes > BATCH_BYTES:

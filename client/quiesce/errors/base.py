@@ -1,8 +1,7 @@
 """The base class of all errors, gRPC status codes, exit codes, and message formatting.
 
 An error consists of a reason, such as UNKNOWN_DATABASE, and string fields, such as the database name. The receiver
-rebuilds the exception and its message from these two. Each reason is defined by an *error kind*: either an exception
-class with a message template, or a `Reason` object in `quiesce.reasons`.
+rebuilds the exception and its message from these two. Each reason is an exception class with a message template.
 """
 
 from __future__ import annotations
@@ -12,8 +11,7 @@ import enum
 import shlex
 import string
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Generic, ParamSpec, TypeAlias, TypeGuard, TypeVar
+from typing import Any, Self
 
 from quiesce.text import format_duration
 
@@ -65,7 +63,7 @@ class ExitCode(enum.IntEnum):
         return member
 
 
-# The default exit code for each status. An error kind can override it.
+# The default exit code for each status. An error class can override it.
 EXIT_CODES = {
     Status.INTERNAL: ExitCode.UNEXPECTED,
     Status.INVALID_ARGUMENT: ExitCode.INVALID,
@@ -152,27 +150,9 @@ class QuiesceError(Exception):
         if cls.__module__.startswith("quiesce.errors."):
             # Show the public module name in tracebacks.
             cls.__module__ = QuiesceError.__module__
-            # ERROR_KINDS maps the reasons in RPC responses to errors. Only classes with their own message are listed.
-            if "template" in vars(cls):
-                ERROR_KINDS[cls.reason] = cls
+            ERROR_CLASSES[cls.reason] = cls
 
-    def __init__(self, definition: Reason[..., QuiesceError] | None = None, /, **fields: object) -> None:
-        registered_kind = ERROR_KINDS.get(self.reason)
-        if definition is None and isinstance(registered_kind, Reason) and registered_kind.error_class is type(self):
-            # A class from `specific.py` was instantiated directly, for example by a mock in an application's tests.
-            definition = registered_kind
-
-        # The `Reason` or the class that defines this error.
-        self.kind: ErrorKind = definition or type(self)
-        if definition is not None:
-            self.name = definition.name
-            self.reason = definition.reason
-            self.template = definition.template
-            self.status = definition.status
-            self.exit_code = definition.exit_code
-            self.scope = definition.scope
-            self.retryable = definition.retryable
-
+    def __init__(self, /, **fields: object) -> None:
         # A field whose value is None is omitted, and appears as "unknown" in the message.
         self.fields = {name: str(value) for name, value in fields.items() if value is not None}
         super().__init__(self.message())
@@ -189,9 +169,13 @@ class QuiesceError(Exception):
         """Return the message without "Nothing was changed", for an operation whose earlier steps did make changes."""
         return self.message().replace(" Nothing was changed.", "")
 
-    def replace_in_fields(self, old: str, new: str) -> QuiesceError:
+    def with_fields(self, /, **changed_fields: object) -> Self:
+        """Return a new error of the same class, without a traceback, in which the given fields are replaced."""
+        return type(self)(**self.fields | changed_fields)
+
+    def replace_in_fields(self, old: str, new: str) -> Self:
         """Return a copy with a substring replaced in all fields, for example to hide a temporary path from the user."""
-        return self.kind(**{name: text.replace(old, new) for name, text in self.fields.items()})
+        return self.with_fields(**{name: text.replace(old, new) for name, text in self.fields.items()})
 
 
 def _allocate_error(error_class: type[QuiesceError], args: tuple[object, ...]) -> QuiesceError:
@@ -199,57 +183,47 @@ def _allocate_error(error_class: type[QuiesceError], args: tuple[object, ...]) -
     return error_class.__new__(error_class, *args)
 
 
-_Fields = ParamSpec("_Fields")
-_Error_co = TypeVar("_Error_co", bound=QuiesceError, covariant=True)
+# Maps each reason to its class. Importing any module of this package fills it completely.
+ERROR_CLASSES: dict[str, type[QuiesceError]] = {QuiesceError.reason: QuiesceError}
 
 
-@dataclass(frozen=True, eq=False)
-class Reason(Generic[_Fields, _Error_co]):
-    """An error definition in `quiesce.reasons`. Like an error class, it is called with fields to create the error."""
+class UnrecognizedError(QuiesceError):
+    """A newer server sent an error that this version does not know.
 
-    error_class: type[_Error_co]
-    name: str
-    reason: str
-    template: str
-    # The last part of the template, which tells the user what to do.
-    remedy: str
-    status: Status
-    exit_code: ExitCode
-    scope: Scope
-    retryable: bool
+    The message, `reason`, `status` and `retryable` are the server's.
+    """
 
-    def __call__(self, *_args: _Fields.args, **fields: _Fields.kwargs) -> _Error_co:
-        """Return an error with this reason."""
-        return self.error_class(self, **fields)
+    template = "{message}"
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        # Reasons are compared by identity, so they are pickled by name, like classes.
-        import pkgutil
-
-        return pkgutil.resolve_name, (f"quiesce.reasons:{self.reason.lower()}",)
+    def with_fields(self, /, **changed_fields: object) -> Self:
+        """Keep the server's reason and status, so that a daemon can pass the error on to a client that knows it."""
+        error = super().with_fields(**changed_fields)
+        vars(error).update(reason=self.reason, status=self.status, exit_code=self.exit_code, retryable=self.retryable)
+        return error
 
 
-ErrorKind: TypeAlias = "type[QuiesceError] | Reason[..., QuiesceError]"
-# Maps each reason to its kind. It is incomplete until `quiesce.reasons` is imported, so use that module's functions.
-ERROR_KINDS: dict[str, ErrorKind] = {QuiesceError.reason: QuiesceError}
+def build_error_from_reason(
+    reason: str, fields: Mapping[str, str], *, message: str = "", status: Status | None = None, retryable: bool = False
+) -> QuiesceError:
+    """Rebuild an error that another process has sent.
+
+    If the reason is unknown because the sender is newer, the result is an UnrecognizedError. Only in that case are the
+    sender's `message`, `status` and `retryable` used.
+    """
+    if reason in ERROR_CLASSES:
+        return ERROR_CLASSES[reason](**fields)
+    error = UnrecognizedError(**{**fields, "message": message or f"Unexpected error: {reason} {dict(fields)}."})
+    error.reason = reason
+    error.retryable = retryable
+    if status is not None:
+        error.status = status
+        error.exit_code = EXIT_CODES.get(status, error.exit_code)
+    return error
 
 
-def is_error(error: object, *kinds: ErrorKind) -> TypeGuard[QuiesceError]:
-    """Return whether an error matches one of the given classes or reasons, like `isinstance`."""
-    return isinstance(error, QuiesceError) and any(
-        error.kind is kind if isinstance(kind, Reason) else isinstance(error, kind) for kind in kinds
-    )
-
-
-class suppress_errors(contextlib.AbstractContextManager[None]):  # noqa: N801 - it is used like a function
-    """Ignores errors that match the given classes or reasons, like `contextlib.suppress`."""
-
-    def __init__(self, *kinds: ErrorKind) -> None:
-        self._kinds = kinds
-
-    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
-        """Return whether the error is ignored."""
-        return is_error(error, *self._kinds)
+def list_error_classes() -> list[type[QuiesceError]]:
+    """Return all error classes, sorted by name."""
+    return sorted(ERROR_CLASSES.values(), key=lambda error_class: error_class.name)
 
 
 class _MessageFormatter(string.Formatter):

@@ -1,4 +1,4 @@
-"""Error classes that are raised in many places, or that are shared by several definitions in `quiesce.reasons`."""
+"""Error classes that are raised in many places, or that are the base classes of more specific errors."""
 
 from __future__ import annotations
 

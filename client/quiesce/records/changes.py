@@ -11,8 +11,7 @@ import secrets
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Self
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest
+from quiesce.errors import InvalidRequest, StandbyOutdated
 from quiesce.limits import HISTORY_NAMES
 from quiesce.records.identifiers import StructuredId
 from quiesce.text import clock_ms
@@ -235,7 +234,7 @@ def check_known_fields(changes: changes_pb2.WatchResponse) -> None:
     size_bytes = changes.ByteSize()
     changes.DiscardUnknownFields()
     if changes.ByteSize() != size_bytes:
-        raise reasons.standby_outdated()
+        raise StandbyOutdated
 
 
 def remove_secret(message: bytes) -> bytes:

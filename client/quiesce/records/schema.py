@@ -10,8 +10,7 @@ from datetime import UTC, tzinfo
 from functools import cached_property
 from zoneinfo import ZoneInfo
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest, UnknownClass
+from quiesce.errors import InvalidRequest, UnknownClass, UnknownIndex, UnknownRecordCluster
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 
@@ -179,7 +178,7 @@ class Schema:
         """
         cluster = self.clusters.get(name_or_id) if isinstance(name_or_id, int) else self.find_cluster(name_or_id)
         if cluster is None:
-            raise reasons.unknown_record_cluster(cluster=name_or_id, database=self.name)
+            raise UnknownRecordCluster(cluster=name_or_id, database=self.name)
         return cluster
 
     def get_index(self, name: str) -> IndexDefinition:
@@ -190,7 +189,7 @@ class Schema:
         """
         index = self.indexes.get(name)
         if index is None:
-            raise reasons.unknown_index(index=name, database=self.name)
+            raise UnknownIndex(index=name, database=self.name)
         return index
 
     def count_records(self, cluster_ids: Iterable[int]) -> int:

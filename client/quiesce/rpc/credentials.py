@@ -12,10 +12,9 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TypeAlias, TypedDict
 
-from quiesce import reasons
 from quiesce.addresses import is_loopback
 from quiesce.contexts import find_context_by_address
-from quiesce.errors import FileUnusable, InvalidRequest
+from quiesce.errors import FileUnusable, InvalidRequest, PlainTextRefused, SecretWithoutTls
 from quiesce.rpc.tls import TrustedAuthorities, read_file
 
 CA_VARIABLE = "QUIESCE_CA"
@@ -137,13 +136,13 @@ def check_connection_allowed(address: str, credentials: Credentials) -> None:
     if credentials["token"]:
         require_tls(credentials, "token")
     if not (credentials["ca"] or credentials["insecure"] or is_loopback(address)):
-        raise reasons.plain_text_refused(address=address)
+        raise PlainTextRefused(address=address)
 
 
 def require_tls(credentials: Credentials, secret_kind: str) -> None:
     """Raise SecretWithoutTls unless TLS is enabled. `secret_kind`, such as "password", is used in the message."""
     if not credentials["ca"]:
-        raise reasons.secret_without_tls(secret=secret_kind)
+        raise SecretWithoutTls(secret=secret_kind)
 
 
 def build_auth_metadata(credentials: Credentials) -> Metadata:

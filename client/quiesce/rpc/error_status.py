@@ -14,8 +14,8 @@ from google.protobuf import any_pb2, duration_pb2
 from google.rpc import error_details_pb2, status_pb2
 from grpc_status import rpc_status
 
-from quiesce import errors, reasons
-from quiesce.errors import QuiesceError
+from quiesce import errors
+from quiesce.errors import QuiesceError, build_error_from_reason
 
 DOMAIN = "quiesce"
 # An extra key in the ErrorInfo metadata, which lets a client decide whether to retry an error with an unknown reason.
@@ -29,7 +29,7 @@ _MAX_FIELD_BYTES = 1_000
 
 
 def _to_status_proto(error: QuiesceError) -> status_pb2.Status:
-    error = error.kind(**_truncate_error_fields(error.fields))
+    error = error.with_fields(**_truncate_error_fields(error.fields))
     metadata = {**error.fields, _RETRYABLE: "true" if error.retryable else "false"}
     details = [_pack_into_any(error_details_pb2.ErrorInfo(reason=error.reason, domain=DOMAIN, metadata=metadata))]
     if error.retryable:
@@ -94,7 +94,13 @@ def from_rpc_error(
                 if detail.Unpack(info) and info.domain == DOMAIN:
                     fields = dict(info.metadata)
                     retryable = fields.pop(_RETRYABLE, "") == "true"
-                    return reasons.build_error_from_reason(info.reason, fields, retryable=retryable)
+                    return build_error_from_reason(
+                        info.reason,
+                        fields,
+                        message=rpc_error.details() or "",
+                        status=errors.Status(rpc_error.code().value[0]),
+                        retryable=retryable,
+                    )
 
     text = rpc_error.details() or rpc_error.code().name
     match rpc_error.code():

@@ -9,8 +9,7 @@ import contextlib
 from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
 from typing import Any, NoReturn
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError
+from quiesce.errors import DatabaseImporting, IndexNotInSnapshot, QuiesceError, SnapshotReadOnly
 from quiesce.indexing import KeyInterval
 from quiesce.records import RID, RawRecord
 from quiesce.records.point_database import PageSummary, PointDatabase
@@ -43,7 +42,7 @@ def query_point_database(database: PointDatabase, statement: object) -> Generato
 def check_read_only(statement: object, database_name: str) -> None:
     """Raise SnapshotReadOnly for any write statement, even if it would match no records."""
     if any(isinstance(node, WriteStatement) for node in walk_syntax_tree(statement)):
-        raise reasons.snapshot_read_only(database=database_name)
+        raise SnapshotReadOnly(database=database_name)
 
 
 def build_visible_definition(database: PointDatabase) -> Database:
@@ -54,7 +53,7 @@ def build_visible_definition(database: PointDatabase) -> Database:
     """
     stored = database.definition
     if stored.state == DATABASE_STATE_IMPORTING:
-        raise reasons.database_importing(database=stored.name)
+        raise DatabaseImporting(database=stored.name)
     visible = Database()
     visible.CopyFrom(stored)
     visible.ClearField("allocation")
@@ -143,7 +142,7 @@ class PointView(DatabaseView):
 
     def scan_index(self, index: str) -> NoReturn:
         """Raise IndexNotInSnapshot."""
-        raise reasons.index_not_in_snapshot(index=index)
+        raise IndexNotInSnapshot(index=index)
 
     # --- DatabaseAccess
 
@@ -160,11 +159,11 @@ class PointView(DatabaseView):
         expectations: Sequence[Operation] = (),  # noqa: ARG002
     ) -> NoReturn:
         """Raise SnapshotReadOnly."""
-        raise reasons.snapshot_read_only(database=self.schema.name)
+        raise SnapshotReadOnly(database=self.schema.name)
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> NoReturn:  # noqa: ARG002
         """Raise SnapshotReadOnly."""
-        raise reasons.snapshot_read_only(database=self.schema.name)
+        raise SnapshotReadOnly(database=self.schema.name)
 
     def is_view_lost(self, error: QuiesceError) -> bool:  # noqa: ARG002
         """Return False, because this view cannot be lost."""

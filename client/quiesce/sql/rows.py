@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, tzinfo
 from typing import Any, TypeVar
 
-from quiesce import reasons
+from quiesce.errors import StatementTooLarge
 from quiesce.records import RID, Document, RawRecord, RecordKind
 from quiesce.records.types import is_string
 from quiesce.sql.times import localize_times
@@ -184,7 +184,7 @@ def split_into_batches(rows: Iterable[Value], first_rows: int = 0, max_rows: int
 def check_computed_size(size_bytes: int) -> None:
     """Check the size of the values that are computed for one row. Raises StatementTooLarge."""
     if size_bytes > COMPUTED_BYTES:
-        raise reasons.statement_too_large(
+        raise StatementTooLarge(
             limit=COMPUTED_BYTES >> 20, unit="MiB", purpose="the values of one row", remedy="compute smaller values"
         )
 
@@ -205,7 +205,7 @@ class SizeMeter:
             return value
         if isinstance(value, _CONTAINERS):
             if depth > _MAX_VALUE_DEPTH:
-                raise reasons.statement_too_large(
+                raise StatementTooLarge(
                     limit=_MAX_VALUE_DEPTH, unit="levels", purpose="a value", remedy="reduce the nesting"
                 )
             self.computed_bytes += ITEM_BYTES * len(value)

@@ -13,9 +13,9 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeAlias, TypeVar
 
-from quiesce import reasons
 from quiesce.errors import (
     DuplicateKey,
+    InvalidTransaction,
     QuiesceError,
     StatementNotSupported,
     TransactionAborted,
@@ -103,7 +103,7 @@ def check_script(statements: Iterable[ScriptStep]) -> None:
     has_returned = False
     for statement in statements:
         if has_returned:
-            raise reasons.invalid_transaction(detail="RETURN ends the script, so it must be the last statement")
+            raise InvalidTransaction(detail="RETURN ends the script, so it must be the last statement")
         _check_statement(statement, in_transaction=in_transaction, defined_names=defined_names)
         check_calls(statement)
         match statement:
@@ -116,23 +116,21 @@ def check_script(statements: Iterable[ScriptStep]) -> None:
             case Commit() | Rollback():
                 in_transaction = False
     if in_transaction:
-        raise reasons.invalid_transaction(
+        raise InvalidTransaction(
             detail="BEGIN has no matching COMMIT or ROLLBACK. Add one before the end of the script"
         )
 
 
 def _check_statement(statement: ScriptStep, *, in_transaction: bool, defined_names: Container[str]) -> None:
     if unknown_names := [name for name in find_variable_names(statement) if name not in defined_names]:
-        raise reasons.invalid_transaction(
-            detail=f"variable {min(unknown_names)} is not defined. Define it with LET first"
-        )
+        raise InvalidTransaction(detail=f"variable {min(unknown_names)} is not defined. Define it with LET first")
     match statement:
         case Begin() if in_transaction:
-            raise reasons.invalid_transaction(detail="a transaction is already open. End it with COMMIT or ROLLBACK")
+            raise InvalidTransaction(detail="a transaction is already open. End it with COMMIT or ROLLBACK")
         case Commit() | Rollback() if not in_transaction:
-            raise reasons.invalid_transaction(detail="no transaction is open. Start one with BEGIN")
+            raise InvalidTransaction(detail="no transaction is open. Start one with BEGIN")
         case Let(name) if name in BUILTIN_VARIABLES:
-            raise reasons.invalid_transaction(detail=f"{name} is a built-in variable. Choose a different name")
+            raise InvalidTransaction(detail=f"{name} is a built-in variable. Choose a different name")
     if in_transaction and isinstance(statement, SchemaStatement):
         raise build_schema_statement_error()
 
@@ -166,7 +164,7 @@ def run_as_transaction(database: DatabaseAccess, steps: Sequence[ScriptStep]) ->
         return run_script(database, steps)
 
     if any(isinstance(step, Rollback) for step in steps):
-        raise reasons.invalid_transaction(detail="ROLLBACK cannot discard only part of a transaction")
+        raise InvalidTransaction(detail="ROLLBACK cannot discard only part of a transaction")
     if any(isinstance(step, SchemaStatement) for step in steps):
         raise build_schema_statement_error()
     retries = max((step.retries for step in steps if isinstance(step, Commit)), default=0)

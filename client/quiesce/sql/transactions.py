@@ -14,8 +14,8 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, TypeAlias
 
-from quiesce import indexing, reasons
-from quiesce.errors import BatchTooLarge, NotApplied, QuiesceError, StatementNotSupported
+from quiesce import indexing
+from quiesce.errors import BatchTooLarge, InvalidTransaction, NotApplied, QuiesceError, StatementNotSupported
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS
 from quiesce.records import RID, RawRecord, encode_key
 from quiesce.records.schema import Schema
@@ -288,7 +288,7 @@ class StagedTransaction:
 
 def build_schema_statement_error() -> NotApplied:
     """Return the error for a schema statement inside a transaction."""
-    return reasons.invalid_transaction(
+    return InvalidTransaction(
         detail="a transaction cannot change the schema. Run schema statements before you begin the transaction"
     )
 

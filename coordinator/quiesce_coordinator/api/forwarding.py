@@ -27,7 +27,6 @@ import structlog
 from grpc_health.v1.health_pb2 import HealthCheckRequest
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
-from quiesce import reasons
 from quiesce.client.calls import LOST_ATTEMPT
 from quiesce.client.connections import ConnectionPool
 from quiesce.client.coordinator.jobs import is_unfinished
@@ -35,6 +34,7 @@ from quiesce.errors import (
     CoordinatorNotLeader,
     DeadlineExceeded,
     JobTakenOver,
+    LeadingCoordinatorUnreachable,
     OutcomeUnknown,
     QuiesceError,
     ServerOverloaded,
@@ -354,7 +354,7 @@ class _IncomingCall:
             log.info("a call is waiting for the leading coordinator", leader=lost.leader.address, error=detail)
             self._unreachable_term = lost.leader.term
             self._seen_beats.clear()
-        return reasons.leading_coordinator_unreachable(leader_address=lost.leader.address, detail=detail)
+        return LeadingCoordinatorUnreachable(leader_address=lost.leader.address, detail=detail)
 
     def _should_retry(self) -> bool:
         if not (self._can_start_again or self._running_job_id):

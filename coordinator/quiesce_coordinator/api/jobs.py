@@ -9,12 +9,12 @@ Jobs can contain database names and record values, so every job goes through `re
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
 
-from quiesce import reasons
-from quiesce.errors import DeadlineExceeded, InvalidRequest, suppress_errors
+from quiesce.errors import DeadlineExceeded, InvalidRequest, UnknownJob
 from quiesce.v1 import (
     backup_job_pb2,
     backups_pb2,
@@ -105,11 +105,11 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
         with share_validation():
             job = await self._find_job(request)
         if not _is_visible(job):
-            raise reasons.unknown_job(job_id=job.id)
+            raise UnknownJob(job_id=job.id)
         return job
 
     async def _find_job(self, request: JobRequest) -> Job:
-        with suppress_errors(reasons.unknown_job):
+        with contextlib.suppress(UnknownJob):
             return await self._jobs.find_job(request.job_id, request.kind)
         # Match jobs of all kinds, so that a short id means the same job whichever kind the caller asks for.
         visible_ids = [job.id for job in await self._jobs.list_jobs() if _is_visible(job)]
@@ -174,7 +174,7 @@ class DrillsService(drills_pb2_grpc.DrillsServicer):
     async def _wait_for_start(self, job_id: str) -> str:
         deadline_s = time.monotonic() + _DRILL_START_TIMEOUT_S
         while time.monotonic() < deadline_s:
-            with suppress_errors(reasons.unknown_job):
+            with contextlib.suppress(UnknownJob):
                 return (await self._jobs.find_job(job_id, JOB_KIND_DRILL)).id
             await asyncio.sleep(_POLL_S)
         # The drill stays queued. It starts when the running drill finishes, or when the cluster is available again.

@@ -13,8 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError, is_error
+from quiesce.errors import ImportExportFailed, QuiesceError, SpoolFull
 from quiesce.v1 import orientdb_files_pb2
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA
 from quiesce.v1.orientdb_files_pb2 import ExportRequest, ExportResponse, ImportHeader, ImportRequest, ImportResponse
@@ -120,7 +119,7 @@ class OrientDbFilesService(OrientDbFilesServicer):
         try:
             yield directory, resources
         except ChildFailed as failure:
-            raise reasons.import_export_failed(detail=failure) from failure
+            raise ImportExportFailed(detail=failure) from failure
         finally:
             task = asyncio.create_task(resources.aclose())
             self._cleanup_tasks.add(task)
@@ -153,7 +152,7 @@ async def _enforce_spool_limit(directory: SpoolDirectory) -> AsyncIterator[None]
             try:
                 directory.reserve_up_to(await asyncio.to_thread(_measure_directory_bytes, directory.path))
             except QuiesceError as error:
-                if not is_error(error, reasons.spool_full):
+                if not isinstance(error, SpoolFull):
                     raise
                 refusals.append(error)
                 task.cancel()

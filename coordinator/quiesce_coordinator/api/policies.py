@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 
-from quiesce import reasons
+from quiesce.errors import PolicyExists, UnknownPolicy
 from quiesce.text import DAY_MS, format_amount
 from quiesce.v1 import policies_pb2
 from quiesce.v1.access_pb2 import RIGHT_READ
@@ -105,7 +105,7 @@ class PoliciesService(PoliciesServicer):
         def add_spec(stored: Mapping[str, PolicySpec]) -> list[PolicySpec]:
             spec = normalize_spec(request.spec)
             if spec.name in stored:
-                raise reasons.policy_exists(policy=spec.name)
+                raise PolicyExists(policy=spec.name)
             return [spec]
 
         [change] = await self._save(add_spec, SaveOptions(_compute_wait_s(context), confirm=request.confirm))
@@ -119,7 +119,7 @@ class PoliciesService(PoliciesServicer):
 
         def update_spec(stored: Mapping[str, PolicySpec]) -> list[PolicySpec]:
             if request.name not in stored:
-                raise reasons.unknown_policy(policy=request.name)
+                raise UnknownPolicy(policy=request.name)
             return [apply_spec_update(stored[request.name], request)]
 
         paused = request.paused if request.HasField("paused") else None

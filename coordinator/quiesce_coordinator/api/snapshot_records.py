@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar, cast
 import msgspec
 from google.protobuf.message import Message
 
-from quiesce import models, reasons
+from quiesce import models
 from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
@@ -32,6 +32,8 @@ from quiesce.errors import (
     ReadTooLarge,
     RepositoryUnusable,
     ServerOverloaded,
+    SnapshotDeleted,
+    SnapshotReadTimeout,
     UnknownSnapshot,
 )
 from quiesce.limits import (
@@ -300,7 +302,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             try:
                 opened = await self._open_database(repository, key)
             except UnknownSnapshot:
-                raise reasons.snapshot_deleted(snapshot_id=full_id, repository=repository.location) from None
+                raise SnapshotDeleted(snapshot_id=full_id, repository=repository.location) from None
             return await repository.run_blocking(lambda: read_and_check(opened))
 
         # The key identifies a retry of this call, which can then pick up the result of a slow read.
@@ -399,7 +401,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             self._slow_reads[read_key] = task
             forget = partial(self._forget_slow_read, read_key, task)
             task.add_done_callback(lambda _: asyncio.get_running_loop().call_later(_SLOW_READ_KEPT_S, forget))
-        raise reasons.snapshot_read_timeout(repository=repository.location, seconds=SNAPSHOT_READ_S)
+        raise SnapshotReadTimeout(repository=repository.location, seconds=SNAPSHOT_READ_S)
 
     def _forget_slow_read(self, read_key: Hashable, task: asyncio.Future[Any]) -> None:
         if self._slow_reads.get(read_key) is task:
@@ -441,7 +443,7 @@ def _hide_address(error: QuiesceError, location: str, name: str) -> QuiesceError
     if isinstance(error, RepositoryUnusable | DamagedObject):
         # Messages from a file system or an S3 server can contain parts of the address in any format.
         hidden = {"address": name, "detail": "the cause is shown only to users with the `monitor` right"}
-        error = error.kind(**error.fields | hidden)
+        error = error.with_fields(**hidden)
     # The object store may format its address differently from the configuration, so replace both spellings.
     return error.replace_in_fields(location, name).replace_in_fields(error.fields.get("repository", location), name)
 

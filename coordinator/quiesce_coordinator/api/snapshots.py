@@ -14,10 +14,18 @@ from functools import partial
 
 import msgspec
 
-from quiesce import reasons
 from quiesce.addresses import to_client_address
-from quiesce.client.calls import describe_failure
-from quiesce.errors import DamagedObject, InvalidRequest, QuiesceError, Unavailable, UnknownSnapshot, is_error
+from quiesce.client.retries import describe_failure
+from quiesce.errors import (
+    DamagedObject,
+    InvalidRequest,
+    LastSnapshot,
+    QuiesceError,
+    RestoreNodeUnreachable,
+    Unavailable,
+    UnknownPolicy,
+    UnknownSnapshot,
+)
 from quiesce.limits import RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import node_pb2, retention_pb2, snapshots_pb2, snapshots_pb2_grpc
@@ -309,7 +317,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
             try:
                 decision = await self._pruner.explain_snapshot(manifest.policy, repository.name, manifest)
             except QuiesceError as error:
-                if not is_error(error, reasons.unknown_policy):
+                if not isinstance(error, UnknownPolicy):
                     raise
                 fallback_reason = f"its policy {manifest.policy} no longer exists, so it can only be deleted manually"
             else:
@@ -348,7 +356,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         try:
             existed = await repository.run(partial(remove, force=False))
         except QuiesceError as error:
-            if not is_error(error, reasons.last_snapshot, DamagedObject, UnknownSnapshot):
+            if not isinstance(error, LastSnapshot | DamagedObject | UnknownSnapshot):
                 raise
             # An unreadable or missing snapshot needs `force` too, because it may be the last snapshot.
             if not request.force:
@@ -459,9 +467,7 @@ async def _survey_restore_nodes(request: snapshots_pb2.RestoreSnapshotRequest) -
             return await survey_new_members(nodes, request.members)
         except Unavailable as error:
             # The client would mistake Unavailable for a coordinator failure, and retry on another coordinator.
-            raise reasons.restore_node_unreachable(
-                address=error.fields["addresses"], detail=describe_failure(error)
-            ) from error
+            raise RestoreNodeUnreachable(address=error.fields["addresses"], detail=describe_failure(error)) from error
 
 
 @contextlib.asynccontextmanager

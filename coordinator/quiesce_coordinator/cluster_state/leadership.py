@@ -256,7 +256,7 @@ class Leadership:
         except (QuiesceError, TimeoutError) as error:
             self._entry = None
             if isinstance(error, QuiesceError):
-                if self.error is None or self.error.kind is not error.kind:
+                if self.error is None or type(self.error) is not type(error):
                     log.warning("could not read or renew the coordinator's leader lease", error=error.message())
                 self.error = error
         # Update `gained` and `lost`, because the lease may have expired in the meantime.

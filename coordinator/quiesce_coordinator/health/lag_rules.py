@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError, is_error
+from quiesce.errors import AwaitingReplacement, NodeRepairing, QuiesceError
 from quiesce.limits import LATE_READ_S
 from quiesce.text import format_duration, format_size
 from quiesce.v1.node_pb2 import SERVING_STATE_CATCHING_UP, Member, NodeStatus
@@ -131,9 +130,9 @@ def _describe_fault(state: HealthState, node: int, answer: NodeStatus | QuiesceE
     """Return why the cluster could not rely on a voter after another one has failed, or an empty string."""
     leaders_view = _find_member(state.leader, node)
     if isinstance(answer, QuiesceError):
-        if is_error(answer, reasons.node_repairing):
+        if isinstance(answer, NodeRepairing):
             return "is repairing its store"
-        if is_error(answer, reasons.awaiting_replacement):
+        if isinstance(answer, AwaitingReplacement):
             return "is waiting to be replaced"
         # The leader may be able to reach a node that the observer cannot.
         if not leaders_view.active:

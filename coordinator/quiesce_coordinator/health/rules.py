@@ -14,9 +14,11 @@ import shlex
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from quiesce import reasons
 from quiesce.errors import (
+    AwaitingReplacement,
+    AwaitingRestore,
     DeadlineExceeded,
+    NodeRepairing,
     NoLeader,
     NotAllowed,
     NotAuthenticated,
@@ -24,7 +26,7 @@ from quiesce.errors import (
     RepositoryMissing,
     RepositoryStalled,
     WrongCluster,
-    is_error,
+    build_error_from_reason,
 )
 from quiesce.text import DAY_MS, format_age, format_duration, format_size, format_time
 from quiesce.v1.conditions_pb2 import CoordinatorStatus
@@ -203,14 +205,14 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
 
 def _check_unavailable_node(state: HealthState, node: int, address: str, error: QuiesceError) -> Iterator[Condition]:
     """Yield the condition for a node whose status request failed with `error`."""
-    if is_error(error, reasons.node_repairing):
+    if isinstance(error, NodeRepairing):
         # `check_stores` reports this case.
         return
-    if is_error(error, reasons.awaiting_restore):
+    if isinstance(error, AwaitingRestore):
         yield _build_unfinished_restore_condition(state, node)
-    elif is_error(error, reasons.awaiting_replacement) and error.fields.get("lost_entries"):
+    elif isinstance(error, AwaitingReplacement) and error.fields.get("lost_entries"):
         yield build_lost_writes_condition(node, error.fields["lost_entries"])
-    elif is_error(error, reasons.awaiting_replacement):
+    elif isinstance(error, AwaitingReplacement):
         yield _build_lost_node_condition(state, node, error)
     else:
         remedy_if_lost = _TIE_FIRST if has_tie(state) else "replace the node. See docs/runbooks/node-lost.md"
@@ -960,7 +962,7 @@ def _check_repositories(state: HealthState) -> Iterator[Condition]:
         if not status.error_reason:
             yield from _check_waiting_backup(state, status)
             continue
-        error = reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
+        error = build_error_from_reason(status.error_reason, dict(status.error_fields))
         # The cluster records a repository's id on first use.
         was_used_before = bool(status.expected.id)
         if _is_unused_by_standby(state, status):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from quiesce import reasons
+from quiesce.errors import PromotionNotTrusted
 from quiesce.text import format_duration, format_time
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY
 from quiesce.v1.conditions_pb2 import StandbyStatus
@@ -162,7 +162,7 @@ def check_demotion(state: HealthState) -> Iterator[Condition]:
                 "can write to the repository.",
                 detail=result.error.rstrip("."),
             )
-        elif key.kind is WorkKind.FENCE and result.reason == reasons.promotion_not_trusted.reason:
+        elif key.kind is WorkKind.FENCE and result.reason == PromotionNotTrusted.reason:
             yield Condition(
                 Kind.PROMOTION_UNTRUSTED,
                 key.repository,

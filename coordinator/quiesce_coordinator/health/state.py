@@ -12,9 +12,16 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from quiesce import reasons
 from quiesce.client.admin import AsyncAdmin
-from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, Unavailable, WrongCluster, is_error
+from quiesce.errors import (
+    AwaitingRestore,
+    ClusterAwaitsRestore,
+    NoAnswer,
+    NotAuthenticated,
+    QuiesceError,
+    Unavailable,
+    WrongCluster,
+)
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
@@ -285,7 +292,7 @@ def _explain_absence(
     if answer.cluster_id and cluster_id and not has_members:
         return WrongCluster(actual=answer.cluster_id, expected=cluster_id)
     if has_members and cluster_id in answer.prepared_cluster_ids:
-        return reasons.awaiting_restore(node_id=answer.node_id)
+        return AwaitingRestore(node_id=answer.node_id)
     if answer.cluster_id:
         detail = f"{address} is node {answer.node_id} of cluster {answer.cluster_id}"
     elif _awaits_restore(answer):
@@ -311,7 +318,7 @@ def _awaits_restore(answer: NodeStatus | QuiesceError) -> bool:
     if isinstance(answer, NodeStatus):
         return answer.serving == SERVING_STATE_AWAITING_RESTORE
     # A waiting node has no users, so it answers a user's token with an error instead of its status.
-    return is_error(answer, reasons.awaiting_restore, reasons.cluster_awaits_restore)
+    return isinstance(answer, AwaitingRestore | ClusterAwaitsRestore)
 
 
 def compute_clock_skews(clocks: Mapping[int, ClockOffset]) -> dict[int, ClockOffset]:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError, is_error
+from quiesce.errors import NodeRepairing, QuiesceError
 from quiesce.text import format_duration, format_time
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_coordinator.health.conditions import Condition, Severity
@@ -33,7 +32,7 @@ def list_diverged_nodes(state: HealthState) -> set[int]:
 def check_stores(state: HealthState) -> Iterator[Condition]:
     """Yield the conditions of each node's store."""
     if state.cluster_error is not None:
-        if is_error(state.cluster_error, reasons.node_repairing):
+        if isinstance(state.cluster_error, NodeRepairing):
             yield _build_repairing_condition(state.cluster_error)
         return
     diverged_nodes = list_diverged_nodes(state)
@@ -42,7 +41,7 @@ def check_stores(state: HealthState) -> Iterator[Condition]:
             yield from _check_faults(answer, has_diverged=member.node_id in diverged_nodes)
             yield from _check_repairs(answer)
             yield from _check_scrub(answer)
-        elif is_error(answer, reasons.node_repairing):
+        elif isinstance(answer, NodeRepairing):
             yield _build_repairing_condition(answer)
         elif member.node_id in diverged_nodes:
             yield _build_diverged_condition(member.node_id, "")
@@ -63,7 +62,7 @@ def build_lost_writes_condition(node: int, lost_entries: str) -> Condition:
 
 def explain_vote_delay(state: HealthState) -> Condition | None:
     """Return the condition of a cluster without a leader, if a node with a cut log is withholding its vote."""
-    repairing_nodes = {member.node_id for member, answer in state.nodes if is_error(answer, reasons.node_repairing)}
+    repairing_nodes = {member.node_id for member, answer in state.nodes if isinstance(answer, NodeRepairing)}
     voters = {member.node_id for member, _ in state.nodes if not member.learner}
     running_voters = voters & {*state.statuses, *repairing_nodes}
     for node, status in state.statuses.items():

@@ -23,9 +23,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 import structlog
 
-from quiesce import reasons
 from quiesce.client.coordinator.jobs import is_unfinished
-from quiesce.errors import InvalidRequest, JobTakenOver, QuiesceError, Unavailable, WrongCluster, is_error
+from quiesce.errors import (
+    ClusterAwaitsRestore,
+    InvalidRequest,
+    JobTakenOver,
+    QuiesceError,
+    RequestIdReused,
+    Unavailable,
+    UnknownJob,
+    WrongCluster,
+)
 from quiesce.limits import REQUEST_ID_CHARACTERS
 from quiesce.text import clock_ms
 from quiesce.v1.jobs_pb2 import JOB_KIND_UNSPECIFIED, JOB_STATE_QUEUED, JOB_STATE_RUNNING, Job, JobKind
@@ -133,7 +141,7 @@ class JobManager:
                         await self._become_ready()
                     await self._may_have_orphans.wait()
                 except QuiesceError as error:
-                    if self._not_ready_error is None or self._not_ready_error.kind is not error.kind:
+                    if self._not_ready_error is None or type(self._not_ready_error) is not type(error):
                         log.info("waiting for the cluster", error=error.message())
                     self._not_ready_error = error
                 await asyncio.sleep(RETRY_PAUSE_S)
@@ -295,7 +303,7 @@ class JobManager:
         error = self._leadership.error or self._not_ready_error
         if error is None:
             raise self._leadership.build_not_leading_error()
-        if is_error(error, WrongCluster, reasons.cluster_awaits_restore):
+        if isinstance(error, WrongCluster | ClusterAwaitsRestore):
             raise error
         # The rest of the inner error would only repeat the address and the operation.
         detail = error.fields.get("detail", error.message())
@@ -336,7 +344,7 @@ class JobManager:
         for job in candidates:
             if job.id == job_id and kind in (JOB_KIND_UNSPECIFIED, job.kind):
                 return job
-        raise reasons.unknown_job(job_id=job_id)
+        raise UnknownJob(job_id=job_id)
 
     async def follow(self, job_id: str, *, cancel_reason: str = "") -> AsyncIterator[Job]:
         """Yield each new state of a job until it finishes. The caller must not modify the states.
@@ -394,6 +402,6 @@ def _find_repeated_request(job: Job, jobs: Sequence[Job]) -> str:
     for earlier in jobs:
         if job.request_id and earlier.request_id == job.request_id:
             if earlier.request_digest != job.request_digest:
-                raise reasons.request_id_reused(request_id=job.request_id, job_id=earlier.id)
+                raise RequestIdReused(request_id=job.request_id, job_id=earlier.id)
             return earlier.id
     return ""

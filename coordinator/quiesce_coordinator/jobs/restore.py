@@ -12,8 +12,17 @@ import contextlib
 from collections.abc import AsyncGenerator, Collection, Sequence
 from dataclasses import dataclass, field
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest, QuiesceError, Unavailable, is_error
+from quiesce.errors import (
+    InvalidRequest,
+    NodeNotPrepared,
+    NotAwaitingRestore,
+    QuiesceError,
+    RestoreDiffers,
+    RestoreIncomplete,
+    RestoreRunning,
+    StagingSharesAuthority,
+    Unavailable,
+)
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import (
     SERVING_STATE_AWAITING_RESTORE,
@@ -123,7 +132,7 @@ def _adopt_earlier_restore(survey: NewMembers, restored: dict[str, NodeStatus]) 
     has_unfinished_members = bool(survey.waiting or survey.errors)
     for address, status in restored.items():
         if earlier is None or status.cluster_id != earlier.cluster_id or not has_unfinished_members:
-            raise reasons.not_awaiting_restore(node_id=status.node_id, address=address)
+            raise NotAwaitingRestore(node_id=status.node_id, address=address)
     assert earlier is not None  # noqa: S101 - checked in the loop above
 
     survey.earlier_request = earlier
@@ -132,7 +141,7 @@ def _adopt_earlier_restore(survey: NewMembers, restored: dict[str, NodeStatus]) 
     for node_id, status in list(survey.waiting.items()):
         if earlier.cluster_id not in status.prepared_cluster_ids:
             del survey.waiting[node_id]
-            survey.errors[node_id] = reasons.node_not_prepared(node_id=node_id, cluster_id=earlier.cluster_id)
+            survey.errors[node_id] = NodeNotPrepared(node_id=node_id, cluster_id=earlier.cluster_id)
 
 
 def choose_node_request(new_request: RestoreNodeRequest, survey: NewMembers) -> RestoreNodeRequest:
@@ -152,7 +161,7 @@ def choose_node_request(new_request: RestoreNodeRequest, survey: NewMembers) -> 
 
     if _describe_restored_state(new_request) != _describe_restored_state(earlier):
         state = describe_partial_cluster(survey.finished_ids, len(earlier.members))
-        raise reasons.restore_differs(state=state, command=format_finish_command(earlier))
+        raise RestoreDiffers(state=state, command=format_finish_command(earlier))
     request.CopyFrom(earlier)
     request.repository = new_request.repository
     request.repository_name = new_request.repository_name
@@ -204,7 +213,7 @@ def plan_restore(request: RestoreSnapshotRequest, manifest: Manifest, statuses: 
     staging = request.staging or any(status.staging for status in statuses)
     for status in statuses:
         if staging and not set(status.authority_fingerprints).isdisjoint(manifest.authority_fingerprints):
-            raise reasons.staging_shares_authority(node_id=status.node_id, cluster=manifest.cluster_name)
+            raise StagingSharesAuthority(node_id=status.node_id, cluster=manifest.cluster_name)
     with_users = manifest.user_table is not None and not (staging or request.exclusions.users)
     return RestorePlan(with_users=with_users, staging=staging)
 
@@ -309,7 +318,7 @@ class _NodeLoads:
                     self._unread[member.node_id] = progress
                     self._changed.set()
         except QuiesceError as error:
-            if is_error(error, reasons.restore_running, reasons.not_awaiting_restore):
+            if isinstance(error, RestoreRunning | NotAwaitingRestore):
                 raise
             self.errors[member.node_id] = error
             self._unread[member.node_id] = RestoreProgress(node_id=member.node_id, failure=error.message())
@@ -323,7 +332,7 @@ def _build_restore_error(
     if not finished_ids:
         return next(iter(errors.values()))
     causes = (f"Node {node_id} failed: {error.message().rstrip('.')}" for node_id, error in sorted(errors.items()))
-    return reasons.restore_incomplete(
+    return RestoreIncomplete(
         state=describe_partial_cluster(finished_ids, len(request.members)),
         detail=". ".join(causes),
         command=format_finish_command(request),

@@ -6,8 +6,14 @@ The runner merges that result into the stored job.
 
 from __future__ import annotations
 
-from quiesce import reasons
-from quiesce.errors import ConstraintViolated, DuplicateKey, InvalidDocument, QuiesceError, UnfitValue
+from quiesce.errors import (
+    ConstraintViolated,
+    DuplicateKey,
+    InvalidDocument,
+    QuiesceError,
+    UnfitValue,
+    build_error_from_reason,
+)
 from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, Job, JobError
 
 # These errors can contain record values.
@@ -34,4 +40,4 @@ def build_failure(error: QuiesceError, *, cancelled: bool = False, shows_records
 
 def build_job_error(job: Job) -> QuiesceError:
     """Rebuild the error of a job that failed or was cancelled."""
-    return reasons.build_error_from_reason(job.error.reason, dict(job.error.fields))
+    return build_error_from_reason(job.error.reason, job.error.fields, message=job.error.message)

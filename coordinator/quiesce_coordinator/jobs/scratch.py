@@ -12,8 +12,7 @@ from pathlib import Path
 
 import structlog
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError
+from quiesce.errors import QuiesceError, build_disk_error
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.file_locks import lock_private_directory
 
@@ -52,7 +51,7 @@ class ScratchDirectory:
                 entry = Path(tempfile.mkdtemp(prefix=f"{self._kind}-", dir=self.path))
                 self._locks[entry] = os.dup(lock)
         except OSError as error:
-            raise reasons.build_disk_error("mkdir", self.path, error) from error
+            raise build_disk_error("mkdir", self.path, error) from error
         return entry
 
     def remove(self, entry: Path) -> None:
@@ -61,7 +60,7 @@ class ScratchDirectory:
             with contextlib.suppress(FileNotFoundError):
                 shutil.rmtree(entry)
         except OSError as error:
-            raise reasons.build_disk_error("rmtree", entry, error) from error
+            raise build_disk_error("rmtree", entry, error) from error
         finally:
             with self._mutex:
                 os.close(self._locks.pop(entry))

@@ -7,8 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError
+from quiesce.errors import QuiesceError, SpoolFull, build_disk_error
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Slot
 
@@ -28,7 +27,7 @@ class Spool:
         self, path: Path, admission: AdmissionController, name: str, *, max_bytes: int, max_directories: int
     ) -> None:
         def build_error(_pool: Pool, detail: str) -> QuiesceError:
-            return reasons.spool_full(detail=f"{detail}. See the settings `max_imports_exports` and `spool_limit`")
+            return SpoolFull(detail=f"{detail}. See the settings `max_imports_exports` and `spool_limit`")
 
         self._scratch = ScratchDirectory(path)
         self._directories = admission.create_pool(f"{name}_directories", max_directories, build_error)
@@ -71,4 +70,4 @@ def append_to_file(file: IO[bytes], data: bytes) -> None:
     try:
         file.write(data)
     except OSError as error:
-        raise reasons.build_disk_error("write", Path(file.name), error) from error
+        raise build_disk_error("write", Path(file.name), error) from error

@@ -9,7 +9,7 @@ from functools import partial
 import msgspec
 from google.protobuf.json_format import MessageToDict
 
-from quiesce import reasons
+from quiesce.errors import RetentionNotConfirmed, UnknownPolicy
 from quiesce_coordinator.cluster_state.documents import (
     ConfirmedDocumentStore,
     DocumentClass,
@@ -80,7 +80,7 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
         for entry in await self.load_all():
             if entry.value.spec.name == name:
                 return entry
-        raise reasons.unknown_policy(policy=name)
+        raise UnknownPolicy(policy=name)
 
     async def update_policy(
         self, name: str, change: Callable[[BackupPolicy], BackupPolicy]
@@ -120,7 +120,7 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
         async def delete() -> None:
             entry = await self.find_policy(name)
             if entry.value.spec.continuous_ms and not confirm:
-                raise reasons.retention_not_confirmed(loss=f"Deleting policy `{name}` turns off continuous backup.")
+                raise RetentionNotConfirmed(loss=f"Deleting policy `{name}` turns off continuous backup.")
             await self.remove(entry)
 
         await retry_on_conflict(delete)

@@ -22,7 +22,6 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 import structlog
 
-from quiesce import reasons
 from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
@@ -32,7 +31,7 @@ from quiesce.errors import (
     RepositoryMissing,
     RepositoryStalled,
     RepositoryUnreachable,
-    is_error,
+    UnknownRepository,
 )
 from quiesce.rpc.tls import read_file
 from quiesce.v1 import snapshots_pb2
@@ -190,7 +189,7 @@ class Repositories:
         try:
             return self.get(name).location
         except QuiesceError as error:
-            if not is_error(error, reasons.unknown_repository):
+            if not isinstance(error, UnknownRepository):
                 raise
             return ""
 
@@ -691,7 +690,7 @@ def resolve_repository(repository: str, repositories: Mapping[str, str]) -> str:
     address = strip_profile(name) if is_bucket_address(name) else name
     if address in repositories.values():
         return address
-    raise reasons.unknown_repository(repository=name, known=", ".join(repositories) or "none")
+    raise UnknownRepository(repository=name, known=", ".join(repositories) or "none")
 
 
 def require_snapshot_id(snapshot_id: str) -> str:

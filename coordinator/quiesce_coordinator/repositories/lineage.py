@@ -17,8 +17,14 @@ from dataclasses import dataclass
 import msgspec
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import ArchiveDiverged, DamagedObject, InvalidRequest, UnknownSnapshot
+from quiesce.errors import (
+    ArchiveDiverged,
+    DamagedObject,
+    InvalidRequest,
+    LineageConflict,
+    SeveralClusters,
+    UnknownSnapshot,
+)
 from quiesce.v1.jobs_pb2 import Job
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log, has_diverged
 from quiesce_coordinator.cluster_state.documents import (
@@ -225,7 +231,7 @@ class LineageChecker:
             detail = "is ahead of the cluster's log, which means that the cluster was rolled back"
         else:
             detail = f"belongs to another cluster with the same name (id {newest.cluster_id})"
-        raise reasons.lineage_conflict(
+        raise LineageConflict(
             cluster_name=lineage.name,
             repository=repository.location,
             snapshot_id=newest.snapshot_id,
@@ -327,7 +333,7 @@ class LineageChecker:
             choices = ", or ".join(
                 f"--source-cluster {build_exact_selector(manifests, cluster_id)}" for cluster_id in cluster_ids
             )
-            raise reasons.several_clusters(repository=repository.location, clusters=choices)
+            raise SeveralClusters(repository=repository.location, clusters=choices)
         return others, all(map(lineage.includes, others))
 
     async def adopt_snapshots(self, manifests: Sequence[Manifest]) -> None:

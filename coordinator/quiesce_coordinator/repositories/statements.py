@@ -7,13 +7,24 @@ waits until the archive contains all writes that were acknowledged before the ca
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
 import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from quiesce import reasons
-from quiesce.errors import ArchiveDiverged, QuiesceError, is_error, suppress_errors
+from quiesce.errors import (
+    ArchiveBehind,
+    ArchiveDiverged,
+    ChangeLogOff,
+    HistoryTimeout,
+    NoArchive,
+    OutsideRecoveryWindow,
+    PromotionNotArchived,
+    QuiesceError,
+    RecoveryTooLarge,
+    StatementRunning,
+)
 from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S, SNAPSHOT_READ_S
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import clock_ms, format_duration, format_time
@@ -86,14 +97,12 @@ class StatementSearch:
         try:
             return await resolve(live_log=None)
         except QuiesceError as error:
-            if not is_error(error, reasons.outside_recovery_window):
+            if not isinstance(error, OutsideRecoveryWindow):
                 raise
             # `time_ms` is 0 if the target is not a time.
             may_be_archived_soon = target.before_statement or 0 < target.time_ms <= clock_ms() + CLOCK_TOLERANCE_MS
             if may_be_archived_soon:
-                with suppress_errors(
-                    reasons.change_log_off, reasons.no_archive, reasons.archive_behind, ArchiveDiverged
-                ):
+                with contextlib.suppress(ChangeLogOff, NoArchive, ArchiveBehind, ArchiveDiverged):
                     timeline_id = await self._lineage_checker.check_archive(repository)
                     # Once the log's clock has passed the target, no new change can be dated before it.
                     await self._wait_for_log_time(target.time_ms)
@@ -126,13 +135,13 @@ class StatementSearch:
             if not await self._is_paused_since_promotion(await self._fetch_change_log()):
                 await self._wait_for_archive(repository, timeline_id, request.until_ms)
         except QuiesceError as error:
-            if not is_error(error, reasons.archive_behind):
+            if not isinstance(error, ArchiveBehind):
                 raise
             warnings.append(error.message())
 
         # Stop a statement search well before the timeout, so that it can still return a partial result.
         search_s = _HISTORY_S / 2
-        timeout = reasons.history_timeout(seconds=_HISTORY_S)
+        timeout = HistoryTimeout(seconds=_HISTORY_S)
         response = await self._search(
             repository, timeline_id, lambda chain: read_history(chain, request, search_s), _HISTORY_S, timeout
         )
@@ -159,7 +168,7 @@ class StatementSearch:
         if await self._is_paused_since_promotion(change_log):
             # This promoted standby has no archive yet. The old primary's archive is enough if nothing changed since.
             if not await is_unchanged_since_promotion(self._client, change_log):
-                raise reasons.promotion_not_archived()
+                raise PromotionNotArchived
             unarchived = ArchiveRange(timeline_id=timeline_id, after=change_log.enabled_at)
             await self._find_statements(repository, timeline_id, request, unarchived)
             return
@@ -173,7 +182,7 @@ class StatementSearch:
             await self._wait_for_archive(repository, timeline_id)
             statements_summary = await self._find_statements(repository, timeline_id, request)
             if ChangePosition.from_message(statements_summary.last) != last_write:
-                raise reasons.statement_running(statement=format_statement_id(request.undo.resolved.ids[-1]))
+                raise StatementRunning(statement=format_statement_id(request.undo.resolved.ids[-1]))
 
     async def wait_after_takeover(self, repository: RepositoryHandle) -> None:
         """Wait until all writes so far are archived, allowing extra time for the archiver to restart.
@@ -182,7 +191,7 @@ class StatementSearch:
             ArchiveBehind, PromotionNotArchived: some writes are still not archived.
         """
         if await self._is_paused_since_promotion(await self._fetch_change_log()):
-            raise reasons.promotion_not_archived()
+            raise PromotionNotArchived
         timeline_id = await self._lineage_checker.fetch_timeline_id()
         await self._wait_for_archive(repository, timeline_id, extra_s=_ARCHIVER_START_S)
 
@@ -211,7 +220,7 @@ class StatementSearch:
         def is_allowed(database: str) -> bool:
             return caller is None or caller.can_use_database(database)
 
-        timeout = reasons.recovery_too_large(limit=format_duration(RECOVERY_S))
+        timeout = RecoveryTooLarge(limit=format_duration(RECOVERY_S))
         await self._search(
             repository,
             timeline_id,
@@ -244,19 +253,17 @@ class StatementSearch:
             end = await repository.in_lane(Lane.SEARCHES).run(lambda opened: Archive(opened, timeline_id).read_end())
             if end is None:
                 if not is_starting or time.monotonic() > deadline_s:
-                    raise reasons.no_archive(repository=repository.location)
+                    raise NoArchive(repository=repository.location)
             elif end.position >= last or 0 < until_ms < end.time_ms:
                 return change_log
             elif time.monotonic() > deadline_s:
-                raise reasons.archive_behind(
-                    repository=repository.location, time=format_time(end.time_ms), seconds=wait_s
-                )
+                raise ArchiveBehind(repository=repository.location, time=format_time(end.time_ms), seconds=wait_s)
             await asyncio.sleep(_POLL_S)
 
     async def _fetch_change_log(self) -> ChangeLogStatus:
         change_log = await fetch_change_log(self._client)
         if not change_log.enabled:
-            raise reasons.change_log_off()
+            raise ChangeLogOff
         return change_log
 
     async def _search(

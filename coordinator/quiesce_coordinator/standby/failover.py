@@ -14,8 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError, is_error
+from quiesce.errors import QuiesceError, StandbyNotReady, StandbyObsolete
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_age
 from quiesce.v1.changes_pb2 import Replication
@@ -124,9 +123,9 @@ class Failover:
         if not was_checked.get(self.replication.source.repository):
             # The followed repository is unreadable, so rely on the last periodic check.
             last_check = (await self.queue.load_results()).get_worst(CHECK_SOURCE_KEY)
-            if last_check.reason == reasons.standby_obsolete.reason:
+            if last_check.reason == StandbyObsolete.reason:
                 detail = "the last check of its repository showed that its primary had been replaced"
-                self._refuse_or_warn(reasons.standby_obsolete(detail=detail))
+                self._refuse_or_warn(StandbyObsolete(detail=detail))
 
     async def catch_up(self, deadline_s: float) -> None:
         """Apply all changes that the readable repositories contain. `deadline_s` is on the monotonic clock.
@@ -138,7 +137,7 @@ class Failover:
         target = max((end.position for end in self.archive_ends.values()), default=None)
         if target is None or target < ChangePosition.from_message(self.replication.cursor.position):
             sentences = ["no readable repository contains the end of the archive.", *self.warnings]
-            raise reasons.standby_not_ready(detail=" ".join(sentences).rstrip("."))
+            raise StandbyNotReady(detail=" ".join(sentences).rstrip("."))
 
         # A file that is damaged in one repository may be intact in another, so repeat as long as there is progress.
         reached = await self._fetch_position()
@@ -148,13 +147,13 @@ class Failover:
             reached = await self._fetch_position()
             if reached < target and (reached == previous or time.monotonic() >= deadline_s):
                 sentences = [f"it has reached position {reached} of {target}.", *failures]
-                raise reasons.standby_not_ready(detail=" ".join(sentences).rstrip("."))
+                raise StandbyNotReady(detail=" ".join(sentences).rstrip("."))
 
         # An empty digest means that the last file is damaged, so prefer a repository in which it is intact. Check this
         # after catching up, so that an operator who decides to skip the damaged file loses nothing else.
         last_end = max(self.archive_ends.values(), key=lambda end: (end.number, bool(end.digest)))
         if not last_end.digest:
-            raise reasons.standby_not_ready(detail=f"the last change file, number {last_end.number}, is damaged")
+            raise StandbyNotReady(detail=f"the last change file, number {last_end.number}, is damaged")
 
     def warn_of_unapplied_changes(self, reached: ChangePosition) -> None:
         """Add a warning for each repository that contains changes after `reached`, which the promotion skipped."""
@@ -198,7 +197,7 @@ class Failover:
             markers = PromotionMarkers(repository, self.replication.source.cluster_id)
             claimant_id = markers.claim_succession(self._own_id)
             if claimant_id != self._own_id:
-                raise reasons.standby_obsolete(detail=f"cluster {claimant_id} started its promotion first")
+                raise StandbyObsolete(detail=f"cluster {claimant_id} started its promotion first")
 
         if self.replication.source.staging:
             return
@@ -214,7 +213,7 @@ class Failover:
         try:
             await self._call_repository(name, check)
         except QuiesceError as error:
-            if not is_error(error, reasons.standby_obsolete):
+            if not isinstance(error, StandbyObsolete):
                 self.warnings.append(f"Repository `{name}` could not be {action} ({error.name}).")
                 return False
             self._refuse_or_warn(error)

@@ -14,8 +14,7 @@ from typing import NamedTuple
 
 import structlog
 
-from quiesce import reasons
-from quiesce.errors import RepositoryFull, RepositoryMissing, RepositoryUnusable
+from quiesce.errors import PromotionNotTrusted, RepositoryFull, RepositoryMissing, RepositoryUnusable
 from quiesce.internal.v1.change_log_pb2 import ChangeRoleRequest
 from quiesce.records.changes import ChangePosition
 from quiesce.rpc.tls import read_file
@@ -157,7 +156,7 @@ class Fencing:
                     log.warning("a standby was promoted, so this cluster refuses writes", successor=marker.successor_id)
                     return
         if promotions:
-            raise reasons.promotion_not_trusted(marker=min(promotions), repository=name)
+            raise PromotionNotTrusted(marker=min(promotions), repository=name)
 
     async def _share_marker(self, name: str, successor_id: str) -> None:
         """Copy the marker that fenced this cluster to a repository, which the new primary may be unable to reach.

@@ -16,7 +16,7 @@ from typing import TypeVar
 
 import msgspec
 
-from quiesce import reasons
+from quiesce.errors import StandbyStopped
 from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest
 from quiesce.limits import CHILD_MEMORY_BYTES, MEBIBYTE
 from quiesce.records.changes import ChangePosition, check_known_fields
@@ -135,10 +135,10 @@ def read_next_file(archive: Archive, cursor: ArchiveCursor) -> ChangeFile | None
     file = archive.read_file(number)
     span = file.header.span
     if span.gap:
-        raise reasons.standby_stopped(detail=f"the archive has a gap after position {span.after}, because {span.gap}")
+        raise StandbyStopped(detail=f"the archive has a gap after position {span.after}, because {span.gap}")
     is_next_in_chain = cursor.file_digest in ("", file.header.previous)
     if not is_next_in_chain or not span.after <= position <= span.until:
-        raise reasons.standby_stopped(detail=f"change file {number} does not continue from the files already applied")
+        raise StandbyStopped(detail=f"change file {number} does not continue from the files already applied")
     return file
 
 

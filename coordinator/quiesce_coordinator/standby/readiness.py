@@ -9,8 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError
+from quiesce.errors import QuiesceError, RoleChangeRefused, SwitchoverNotReady
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_age
 from quiesce_coordinator.cluster_state.standbys import KnownStandby, StandbyRosterStore
@@ -53,11 +52,11 @@ class SwitchoverCheck:
                 "no standby is declared, so there may be no cluster that can take over the writes. Declare the "
                 "standby with `quiesce standby expect`. If it cannot write reports, use `--allow-undeclared`"
             )
-            raise reasons.role_change_refused(detail=detail)
+            raise RoleChangeRefused(detail=detail)
         # An undeclared standby may follow any of the repositories.
         waits = (self._wait_for_repository(name, wait_s) for name in self._policy.repositories)
         if obstacles := list(filter(None, await asyncio.gather(*waits))):
-            raise reasons.switchover_not_ready(detail=" ".join(obstacles).rstrip("."))
+            raise SwitchoverNotReady(detail=" ".join(obstacles).rstrip("."))
         return [_UNDECLARED_WARNING]
 
     async def _wait_for_standbys(self, wait_s: float) -> list[str]:
@@ -90,7 +89,7 @@ class SwitchoverCheck:
             if is_any_ready and (are_others_down or is_overdue):
                 return warnings
             if is_overdue:
-                raise reasons.switchover_not_ready(detail=" ".join(warnings).rstrip("."))
+                raise SwitchoverNotReady(detail=" ".join(warnings).rstrip("."))
 
     async def _check_standby(self, standby: KnownStandby) -> str:
         """Return why a standby is not ready, or an empty string."""

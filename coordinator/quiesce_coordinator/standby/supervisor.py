@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError, is_error
+from quiesce.errors import FollowerFailed, PromotionUnfinished, QuiesceError, StandbyObsolete, StandbyStopped
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Replication, StandbySource
 from quiesce_coordinator.policies.policies import BackupPolicy
@@ -48,7 +47,7 @@ def read_source_end(repository: Repository, replication: Replication) -> Archive
     position = ChangePosition.from_message(cursor.position)
     if end is None or end.position < position:
         # A failover may have taken later changes from another repository.
-        raise reasons.standby_stopped(
+        raise StandbyStopped(
             detail=f"its repository does not contain position {position}. If a failover was interrupted, just run "
             "`quiesce standby promote --force` again. Otherwise, the archive was deleted or rolled back"
         )
@@ -57,9 +56,9 @@ def read_source_end(repository: Repository, replication: Replication) -> Archive
         return end
 
     if end.number <= cursor.file_number:
-        raise reasons.standby_stopped(detail=f"change file {end.number} differs from the file that the standby applied")
+        raise StandbyStopped(detail=f"change file {end.number} differs from the file that the standby applied")
     if get_group(cursor.file_number + 1) < archive.read_first_group():
-        raise reasons.standby_stopped(detail=f"retention has deleted the changes after position {position}")
+        raise StandbyStopped(detail=f"retention has deleted the changes after position {position}")
     # Raises if the next file is missing or damaged.
     archive.read_file_header(cursor.file_number + 1)
     return end
@@ -78,10 +77,10 @@ def check_not_obsolete(repository: Repository, source: StandbySource, own_id: st
     """
     for name, marker in PromotionMarkers(repository, source.cluster_id).read_promotions().items():
         if marker is None:
-            raise reasons.standby_obsolete(detail=f"its primary has a damaged promotion marker, {name}")
+            raise StandbyObsolete(detail=f"its primary has a damaged promotion marker, {name}")
         if marker.successor_id != own_id:
             detail = f"cluster {marker.successor_id} was promoted to replace its primary"
-            raise reasons.standby_obsolete(detail=detail)
+            raise StandbyObsolete(detail=detail)
 
     # Skip damaged manifests, because the primary reports them.
     for manifest in repository.iter_manifests_newest_first(on_damage=lambda _: None):
@@ -90,7 +89,7 @@ def check_not_obsolete(repository: Repository, source: StandbySource, own_id: st
         is_restored = is_descendant and manifest.log_position.time_ms > last_alive_ms
         if is_restored or source.timeline_id in manifest.earlier_timelines:
             detail = f"its primary was restored, salvaged or rolled back, as snapshot {manifest.snapshot_id} shows"
-            raise reasons.standby_obsolete(detail=detail)
+            raise StandbyObsolete(detail=detail)
         is_too_old = manifest.log_position.time_ms < last_alive_ms - _CLOCK_MARGIN_MS
         if manifest.cluster_id == source.cluster_id and is_too_old:
             # The remaining snapshots are even older, so they cannot come from a replacement.
@@ -139,7 +138,7 @@ class StandbySupervisor:
                 async for report in child:
                     on_report(report)
         except ChildFailed as failure:
-            raise reasons.follower_failed(detail=failure) from failure
+            raise FollowerFailed(detail=failure) from failure
 
     async def check_source(self) -> None:
         """Check that the standby can keep following its archive, and that its primary was not replaced.
@@ -155,8 +154,8 @@ class StandbySupervisor:
         try:
             await handle.run(lambda repository: self._check_repository(repository, replication))
         except QuiesceError as error:
-            was_obsolete = last_result.reason == reasons.standby_obsolete.reason
-            if was_obsolete and not is_error(error, reasons.standby_obsolete):
+            was_obsolete = last_result.reason == StandbyObsolete.reason
+            if was_obsolete and not isinstance(error, StandbyObsolete):
                 # A failover relies on the stored result if the repository is lost, so an outage must not replace it.
                 raise WorkPostponed from None
             raise
@@ -166,4 +165,4 @@ class StandbySupervisor:
         end = read_source_end(repository, replication)
         check_not_obsolete(repository, replication.source, own_id, end.time_ms)
         if own_id in PromotionMarkers(repository, replication.source.cluster_id).list_successors():
-            raise reasons.promotion_unfinished()
+            raise PromotionUnfinished

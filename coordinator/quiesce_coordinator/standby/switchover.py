@@ -16,8 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest, QuiesceError
+from quiesce.errors import InvalidRequest, QuiesceError, RoleChangeRefused, StandbyNotReady, StandbyWasPromoted
 from quiesce.indexing import plan_index
 from quiesce.internal.v1.change_log_pb2 import ChangeRoleRequest
 from quiesce.records.changes import ChangePosition, WatchToken, format_statement_id
@@ -134,7 +133,7 @@ class StandbyService(StandbyServicer):
                 "continuous backup is off or paused, so a standby would not receive the latest writes. "
                 "Enable or resume it first"
             )
-            raise reasons.role_change_refused(detail=detail)
+            raise RoleChangeRefused(detail=detail)
         if request.force:
             return ["The standby's lag was not checked."]
         self._check_no_other_leader()
@@ -158,12 +157,12 @@ class StandbyService(StandbyServicer):
             await asyncio.gather(*(self._try_repository(name, cancel) for name in names))
         elif replication.role == CLUSTER_ROLE_DEMOTED:
             if replication.successor_id:
-                raise reasons.standby_was_promoted(cluster_id=replication.successor_id)
+                raise StandbyWasPromoted(cluster_id=replication.successor_id)
             if policy is None:
                 detail = (
                     "no policy has continuous backup, so the standby's repository is unknown. Recreate the policy first"
                 )
-                raise reasons.role_change_refused(detail=detail)
+                raise RoleChangeRefused(detail=detail)
             for name in policy.repositories:
                 await self._repositories.get(name).run(cancel)
         return await self._change_role(ChangeRoleRequest(cancel_demotion=replication))
@@ -177,7 +176,7 @@ class StandbyService(StandbyServicer):
             decision = markers.put(PromotionMarker(), ChangePosition.from_message(replication.demoted_at))
             # A forced promotion stores its marker under a different name.
             if successor_id := decision.successor_id or min(markers.list_successors(), default=""):
-                raise reasons.standby_was_promoted(cluster_id=successor_id)
+                raise StandbyWasPromoted(cluster_id=successor_id)
 
     # --- on the standby
 
@@ -195,10 +194,10 @@ class StandbyService(StandbyServicer):
         replication = await self._admin.get_replication()
         if not replication.HasField("source") or replication.role == CLUSTER_ROLE_DEMOTED:
             detail = "this cluster is not a standby. Check that you are using the right context"
-            raise reasons.role_change_refused(detail=detail)
+            raise RoleChangeRefused(detail=detail)
         if not request.force and request.after.cluster_id != replication.source.cluster_id:
             detail = f"the token was not issued by this standby's primary, cluster {replication.source.cluster_id}"
-            raise reasons.role_change_refused(detail=detail)
+            raise RoleChangeRefused(detail=detail)
 
         warnings: list[str] = []
         if replication.role == CLUSTER_ROLE_STANDBY and request.force:
@@ -288,7 +287,7 @@ class StandbyService(StandbyServicer):
             demotion_file_number = archive.find_files(token.position.previous(), token.position).start
             if token.position not in archive.read_file_header(demotion_file_number).demotions:
                 detail = f"the primary was not demoted at {token}. Run `quiesce standby demote` again to get the token"
-                raise reasons.role_change_refused(detail=detail)
+                raise RoleChangeRefused(detail=detail)
             if source.staging:
                 return
 
@@ -305,12 +304,12 @@ class StandbyService(StandbyServicer):
                     "the demotion was cancelled. Make sure that `quiesce standby demote --cancel` has completed, "
                     "then demote the primary again"
                 )
-                raise reasons.role_change_refused(detail=detail)
+                raise RoleChangeRefused(detail=detail)
 
             if successor_id == own_id:
                 successor_id = markers.claim_succession(own_id)
             if successor_id != own_id:
-                raise reasons.standby_was_promoted(cluster_id=successor_id)
+                raise StandbyWasPromoted(cluster_id=successor_id)
 
         await self._wait_for_catch_up(token.position, wait_ms)
         takeover_point = build_takeover(await self._admin.get_replication())
@@ -320,7 +319,7 @@ class StandbyService(StandbyServicer):
         deadline_s = time.monotonic() + wait_ms / 1000
         while obstacle := await self._find_obstacle(position):
             if time.monotonic() >= deadline_s:
-                raise reasons.standby_not_ready(detail=obstacle)
+                raise StandbyNotReady(detail=obstacle)
             await asyncio.sleep(_CATCH_UP_POLL_S)
 
     async def _find_obstacle(self, position: ChangePosition) -> str:

@@ -21,8 +21,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass, field, replace
 from typing import NoReturn, TypeVar
 
-from quiesce import reasons
-from quiesce.errors import ArchiveDiverged, NoLeader, QuiesceError
+from quiesce.errors import ArchiveDiverged, ArchiverFailed, NoLeader, QuiesceError
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
 from quiesce.v1.changes_pb2 import Change, ChangeLogStatus, WatchResponse
@@ -334,7 +333,7 @@ def _describe_failure(error: Exception) -> str:
     """Return the error message for the status. For an unexpected exception, it includes the source line."""
     if isinstance(error, QuiesceError):
         return error.message()
-    return reasons.archiver_failed(detail=ChildCrash.from_exception(error)).message()
+    return ArchiverFailed(detail=ChildCrash.from_exception(error)).message()
 
 
 async def run_archiver(task: ArchiverTask, parent: Parent[ArchiverReport]) -> None:

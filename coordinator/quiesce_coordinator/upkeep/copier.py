@@ -17,8 +17,14 @@ from typing import NamedTuple
 import msgspec
 import structlog
 
-from quiesce import reasons
-from quiesce.errors import ArchiveDiverged, DamagedObject, QuiesceError, UnknownSnapshot, is_error
+from quiesce.errors import (
+    ArchiveDiverged,
+    DamagedObject,
+    QuiesceError,
+    SnapshotBeingRemoved,
+    UnknownRepository,
+    UnknownSnapshot,
+)
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log
@@ -164,7 +170,7 @@ class Copier:
         try:
             return state.is_for_other_repository(self._context.get_repository(state.repository).expected_protection.id)
         except QuiesceError as error:
-            if not is_error(error, reasons.unknown_repository):
+            if not isinstance(error, UnknownRepository):
                 raise
             return False
 
@@ -232,10 +238,10 @@ class Copier:
                 try:
                     copy_snapshot(original, copy, original.read_manifest(snapshot_id), check_stopped, self._throttle)
                 except QuiesceError as error:
-                    if is_error(error, UnknownSnapshot, reasons.snapshot_being_removed):
+                    if isinstance(error, UnknownSnapshot | SnapshotBeingRemoved):
                         # Retention has just deleted it.
                         continue
-                    if not is_error(error, *SNAPSHOT_ERRORS):
+                    if not isinstance(error, SNAPSHOT_ERRORS):
                         raise
                     log.warning("snapshot not copied", snapshot=snapshot_id, to=target.location, error=error.message())
                     errors[snapshot_id] = error

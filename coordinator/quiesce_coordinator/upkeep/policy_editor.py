@@ -11,8 +11,16 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest, QuiesceError, StaleVersion, Status
+from quiesce.errors import (
+    ContinuousPolicyExists,
+    InvalidPolicy,
+    InvalidRequest,
+    PolicyExists,
+    QuiesceError,
+    RetentionNotConfirmed,
+    StaleVersion,
+    Status,
+)
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.cluster_state.documents import retry_on_conflict
 from quiesce_coordinator.jobs.backup.request import build_policy_request, validate_request
@@ -71,8 +79,8 @@ def name_policy_in_errors(name: str) -> Iterator[None]:
         if error.status not in (Status.INVALID_ARGUMENT, Status.NOT_FOUND):
             raise
         # The message of InvalidRequest would blame "the request".
-        detail = f"{error.fields['detail']}." if error.kind is InvalidRequest else error.message()
-        raise reasons.invalid_policy(policy=name, detail=detail, cause=error.reason) from error
+        detail = f"{error.fields['detail']}." if type(error) is InvalidRequest else error.message()
+        raise InvalidPolicy(policy=name, detail=detail, cause=error.reason) from error
 
 
 class PolicyEditor:
@@ -152,9 +160,9 @@ class PolicyEditor:
         """Check the rules that involve more than one policy, as they will be after the change."""
         for name, count in Counter(spec.name for spec in specs).items():
             if count > 1:
-                raise reasons.invalid_policy(policy=name, detail=f"its name is used {count} times.")
+                raise InvalidPolicy(policy=name, detail=f"its name is used {count} times.")
             if name in self._policies.unreadable:
-                raise reasons.policy_exists(policy=name)
+                raise PolicyExists(policy=name)
         names = {spec.name for spec in specs}
         other_specs = [spec for name, spec in old_specs.items() if name not in names]
         if len(other_specs) + len(specs) > MAX_POLICIES:
@@ -163,10 +171,10 @@ class PolicyEditor:
         continuous_names = [spec.name for spec in specs if spec.continuous_ms]
         if len(continuous_names) > 1:
             detail = f"only one policy can use continuous backup, and policy `{continuous_names[0]}` uses it too."
-            raise reasons.invalid_policy(policy=continuous_names[1], detail=detail)
+            raise InvalidPolicy(policy=continuous_names[1], detail=detail)
         for other in other_specs:
             if continuous_names and other.continuous_ms:
-                raise reasons.continuous_policy_exists(policy=other.name)
+                raise ContinuousPolicyExists(policy=other.name)
 
     async def _validate(self, spec: PolicySpec) -> None:
         """Check everything that a run of the policy will need, so that mistakes show before the first run."""
@@ -201,7 +209,7 @@ class PolicyEditor:
         if loss and not options.dry_run:
             if len(loss) > _MAX_LOSS_CHARACTERS:
                 loss = f"{loss[:_MAX_LOSS_CHARACTERS]}… A dry run shows the rest."
-            raise reasons.retention_not_confirmed(loss=loss)
+            raise RetentionNotConfirmed(loss=loss)
         return losses
 
     async def _build_new_policies(self, specs: Sequence[PolicySpec], options: SaveOptions) -> dict[str, BackupPolicy]:

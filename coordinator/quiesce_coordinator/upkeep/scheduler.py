@@ -18,15 +18,15 @@ from dataclasses import replace
 
 import structlog
 
-from quiesce import reasons
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import (
+    DrillRunning,
     DuplicateKey,
     QuiesceError,
     StaleVersion,
+    UnknownJob,
     UnknownRecord,
     UnknownSnapshot,
-    is_error,
 )
 from quiesce.text import clock_ms
 from quiesce.v1.backup_job_pb2 import TRIGGER_COORDINATOR, TRIGGER_SCHEDULE, CreateBackupRequest
@@ -158,7 +158,7 @@ class Scheduler:
         def add_manual_run(policy: BackupPolicy) -> BackupPolicy:
             drills = policy.drills or PolicyRuns(Timetable(decided_ms=now_ms), since_ms=now_ms)
             if drills.table.running:
-                raise reasons.drill_running(drill_id=drills.run_id, snapshot_id=policy.last_snapshot_id)
+                raise DrillRunning(drill_id=drills.run_id, snapshot_id=policy.last_snapshot_id)
             if not policy.last_snapshot_id:
                 raise UnknownSnapshot(
                     snapshot_id=f"of policy {policy_name}",
@@ -273,7 +273,7 @@ class Scheduler:
         try:
             job = await self._jobs.find_job(run_id, JOB_KIND_BACKUP if kind is RunKind.BACKUP else JOB_KIND_DRILL)
         except QuiesceError as error:
-            if not is_error(error, reasons.unknown_job):
+            if not isinstance(error, UnknownJob):
                 raise
             return await self._start_run(entry, kind)
         if is_unfinished(job):
@@ -343,7 +343,7 @@ class Scheduler:
             # Another coordinator has started this run.
             return RETRY_PAUSE_S
         except QuiesceError as error:
-            if not is_error(error, reasons.drill_running) and not error.retryable:
+            if not isinstance(error, DrillRunning) and not error.retryable:
                 return await self._record_failure(entry, kind, error)
             waiting = policy.with_event(self._clock(), f"the {kind} is waiting to start: {error.message()}")
             # `with_event` returns the same object for a repeated event, which saves a write.

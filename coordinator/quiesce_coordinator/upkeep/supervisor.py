@@ -15,8 +15,7 @@ from pathlib import Path
 import structlog
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import ArchiveDiverged, suppress_errors
+from quiesce.errors import ArchiveDiverged, ArchiverFailed, ChangeLogOff
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
 from quiesce.v1.changes_pb2 import ChangeLogStatus
@@ -253,7 +252,7 @@ class ArchiveSupervisor:
                 async with run_child(ARCHIVER, task, silence_s=_SILENCE_S, directory=directory) as child:
                     await self._read_reports(child)
         except ChildFailed as failure:
-            raise reasons.archiver_failed(detail=failure) from failure
+            raise ArchiverFailed(detail=failure) from failure
         except ArchiveDiverged:
             await self._context.lineage_checker.record_divergence(self._state.timeline_id, repository.location)
             raise
@@ -313,7 +312,7 @@ class ArchiveSupervisor:
         position = self._written
         if position is not None and position != self._reported:
             # The next archiver turns the change log on again.
-            with suppress_errors(reasons.change_log_off):
+            with contextlib.suppress(ChangeLogOff):
                 await self._await_and_compare_clocks(
                     self._client.admin.report_archived(WatchToken(state.cluster_id, position))
                 )

@@ -12,8 +12,7 @@ import os
 import shutil
 from pathlib import Path
 
-from quiesce import reasons
-from quiesce.errors import FileUnusable
+from quiesce.errors import FileExists, FileUnusable, build_disk_error
 from quiesce_core.base.file_locks import lock_file
 
 
@@ -35,7 +34,7 @@ def sync_path(path: Path) -> None:
     try:
         fsync(path)
     except OSError as error:
-        raise reasons.build_disk_error("fsync", path, error) from error
+        raise build_disk_error("fsync", path, error) from error
 
 
 def sync_directory(directory: Path) -> None:
@@ -118,7 +117,7 @@ def write_durably(path: Path, content: bytes) -> None:
     try:
         AtomicFile(path, f"{path.name}.part").publish_bytes(content)
     except OSError as error:
-        raise reasons.build_disk_error("writing", path, error) from error
+        raise build_disk_error("writing", path, error) from error
 
 
 def build_write_error(name: object, error: OSError) -> FileUnusable:
@@ -159,7 +158,7 @@ class OutputFile(AtomicFile):
         self._overwrite = overwrite
         try:
             if not overwrite and path.exists():
-                raise reasons.file_exists(file=path)
+                raise FileExists(file=path)
             # Publishing must never replace a directory or a device such as /dev/null.
             if path.exists() and not path.is_file():
                 raise FileUnusable(file=path, detail="it is not a regular file")
@@ -192,7 +191,7 @@ class OutputFile(AtomicFile):
                 self._rename_by_link()
                 return
             if os.path.lexists(self.path):
-                raise reasons.file_exists(file=self.path)
+                raise FileExists(file=self.path)
         super()._rename()
 
 
@@ -203,4 +202,4 @@ def remove_tree(directory: Path) -> None:
     except FileNotFoundError:
         return
     except OSError as error:
-        raise reasons.build_disk_error("removing", directory, error) from error
+        raise build_disk_error("removing", directory, error) from error

@@ -10,8 +10,7 @@ import fcntl
 import os
 from pathlib import Path
 
-from quiesce import reasons
-from quiesce.errors import FileUnusable
+from quiesce.errors import DirectoryInUse, FileUnusable
 
 
 def lock_file(path: Path, mode: int = 0o644) -> int:
@@ -40,7 +39,7 @@ def lock_directory(directory: Path, lock_name: str) -> int:
     try:
         return lock_file(directory / lock_name)
     except BlockingIOError:
-        raise reasons.directory_in_use(path=directory, lock=directory / lock_name) from None
+        raise DirectoryInUse(path=directory, lock=directory / lock_name) from None
 
 
 def lock_private_directory(directory: Path, lock_name: str) -> int:

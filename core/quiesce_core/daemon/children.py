@@ -24,7 +24,7 @@ from typing import Generic, Self, cast
 import msgspec
 import structlog
 
-from quiesce import reasons
+from quiesce.errors import build_error_from_reason
 from quiesce.limits import CHILD_MEMORY_BYTES, MESSAGE_BYTES
 from quiesce.rpc.credentials import INSECURE_VARIABLE
 from quiesce.text import format_duration
@@ -239,7 +239,7 @@ class Child(Generic[Report]):
                 case ChildDone():
                     raise StopAsyncIteration
                 case ChildError(reason, fields):
-                    raise reasons.build_error_from_reason(reason, fields)
+                    raise build_error_from_reason(reason, fields)
                 case ChildCrash(origin, text):
                     raise self._log_and_build_failure(f"failed with {origin}", text)
 

@@ -23,9 +23,8 @@ from prometheus_client import CollectorRegistry, Metric, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.registry import Collector
 
-from quiesce import reasons
 from quiesce.addresses import split_address
-from quiesce.errors import ServerOverloaded
+from quiesce.errors import AddressInUse, ServerOverloaded
 from quiesce.limits import METRICS_CONNECTIONS
 from quiesce_core.server.measurements import BUCKETS_S, RequestCounts
 from quiesce_core.server.shares import AdmissionController, CallerClass, Pool, Principal, Slot
@@ -225,7 +224,7 @@ def serve_metrics(
     try:
         server = _MetricsServer(host, port)
     except OSError as error:
-        raise reasons.address_in_use(address=address, detail=error.strerror or str(error)) from error
+        raise AddressInUse(address=address, detail=error.strerror or str(error)) from error
 
     async def collect_with_pools() -> list[Metric]:
         return [*await collect(), *build_admission_metrics([*list_pools(), server.connections])]

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from quiesce import reasons
+from quiesce.errors import UnknownRecordCluster
 from quiesce.records.schema import Schema
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.unicode import to_lower_case
@@ -102,7 +102,7 @@ def _check_filter_names(schema: Schema, options: ExportOptions) -> None:
     cluster_names = {to_lower_case(cluster.name) for cluster in schema.definition.clusters}
     for name in sorted((options.include_clusters or frozenset()) | options.exclude_clusters):
         if name not in cluster_names:
-            raise reasons.unknown_record_cluster(cluster=name, database=schema.name)
+            raise UnknownRecordCluster(cluster=name, database=schema.name)
 
 
 def _collect_class_dependencies(names: Iterable[str], schema: Schema) -> set[str]:

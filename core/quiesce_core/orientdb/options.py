@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from typing import Any, Final, TypeVar
 
-from quiesce import reasons
+from quiesce.errors import InvalidOption
 from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
 
@@ -140,7 +140,7 @@ def parse_options(
         match = _OPTION_TOKEN.match(text, offset)
         if not match:
             word = text[offset:].split(maxsplit=1)[0]
-            raise reasons.invalid_option(option=word, detail="expected the form `-name=value`")
+            raise InvalidOption(option=word, detail="expected the form `-name=value`")
         offset = match.end()
         option_text = match[0].strip()
         name, quoted_value = match.groups()
@@ -157,14 +157,14 @@ def parse_options(
             try:
                 changes[field_name] = spec.parse(value)
             except ValueError as error:
-                raise reasons.invalid_option(option=option_text, detail=error) from error
+                raise InvalidOption(option=option_text, detail=error) from error
             if changes[field_name]:
                 changes |= spec.implies
         elif reason := ineffective.get(lower_name) or ineffective.get(f"{lower_name}={to_lower_case(value)}"):
             without_effect.append(f"-{name}: {reason}")
         else:
             names = ", ".join(f"-{spec.name}" for _, spec in specs_by_name.values())
-            raise reasons.invalid_option(option=option_text, detail=f"use one of {names}")
+            raise InvalidOption(option=option_text, detail=f"use one of {names}")
     return replace(options, **changes, without_effect=tuple(without_effect))  # type: ignore[type-var]
 
 

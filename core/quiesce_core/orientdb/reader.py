@@ -18,8 +18,7 @@ from typing import NoReturn, Self
 
 from isal import igzip_lib
 
-from quiesce import reasons
-from quiesce.errors import FileUnusable
+from quiesce.errors import FileUnusable, MalformedExport, NotAnExport, OrientDbBackupFile, TruncatedExport
 from quiesce_core._native import cut_records
 from quiesce_core.orientdb.record_ids import TemporaryRidAllocator
 from quiesce_core.orientdb.record_text import (
@@ -210,14 +209,14 @@ class ExportScanner:
         record = self._peek_record_id()
         if record and record not in str(detail):
             detail = f"record {record}: {detail}"
-        raise reasons.malformed_export(
+        raise MalformedExport(
             file=self._source.path, detail=detail, byte=error_offset, section=self.section, record=record
         )
 
     def raise_truncated(self) -> NoReturn:
         """Raise TruncatedExport for the end of the file."""
         record = self._peek_record_id()
-        raise reasons.truncated_export(
+        raise TruncatedExport(
             file=self._source.path,
             byte=self._buffer_offset + len(self._data),
             section=self.section,
@@ -503,9 +502,9 @@ class ExportReader:
         start = scanner.peek()
         # OrientDB's BACKUP DATABASE writes a ZIP file.
         if scanner.starts_with(_ZIP_MAGIC):
-            raise reasons.orient_db_backup_file(file=self._source.path)
+            raise OrientDbBackupFile(file=self._source.path)
         if start and start != "{":
-            raise reasons.not_an_export(file=self._source.path, start=repr(start))
+            raise NotAnExport(file=self._source.path, start=repr(start))
 
     def _read_section_name(self) -> str:
         scanner = self._scanner

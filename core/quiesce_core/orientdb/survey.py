@@ -13,8 +13,7 @@ from typing import Any
 
 import msgspec
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest, QuiesceError
+from quiesce.errors import InvalidRequest, MalformedExport, QuiesceError
 from quiesce.records.schema import Schema
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.text import format_amount
@@ -246,7 +245,7 @@ def _add_clusters_for_new_records(survey: ExportSurvey, class_names: list[str]) 
 
 def _build_malformed_error(path: Path, error: Exception, offset: int, section: str) -> QuiesceError:
     detail = f"record {error} appears twice" if isinstance(error, DuplicateRecord) else error
-    return reasons.malformed_export(file=path, detail=detail, byte=offset, section=section)
+    return MalformedExport(file=path, detail=detail, byte=offset, section=section)
 
 
 def _parse_section_into_survey(survey: ExportSurvey, section: ExportSection) -> None:

@@ -10,8 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from quiesce import reasons
-from quiesce.errors import BatchTooLarge
+from quiesce.errors import BatchTooLarge, RecordTooLarge
 from quiesce.limits import MEBIBYTE, RECORD_BYTES
 from quiesce.v1.records_pb2 import Fill, Operation, RecordKind
 
@@ -104,7 +103,7 @@ def _split_into_batches(records: Iterable[RecordTuple]) -> Iterator[list[RecordT
     for record in records:
         length = len(record[_BODY])
         if length > RECORD_BYTES:
-            raise reasons.record_too_large(size=length, limit=RECORD_BYTES)
+            raise RecordTooLarge(size=length, limit=RECORD_BYTES)
         if batch and (len(batch) >= BATCH_RECORDS or size + length > BATCH_BYTES):
             yield batch
             batch = []

@@ -14,8 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
-from quiesce import reasons
-from quiesce.errors import ConstraintViolated, InvalidDocument
+from quiesce.errors import ConstraintViolated, InvalidDocument, RecoveryTooLarge
 from quiesce.indexing import build_index_entries, decode_key, plan_index
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, RECOVERY_KEY_HANDOVERS, STORED_KEYS_WORK
 from quiesce.records import RID, RawRecord, RecordKind
@@ -125,7 +124,7 @@ class DraftChecker:
         for taker, giver in islice(handovers, RECOVERY_KEY_HANDOVERS):
             givers_by_taker.setdefault(taker, []).append(giver)
         if next(handovers, None) is not None:
-            raise reasons.recovery_too_large(limit=f"{RECOVERY_KEY_HANDOVERS:,} moves of unique keys between records")
+            raise RecoveryTooLarge(limit=f"{RECOVERY_KEY_HANDOVERS:,} moves of unique keys between records")
 
         groups = list(find_strong_components(givers_by_taker))
         for group in groups:

@@ -14,8 +14,15 @@ import asyncio
 import secrets
 from collections.abc import Iterator, Sequence
 
-from quiesce import reasons
-from quiesce.errors import BatchTooLarge, DatabaseExists, InvalidDocument, UnknownDatabase
+from quiesce.errors import (
+    BatchTooLarge,
+    DatabaseExists,
+    DatabaseImporting,
+    DatabaseIncomplete,
+    InvalidDocument,
+    RecoveryTargetExists,
+    UnknownDatabase,
+)
 from quiesce.internal.v1.database_recovery_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest, UsedIds
 from quiesce.unicode import to_upper_case
 from quiesce.v1.databases_pb2 import (
@@ -65,9 +72,9 @@ async def recover_database(
     members = (await client.admin.members()).proto
     existing = await _find_database(client, target)
     if existing is not None and existing.state == DatabaseState.DATABASE_STATE_IMPORTING:
-        raise reasons.database_importing(database=target)
+        raise DatabaseImporting(database=target)
     if existing is not None and not request.replace:
-        raise reasons.recovery_target_exists(database=target)
+        raise RecoveryTargetExists(database=target)
 
     # A dry run needs this too, because the constructor raises if the source database is missing or incomplete.
     copy = await asyncio.to_thread(_DatabaseCopy, client, point, request, attempt)
@@ -105,7 +112,7 @@ class _DatabaseCopy:
         self._source = point.open_database(request.database)
         self._definition = self._source.definition
         if self._definition.state == DatabaseState.DATABASE_STATE_IMPORTING:
-            raise reasons.database_incomplete(database=request.database, snapshot_id=point.manifest.snapshot_id)
+            raise DatabaseIncomplete(database=request.database, snapshot_id=point.manifest.snapshot_id)
         self._hidden_name = format_hidden_name(attempt.job_id, attempt.number)
         # The record clusters of an unfinished merge were never visible.
         self._clusters = [cluster for cluster in self._definition.clusters if not cluster.importing]
@@ -165,7 +172,7 @@ class _DatabaseCopy:
         try:
             await self._client.admin.publish_recovered(request)
         except DatabaseExists as error:
-            raise reasons.recovery_target_exists(**error.fields) from None
+            raise RecoveryTargetExists(**error.fields) from None
         hit_failpoint("recovery.published")
 
     def _build_schema_changes(self) -> list[list[SchemaChange]]:

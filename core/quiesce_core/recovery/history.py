@@ -13,8 +13,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice, product
 from typing import NamedTuple
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest
+from quiesce.errors import DatabaseNotInHistory, InvalidRequest, NoArchive, SeveralClusters
 from quiesce.limits import HISTORY_ENTRIES, HISTORY_NAMES
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.changes import format_statement_ids
@@ -85,10 +84,10 @@ def open_only_chain(repository: Repository, cluster: str) -> ArchiveChain:
     replaced_ids = {takeover.timeline_id for successor in candidate_ids for takeover in takeovers.get(successor, ())}
     candidate_ids -= replaced_ids
     if not candidate_ids:
-        raise reasons.no_archive(repository=repository.location)
+        raise NoArchive(repository=repository.location)
     if len(candidate_ids) > 1:
         choices = ", or ".join(f"--source-cluster {timeline_id}" for timeline_id in sorted(candidate_ids))
-        raise reasons.several_clusters(repository=repository.location, clusters=choices)
+        raise SeveralClusters(repository=repository.location, clusters=choices)
     [timeline_id] = candidate_ids
     return open_chain(Archive(repository, timeline_id), takeovers.get(timeline_id, ()), window)
 
@@ -107,7 +106,7 @@ def read_history(chain: ArchiveChain, request: GetHistoryRequest, search_s: floa
     _check_request(request)
     deadline_s = time.monotonic() + search_s
     if not any(generation.timeline.outline.ranges for generation in chain.generations):
-        raise reasons.no_archive(repository=chain.repository.location)
+        raise NoArchive(repository=chain.repository.location)
 
     response = GetHistoryResponse(warnings=describe_gaps(chain, request))
     if chain.ends_at_promotion:
@@ -289,7 +288,7 @@ def _find_database_id(chain: ArchiveChain, request: GetHistoryRequest) -> int:
     for statement in list_statements(chain, selection, limit=1):
         database_id = statement.database_id
     if database_id is None:
-        raise reasons.database_not_in_history(database=request.database, repository=chain.repository.location)
+        raise DatabaseNotInHistory(database=request.database, repository=chain.repository.location)
     return database_id
 
 

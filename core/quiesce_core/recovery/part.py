@@ -20,9 +20,18 @@ import contextlib
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from itertools import chain, islice
 
-from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import NotApplied, QuiesceError, UnknownDatabase, is_error, wrap_errors_after_change
+from quiesce.errors import (
+    AtomicWriteContended,
+    NotApplied,
+    PartOfOtherDatabase,
+    QuiesceError,
+    RecordsConflict,
+    RecoveryContended,
+    UndoConflict,
+    UnknownDatabase,
+    wrap_errors_after_change,
+)
 from quiesce.limits import RECOVERY_LISTED_SKIPS, RECOVERY_WRITE_ATTEMPTS
 from quiesce.records import RID, RawRecord
 from quiesce.records.changes import format_statement_id
@@ -107,9 +116,7 @@ async def recover_part(
     try:
         live_schema = CompiledSchema(await client.raw.get_definition(name))
     except UnknownDatabase:
-        raise reasons.part_of_other_database(
-            database=request.database, detail=f"the cluster has no database `{name}`"
-        ) from None
+        raise PartOfOtherDatabase(database=request.database, detail=f"the cluster has no database `{name}`") from None
     _raise_if_other_database(request, part_schema.find_identity_problem(old_schema, live_schema))
 
     live = LiveDatabase(client, live_schema, derive_recovery_id(attempt.job_id))
@@ -124,7 +131,7 @@ async def recover_part(
 
 def _raise_if_other_database(request: RecoverRequest, problem: str) -> None:
     if problem:
-        raise reasons.part_of_other_database(database=request.database, detail=problem)
+        raise PartOfOtherDatabase(database=request.database, detail=problem)
 
 
 class PartRecovery:
@@ -296,7 +303,7 @@ class PartRecovery:
     def _refuse_conflicts(self) -> None:
         if (note := next(self._sheet.read_notes(RECORD_ACTION_CONFLICT), None)) is not None:
             records = format_amount(self._sheet.count_notes()[RECORD_ACTION_CONFLICT], "records")
-            reason = reasons.undo_conflict if self.rules.is_undo else reasons.records_conflict
+            reason = UndoConflict if self.rules.is_undo else RecordsConflict
             raise reason(records=records, rid=note.rid, detail=note.detail)
 
     async def _create_missing_schema(self) -> None:
@@ -336,7 +343,7 @@ class PartRecovery:
             try:
                 return await self._writer.write_changes(atomic=self._is_atomic, max_attempts=max_attempts)
             except NotApplied as error:
-                if not is_error(error, reasons.atomic_write_contended) or not may_fall_back:
+                if not isinstance(error, AtomicWriteContended) or not may_fall_back:
                     raise
                 self._is_atomic = False
             except DraftOutdatedError:
@@ -348,7 +355,7 @@ class PartRecovery:
             await self._plan_changes()
             self._refuse_conflicts()
 
-        reason = reasons.atomic_write_contended if self._is_atomic else reasons.recovery_contended
+        reason = AtomicWriteContended if self._is_atomic else RecoveryContended
         raise reason(detail=f"a new conflict arose in each of {failed_drafts} attempts")
 
     def _describe_written(self) -> str:

@@ -13,9 +13,8 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from typing import TypeVar
 
-from quiesce import reasons
 from quiesce.client.raw import unpack_records
-from quiesce.errors import InvalidRequest
+from quiesce.errors import InvalidRequest, NotInSnapshot
 from quiesce.records import RID, RawRecord
 from quiesce.records.point_database import PointDatabase
 from quiesce.sql.execution import run_query
@@ -70,7 +69,7 @@ class PartSelector:
         """
         for name in selection.classes:
             if to_lower_case(name) not in self._schema.classes:
-                raise reasons.not_in_snapshot(database=self._schema.name, item=f"class `{name}`")
+                raise NotInSnapshot(database=self._schema.name, item=f"class `{name}`")
 
         named_ids = list(map(RID.from_proto, selection.records))
         self._sheet.request_records(named_ids, depth=0, selected=True)
@@ -80,7 +79,7 @@ class PartSelector:
         await self._load_requested_records()
         for rid in named_ids:
             if self._sheet.find_old_record(rid) is None:
-                raise reasons.not_in_snapshot(database=self._schema.name, item=f"record {rid}")
+                raise NotInSnapshot(database=self._schema.name, item=f"record {rid}")
 
         if not selection.where:
             clusters = {cluster for name in selection.classes for cluster in self._schema.list_cluster_ids(name)}

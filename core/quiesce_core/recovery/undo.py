@@ -18,9 +18,8 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 from shlex import quote
 
-from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import NotApplied, UnknownDatabase
+from quiesce.errors import DatabaseReplacedSince, NotApplied, SchemaChangeNotUndone, UnknownDatabase
 from quiesce.limits import UNDO_OTHER_RECORDS
 from quiesce.records import RID, RawRecord
 from quiesce.records.changes import ChangePosition, format_statement_id
@@ -87,7 +86,7 @@ async def undo_statement(
         live_schema = None
     if live_schema is None or live_schema.id != statements.database_id:
         statement_id = format_statement_id(combined_summary.id)
-        raise reasons.database_replaced_since(database=request.database, statement=statement_id)
+        raise DatabaseReplacedSince(database=request.database, statement=statement_id)
 
     old_schema = live_schema if old_database is None else PointView(old_database).schema
     live = LiveDatabase(client, live_schema, derive_undo_id(attempt.job_id), undoes=statements.ids)
@@ -213,7 +212,7 @@ class _StatementTracer:
 
         if len(self._ids) > len(self._undo.resolved.schema_ids):
             remedy += ". To undo only the other statements, add `--on-conflict skip`"
-        return reasons.schema_change_not_undone(statement=statement_id, database=name, remedy=remedy)
+        return SchemaChangeNotUndone(statement=statement_id, database=name, remedy=remedy)
 
     def list_written_ids(self) -> dict[RID, bool]:
         """Map each record that the selected statements wrote to whether their first write created it."""

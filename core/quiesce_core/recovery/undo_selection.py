@@ -9,8 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest
+from quiesce.errors import InvalidRequest, NoArchive, OutsideRecoveryWindow, UndoInSelection, UnknownStatement
 from quiesce.limits import UNDO_STATEMENTS
 from quiesce.records.changes import format_statement_id, format_statement_ids
 from quiesce.v1.history_pb2 import GetHistoryRequest
@@ -55,7 +54,7 @@ def resolve_undo(
     """
     undo = request.undo
     if chain.ends_at_promotion and unarchived is None:
-        raise reasons.no_archive(repository=chain.repository.location)
+        raise NoArchive(repository=chain.repository.location)
     statements = _find_selected_statements(chain, request, is_allowed)
     if not undo.statement_ids:
         # A selection by time may include this command's own earlier run, which must not be reverted.
@@ -109,7 +108,7 @@ def _find_selected_statements(
     )
     if unknown_ids := ids - {statement.statement_id for statement in statements}:
         unknown_id = format_statement_id(min(unknown_ids))
-        raise reasons.unknown_statement(statement=unknown_id, repository=chain.repository.location)
+        raise UnknownStatement(statement=unknown_id, repository=chain.repository.location)
     return statements
 
 
@@ -141,7 +140,7 @@ def _find_base(chain: ArchiveChain, statement: ArchivedStatement) -> tuple[Resol
         if takeover is None:
             target = f"the state before statement {format_statement_id(statement.statement_id)}"
             detail = "there is no earlier snapshot, or the archive has a gap between the snapshot and the statement"
-            raise reasons.outside_recovery_window(repository=chain.repository.location, target=target, detail=detail)
+            raise OutsideRecoveryWindow(repository=chain.repository.location, target=target, detail=detail)
         position = takeover.position
         time_ms = takeover.time_ms
     return point, ChainPosition(number, position)
@@ -158,7 +157,7 @@ def _leave_out_undos(statements: list[ArchivedStatement]) -> list[ArchivedStatem
     for statement in statements:
         outside_ids = [undone_id for undone_id in statement.undoes if undone_id not in earlier_ids]
         if outside_ids:
-            raise reasons.undo_in_selection(
+            raise UndoInSelection(
                 statement=format_statement_id(statement.statement_id),
                 undone=format_statement_ids(outside_ids),
             )
@@ -172,7 +171,7 @@ def _list_ids_by_time(chain: ArchiveChain, request: RecoverRequest, is_allowed: 
     location = chain.repository.location
     if gaps := describe_gaps(chain, GetHistoryRequest(since_ms=undo.since_ms)):
         detail = f"statements may be missing. {gaps[-1]} Choose a later time"
-        raise reasons.outside_recovery_window(repository=location, target="the state at --since", detail=detail)
+        raise OutsideRecoveryWindow(repository=location, target="the state at --since", detail=detail)
 
     selection = StatementFilter(request.database, undo.user, since_ms=undo.since_ms, until_ms=undo.until_ms or None)
     statements = list_statements(chain, selection, UNDO_STATEMENTS + 1)
@@ -186,7 +185,7 @@ def _list_ids_by_time(chain: ArchiveChain, request: RecoverRequest, is_allowed: 
         if is_allowed(statement.database) and is_of_user(undo, statement.user)
     }
     if not ids:
-        raise reasons.unknown_statement(statement="that matches the user, database and time range", repository=location)
+        raise UnknownStatement(statement="that matches the user, database and time range", repository=location)
     return ids
 
 

@@ -6,7 +6,7 @@ vertex differ from the previous version. See docs/decisions/0199.
 
 from __future__ import annotations
 
-from quiesce import reasons
+from quiesce.errors import ChangesDoNotFit
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.changes import LINK_CHANGE_KIND, apply_link_change, get_link_change
 from quiesce.v1.changes_pb2 import ClusterChange
@@ -41,7 +41,7 @@ class RecordReplay:
         try:
             apply_link_change(self._relinked_body, get_link_change(columns, row))
         except ValueError as error:
-            raise reasons.changes_do_not_fit(snapshot_id=self._snapshot_id, detail=f"at {rid}, {error}") from error
+            raise ChangesDoNotFit(snapshot_id=self._snapshot_id, detail=f"at {rid}, {error}") from error
         self._relinked_version = version
 
     def reset(self, record: RawRecord | None) -> None:

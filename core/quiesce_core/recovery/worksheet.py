@@ -20,8 +20,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Any, TypeVar
 
-from quiesce import reasons
 from quiesce.client.watch import RawWatchedRecord
+from quiesce.errors import RecoveryInterrupted, RecoveryTooLarge
 from quiesce.limits import RECOVERY_STEP_BYTES, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.text import format_size
@@ -90,8 +90,8 @@ def open_worksheet() -> Iterator[Worksheet]:
     except sqlite3.OperationalError as error:
         if error.sqlite_errorcode == sqlite3.SQLITE_FULL:
             limit = f"{format_size(max_bytes)} of disk space (half of the free space in `spool_directory`)"
-            raise reasons.recovery_too_large(limit=limit) from error
-        raise reasons.recovery_interrupted(detail=f"its temporary file could not be written: {error}") from error
+            raise RecoveryTooLarge(limit=limit) from error
+        raise RecoveryInterrupted(detail=f"its temporary file could not be written: {error}") from error
 
 
 class Worksheet:

@@ -19,24 +19,26 @@ import random
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from itertools import chain
 
-from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.client.watch import RawWatchEvent
 from quiesce.errors import (
+    AtomicWriteContended,
     BatchTooLarge,
+    ChangeLogOff,
     ChangesTrimmed,
     ConstraintViolated,
+    DatabaseReplaced,
     DuplicateKey,
     EdgeFieldChanged,
     InvalidDocument,
     InvalidEdge,
     QuiesceError,
     ReadTooLarge,
+    RecoveryContended,
     StaleVersion,
     UnknownClass,
     UnknownRecord,
-    is_error,
-    suppress_errors,
+    UnknownRecordCluster,
 )
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, LinkBag, RawRecord, RecordKind, delete, expect
@@ -101,7 +103,7 @@ class LiveDatabase:
         """Reload the schema. Raises DatabaseReplaced if the name now belongs to a different database."""
         schema = CompiledSchema(await self.client.raw.get_definition(self.schema.name))
         if schema.id != self.schema.id:
-            raise reasons.database_replaced(database=schema.name)
+            raise DatabaseReplaced(database=schema.name)
         self.schema = schema
 
     async def read_records(self, ids: Iterable[RID]) -> AsyncGenerator[dict[RID, RawRecord]]:
@@ -128,7 +130,7 @@ class LiveDatabase:
 
     async def read_events(self, after_index: int) -> AsyncGenerator[RawWatchEvent]:
         """Yield the transactions after a log index up to now, as far as the change log still contains them."""
-        with suppress_errors(reasons.change_log_off, ChangesTrimmed):
+        with contextlib.suppress(ChangeLogOff, ChangesTrimmed):
             async with contextlib.aclosing(self.client.raw.watch(self.schema.name)) as events:
                 end = (await anext(events)).token
             after = WatchToken(end.cluster_id, ChangePosition(after_index))
@@ -239,7 +241,7 @@ class PartWriter:
                     if atomic and self._busy_vertices:
                         busy_vertex = min(self._busy_vertices)
                         detail = f"{busy_vertex} was modified concurrently, and merging needs more than one write"
-                        raise reasons.atomic_write_contended(detail=detail) from None
+                        raise AtomicWriteContended(detail=detail) from None
                     if len(step) == 1:
                         raise
                     max_groups = len(step) // 2
@@ -323,15 +325,15 @@ class PartWriter:
         try:
             await self._live.write(operations)
         except QuiesceError as error:
-            if not is_error(
+            if not isinstance(
                 error,
-                DuplicateKey,
-                ConstraintViolated,
-                InvalidDocument,
-                InvalidEdge,
-                EdgeFieldChanged,
-                UnknownClass,
-                reasons.unknown_record_cluster,
+                DuplicateKey
+                | ConstraintViolated
+                | InvalidDocument
+                | InvalidEdge
+                | EdgeFieldChanged
+                | UnknownClass
+                | UnknownRecordCluster,
             ):
                 raise
             raise DraftOutdatedError from None
@@ -412,7 +414,7 @@ class PartWriter:
 def _check_attempts_left(error: QuiesceError, failures: int, max_attempts: int, *, atomic: bool) -> None:
     """Give up if a write has lost `max_attempts` races with other clients. `error` is the latest failure."""
     if failures == max_attempts:
-        reason = reasons.atomic_write_contended if atomic else reasons.recovery_contended
+        reason = AtomicWriteContended if atomic else RecoveryContended
         raise reason(detail=f"{error.fields['rid']} changed during the last of {failures} attempts") from None
 
 

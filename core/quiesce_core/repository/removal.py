@@ -13,14 +13,15 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 
-from quiesce import reasons
 from quiesce.errors import (
     DamagedObject,
+    LastSnapshot,
     QuiesceError,
     RepositoryFull,
     RepositoryUnusable,
+    SnapshotBeingRemoved,
+    SnapshotPinned,
     UnknownSnapshot,
-    suppress_errors,
 )
 from quiesce.text import clock_ms
 from quiesce_core.base import event_log
@@ -130,7 +131,7 @@ def _check_removable(
     """
     pins = read_pin_reasons(repository, now_ms)
     if snapshot_id in pins:
-        raise reasons.snapshot_pinned(snapshot_id=snapshot_id, repository=repository.location, reason=pins[snapshot_id])
+        raise SnapshotPinned(snapshot_id=snapshot_id, repository=repository.location, reason=pins[snapshot_id])
     if not has_snapshot(repository, snapshot_id):
         return False
 
@@ -140,9 +141,7 @@ def _check_removable(
     check(RemovalContext(repository, snapshot_id, pins, deleting_ids))
     if not markers.open_delete_intents(repository.objects).exists(intent_name):
         # Another process considered this removal abandoned. The snapshot may have been pinned since.
-        raise reasons.snapshot_being_removed(
-            snapshot_id=snapshot_id, repository=repository.location, by="another process"
-        )
+        raise SnapshotBeingRemoved(snapshot_id=snapshot_id, repository=repository.location, by="another process")
     return True
 
 
@@ -177,9 +176,7 @@ def pin_snapshot(
     try:
         intents = markers.open_delete_intents(repository.objects).read_all(snapshot_id)
         if intents:
-            raise reasons.snapshot_being_removed(
-                snapshot_id=snapshot_id, repository=repository.location, by=intents[0].value.by
-            )
+            raise SnapshotBeingRemoved(snapshot_id=snapshot_id, repository=repository.location, by=intents[0].value.by)
         if not has_snapshot(repository, snapshot_id):
             raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
     except QuiesceError:
@@ -221,7 +218,7 @@ def copy_pins(source: Repository, target: Repository, now_ms: int) -> None:
 
     already_pinned_ids = {marker.subject for marker in copied_pins}
     for snapshot_id in pin_reasons.keys() - already_pinned_ids:
-        with suppress_errors(UnknownSnapshot, reasons.snapshot_being_removed, DamagedObject):
+        with contextlib.suppress(UnknownSnapshot, SnapshotBeingRemoved, DamagedObject):
             pin_snapshot(target, snapshot_id, pin_reasons[snapshot_id], owner=owner, now_ms=now_ms)
 
     for marker in copied_pins:
@@ -373,8 +370,6 @@ def build_min_redundancy_check(
         intact_count = len(list(islice(filter(is_still_readable, replacements), min_snapshots)))
         if intact_count < min_snapshots:
             owner = f"policy {target.policy}" if target.policy else f"cluster {target.cluster_id}"
-            raise reasons.last_snapshot(
-                snapshot_id=target.snapshot_id, owner=owner, left=intact_count, wanted=min_snapshots
-            )
+            raise LastSnapshot(snapshot_id=target.snapshot_id, owner=owner, left=intact_count, wanted=min_snapshots)
 
     return check_redundancy

@@ -22,8 +22,14 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, LeaseLost, RepositoryUnusable, UnknownSnapshot
+from quiesce.errors import (
+    DamagedObject,
+    LeaseLost,
+    RepositoryUnusable,
+    SnapshotExists,
+    SnapshotObjectGone,
+    UnknownSnapshot,
+)
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.base.paths import Bucket, is_bucket_address, parse_repository_address, supports_versions
 from quiesce_core.base.store_timeouts import RetryLimit
@@ -628,7 +634,7 @@ def publish_snapshot(
     data = encode_manifest(manifest)
 
     def build_gone_error(object_name: str) -> Exception:
-        return reasons.snapshot_object_gone(snapshot_id=snapshot_id, object=object_name, repository=repository.location)
+        return SnapshotObjectGone(snapshot_id=snapshot_id, object=object_name, repository=repository.location)
 
     claims = markers.open_claims(objects)
     claim_name = claims.add(snapshot_id, markers.Claim(snapshot_id, markers.describe_process(), now_ms, object_names))
@@ -646,7 +652,7 @@ def publish_snapshot(
             # cannot publish late.
             if is_withdrawal(stored_data):
                 raise LeaseLost(epoch=manifest.log_position.epoch)
-            raise reasons.snapshot_exists(snapshot_id=snapshot_id, repository=repository.location)
+            raise SnapshotExists(snapshot_id=snapshot_id, repository=repository.location)
 
         if claims.read(claim_name) is None:
             # This process was suspended for so long that its claim was removed as abandoned, so check again.

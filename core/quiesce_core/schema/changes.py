@@ -11,8 +11,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from quiesce import reasons
-from quiesce.errors import InvalidSchemaChange, UnknownClass
+from quiesce.errors import DefinitionTooLarge, InvalidDatabaseName, InvalidSchemaChange, UnknownClass
 from quiesce.indexing import fill_index_field_defaults, is_updated_by_writes
 from quiesce.limits import DEFINITION_BYTES, PATTERN_BYTES
 from quiesce.records.schema import Schema
@@ -57,7 +56,7 @@ def check_definition_size(database: Database) -> None:
     """Check that a definition fits into one message. Raises DefinitionTooLarge."""
     size = measure_definition_bytes(database)
     if size > DEFINITION_BYTES:
-        raise reasons.definition_too_large(database=database.name, size=size, unit="bytes", limit=DEFINITION_BYTES)
+        raise DefinitionTooLarge(database=database.name, size=size, unit="bytes", limit=DEFINITION_BYTES)
 
 
 def change_schema(
@@ -89,7 +88,7 @@ def change_schema(
 def check_database_name(name: str) -> None:
     """Raise InvalidDatabaseName unless the name is 1 to 128 letters, digits, `$`, `_` or `-`."""
     if _DATABASE_NAME.fullmatch(name) is None:
-        raise reasons.invalid_database_name(database=name)
+        raise InvalidDatabaseName(database=name)
 
 
 def build_new_database(name: str, database_id: int, *, importing: bool) -> SchemaResult:

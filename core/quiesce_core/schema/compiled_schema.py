@@ -11,7 +11,7 @@ from collections.abc import Set
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from quiesce import reasons
+from quiesce.errors import EngineCluster
 from quiesce.indexing import IndexPlan, check_usable, is_updated_by_writes, plan_index
 from quiesce.records.schema import Schema
 from quiesce.records.types import EDGE_FIELD_PREFIXES, ENGINE_CLUSTERS
@@ -135,7 +135,7 @@ class CompiledSchema(Schema):
             EngineCluster: it is one of OrientDB's internal record clusters.
         """
         if cluster in self.engine_clusters:
-            raise reasons.engine_cluster(cluster=cluster, name=self.clusters[cluster].name, database=self.name)
+            raise EngineCluster(cluster=cluster, name=self.clusters[cluster].name, database=self.name)
 
     def get_queryable_index(self, name: str) -> IndexDefinition:
         """Return an index that can be queried.

@@ -27,8 +27,7 @@ import grpc.aio
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
-from quiesce import reasons
-from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError
+from quiesce.errors import DeadlineExceeded, InvalidRequest, MaxResponseBytesExceeded, QuiesceError, RequestTooLarge
 from quiesce.limits import (
     IN_FLIGHT_RESPONSES_BYTES,
     MESSAGE_BYTES,
@@ -406,7 +405,7 @@ def _check_response_size(response: Any, max_bytes: int) -> int:
     """Return a response's size in bytes. Raises MaxResponseBytesExceeded if it exceeds `max_bytes`."""
     size: int = response.ByteSize()
     if size > max_bytes:
-        raise reasons.max_response_bytes_exceeded(limit=max_bytes)
+        raise MaxResponseBytesExceeded(limit=max_bytes)
     return size
 
 
@@ -444,7 +443,7 @@ def paginate(request: PagedRequest, items: Iterable[Item], get_name: Callable[[I
         token_bytes = len(get_name(item).encode()) + _FIELD_OVERHEAD_BYTES
         if size + token_bytes > limit:
             if not page_items:
-                raise reasons.max_response_bytes_exceeded(limit=limit)
+                raise MaxResponseBytesExceeded(limit=limit)
             return page_items, get_name(page_items[-1])
         page_items.append(item)
     return page_items, ""
@@ -488,7 +487,7 @@ def make_bounded_parser(method: str, parse: Callable[[bytes], Any] | None) -> Ca
     def parse_within_limits(data: bytes) -> Any:
         """Decode a request, checking its size and element count first, and its string lengths afterwards."""
         if len(data) > limit:
-            raise reasons.request_too_large(method=method, limit=limit, unit="bytes")
+            raise RequestTooLarge(method=method, limit=limit, unit="bytes")
         # SERVER_OPTIONS disables decompression, because gRPC could inflate a few kilobytes to MESSAGE_BYTES unchecked.
         if data.startswith(_COMPRESSED_PREFIXES):
             raise InvalidRequest(detail=f"the request to {method} is compressed. Turn off compression in the client")
@@ -496,7 +495,7 @@ def make_bounded_parser(method: str, parse: Callable[[bytes], Any] | None) -> Ca
         try:
             # An element takes at least one byte, so shorter requests need not be counted.
             if len(data) > REQUEST_ELEMENTS and shape is not None and shape.exceeds(data, REQUEST_ELEMENTS):
-                raise reasons.request_too_large(method=method, limit=REQUEST_ELEMENTS, unit="elements")
+                raise RequestTooLarge(method=method, limit=REQUEST_ELEMENTS, unit="elements")
             request = data if parse is None else parse(data)
         except (DecodeError, ValueError) as error:
             raise InvalidRequest(detail=f"could not decode the request to {method}: {error}") from None
@@ -505,7 +504,7 @@ def make_bounded_parser(method: str, parse: Callable[[bytes], Any] | None) -> Ca
         if len(data) > REQUEST_TEXT and method not in REQUEST_BYTES_BY_METHOD and isinstance(request, Message):
             for name, text in _iterate_string_fields(request):
                 if len(text) > REQUEST_TEXT:
-                    raise reasons.request_too_large(method=method, limit=REQUEST_TEXT, unit=f"characters in `{name}`")
+                    raise RequestTooLarge(method=method, limit=REQUEST_TEXT, unit=f"characters in `{name}`")
         return request
 
     return parse_within_limits

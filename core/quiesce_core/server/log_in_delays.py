@@ -9,8 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from quiesce import reasons
-from quiesce.errors import is_error
+from quiesce.errors import TooManyLogIns
 from quiesce_core.server.shares import Principal
 
 FAILURES_WITHOUT_DELAY = 3
@@ -60,7 +59,7 @@ class LogInDelays:
             yield
         except BaseException as error:
             # This error means that the password was never checked.
-            if not is_error(error, reasons.too_many_log_ins):
+            if not isinstance(error, TooManyLogIns):
                 self.count_failure(source)
             raise
         self.forget_failures(source)
@@ -72,7 +71,7 @@ class LogInDelays:
             return
         wait_s = by_client[client].allowed_at_s - self._monotonic()
         if wait_s > 0:
-            raise reasons.too_many_log_ins(retry_ms=max(1_000, int(wait_s * 1000) + 1))
+            raise TooManyLogIns(retry_ms=max(1_000, int(wait_s * 1000) + 1))
 
     def count_failure(self, source: LogInSource, *, is_counted: bool = False) -> None:
         """Record an attempt that failed or is presumed to fail. If it `is_counted` already, only restart the delay."""

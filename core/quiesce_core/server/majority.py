@@ -16,11 +16,18 @@ from typing import Generic, TypeVar
 
 from blake3 import blake3
 
-from quiesce import reasons
-from quiesce.client.calls import CallDispatcher, RetryState, is_unanswered
+from quiesce.client.calls import CallDispatcher
 from quiesce.client.connections import build_selector
+from quiesce.client.retries import RetryState, is_unanswered
 from quiesce.client.watch import join_fragments
-from quiesce.errors import DeadlineExceeded, QuiesceError, is_error
+from quiesce.errors import (
+    AwaitingReplacement,
+    DeadlineExceeded,
+    NodeAbstains,
+    NodeRepairing,
+    NoMajorityAgrees,
+    QuiesceError,
+)
 from quiesce.internal import methods_pb2 as internal_rpc
 from quiesce.internal.v1.change_log_pb2 import (
     ConfirmChangesResponse,
@@ -105,7 +112,7 @@ class MajorityReader:
                 await self._check_independence(voters, answers, call, subject, lambda answer: get_key(answer) == key)  # noqa: B023
                 return [answer.response for answer in answers]
             except QuiesceError as error:
-                if is_error(error, reasons.no_majority_agrees) and comparisons < MAX_COMPARISONS:
+                if isinstance(error, NoMajorityAgrees) and comparisons < MAX_COMPARISONS:
                     comparisons += 1
                 else:
                     await self._back_off_or_raise(attempts, error)
@@ -143,7 +150,7 @@ class MajorityReader:
                     self._prefer_voters([voter for voter in self._voters if voter != source])
                     if this_source_yielded and _is_temporary(error):
                         return
-                    if is_error(error, reasons.no_majority_agrees):
+                    if isinstance(error, NoMajorityAgrees):
                         event_log.warning("the other replicas do not confirm the changes of a node", address=source)
                     errors.append(error)
 
@@ -229,7 +236,7 @@ class MajorityReader:
         opponents += list_tied_stores(supporters)
         supporters += [response.provenance for response in responses if agrees(response)]
         if not can_overrule(supporters, opponents, len(voters)):
-            raise reasons.no_majority_agrees(subject=subject)
+            raise NoMajorityAgrees(subject=subject)
 
     async def _ask_for_objections(self, addresses: Iterable[str], call: RpcCall[ResponseT]) -> list[ResponseT]:
         """Return the responses of the nodes that respond soon. A node that hangs delays only an occasional call."""
@@ -323,7 +330,7 @@ class MajorityReader:
         # Refresh the voter list before the next attempt, because some of these nodes may have been replaced.
         self._voters_expire_s = -math.inf
         if len(answers) >= required:
-            raise reasons.no_majority_agrees(subject=subject)
+            raise NoMajorityAgrees(subject=subject)
         raise _choose_error(errors, len(addresses))
 
     async def _back_off_or_raise(self, attempts: RetryState, error: QuiesceError) -> None:
@@ -359,10 +366,8 @@ class MajorityReader:
 
 def _count_abstentions(errors: Sequence[QuiesceError]) -> int:
     """Count the abstaining nodes, or return 0 if a node with a healthy store refused, because it might disagree."""
-    refusals = [
-        error for error in errors if not (is_unanswered(error) or is_error(error, reasons.awaiting_replacement))
-    ]
-    all_abstain = all(is_error(error, reasons.node_repairing, reasons.node_abstains) for error in refusals)
+    refusals = [error for error in errors if not (is_unanswered(error) or isinstance(error, AwaitingReplacement))]
+    all_abstain = all(isinstance(error, NodeRepairing | NodeAbstains) for error in refusals)
     return len(refusals) if all_abstain else 0
 
 

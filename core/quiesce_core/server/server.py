@@ -15,8 +15,8 @@ from grpc_health.v1._async import HealthServicer
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 from grpc_reflection.v1alpha._async import ReflectionServicer
 
-from quiesce import reasons
 from quiesce.addresses import split_address
+from quiesce.errors import AddressInUse, ServiceNotOffered
 from quiesce.limits import CONNECTIONS, OPEN_CALLS, RESERVED_FILES, SERVER_OPTIONS
 from quiesce.rpc.error_status import abort_call, to_grpc_status
 from quiesce_core.server import tls
@@ -45,7 +45,7 @@ def open_listening_socket(address: str) -> socket.socket:
         listener.listen()
     except OSError as error:
         listener.close()
-        raise reasons.address_in_use(address=address, detail=error.strerror or error) from None
+        raise AddressInUse(address=address, detail=error.strerror or error) from None
     return listener
 
 
@@ -72,7 +72,7 @@ class _OtherDaemonHandler(grpc.GenericRpcHandler):
         match = _PUBLIC_METHOD.fullmatch(handler_call_details.method)
         if match is None or match["service"] in self._own_services:
             return None
-        status = to_grpc_status(reasons.service_not_offered(service=match["service"]))
+        status = to_grpc_status(ServiceNotOffered(service=match["service"]))
 
         async def reject_call(_messages: Any, context: Context) -> None:
             await abort_call(context, status)
@@ -149,9 +149,9 @@ class RpcServer:
             else:
                 port = self._server.add_secure_port(self.address, credentials)
         except RuntimeError as error:
-            raise reasons.address_in_use(address=self.address, detail=str(error)) from error
+            raise AddressInUse(address=self.address, detail=str(error)) from error
         if port == 0:
-            raise reasons.address_in_use(address=self.address, detail="could not bind to the address")
+            raise AddressInUse(address=self.address, detail="could not bind to the address")
         self._port = port
         return port
 

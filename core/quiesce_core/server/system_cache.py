@@ -18,10 +18,9 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 
-from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.client.raw import unpack_records
-from quiesce.errors import UnknownClass, UnknownDatabase
+from quiesce.errors import NoMajorityAgrees, UnknownClass, UnknownDatabase
 from quiesce.internal.v1.change_log_pb2 import SystemState
 from quiesce.records import RID, RawRecord
 from quiesce_core._native import record_hash
@@ -158,7 +157,7 @@ class SystemCache:
                 return list(scanned.records.values())
             # Either a node is damaged, or a write came between the validation and the scan.
             state = await self._validate(required_class=name)
-        raise reasons.no_majority_agrees(subject=f"the coordinator's documents of class {name}")
+        raise NoMajorityAgrees(subject=f"the coordinator's documents of class {name}")
 
     async def _validate(self, required_class: str = "") -> SystemState:
         requested_s = time.monotonic()

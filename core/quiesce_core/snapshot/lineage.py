@@ -13,8 +13,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from quiesce import reasons
-from quiesce.errors import UnknownSnapshot
+from quiesce.errors import SeveralClusters, UnknownSnapshot
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Replication
 from quiesce_core.snapshot.manifest import MAX_ANCESTORS, Ancestor, Manifest, SnapshotState, Takeover
@@ -164,7 +163,7 @@ def find_latest_snapshot(manifests: Sequence[Manifest], selector: str, repositor
     may_want_abandoned = len(current) < len(selected) and not selector
     if not is_single_lineage or _find_reused_cluster_ids(current) or may_want_abandoned:
         choices = _format_lineage_choices(manifests, current, abandoned_ids)
-        raise reasons.several_clusters(repository=repository, clusters=choices)
+        raise SeveralClusters(repository=repository, clusters=choices)
 
     complete = [manifest for manifest in current if manifest.complete]
     if not complete:

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from quiesce import reasons
+from quiesce.errors import SnapshotTooLarge, SnapshotUnreadable
 from quiesce.limits import DATABASES, SNAPSHOT_PAGES
 from quiesce.records.changes import END_OF_ENTRY, ChangePosition
 from quiesce_core.snapshot.containers import (
@@ -380,11 +380,11 @@ def encode_manifest(manifest: Manifest) -> bytes:
     """
     data = seal_json(manifest)
     if len(data) > MAX_SEALED_BYTES:
-        raise reasons.snapshot_too_large(object="manifest", size=len(data), limit=MAX_SEALED_BYTES)
+        raise SnapshotTooLarge(object="manifest", size=len(data), limit=MAX_SEALED_BYTES)
     try:
         decode_manifest(data)
     except MalformedObject as error:
-        raise reasons.snapshot_unreadable(object="manifest", detail=error) from error
+        raise SnapshotUnreadable(object="manifest", detail=error) from error
     return data
 
 

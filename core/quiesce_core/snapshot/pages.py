@@ -22,7 +22,7 @@ import msgspec
 from blake3 import blake3
 from google.protobuf import json_format
 
-from quiesce import reasons
+from quiesce.errors import SnapshotTooLarge, SnapshotUnreadable
 from quiesce.v1.databases_pb2 import Database, DatabaseState, IdAllocation
 from quiesce_core.snapshot.containers import MAX_PACK_BYTES, MAX_SEGMENT_BYTES, MalformedObject, decompress_frame
 
@@ -143,9 +143,9 @@ def encode_database_segments(database: Database) -> list[tuple[bytes, int]]:
     try:
         decoded = decode_database_page(page)
     except MalformedObject as error:
-        raise reasons.snapshot_unreadable(object=description, detail=error) from error
+        raise SnapshotUnreadable(object=description, detail=error) from error
     if encode_database_page(decoded) != page:
-        raise reasons.snapshot_unreadable(object=description, detail="it decodes to a different definition")
+        raise SnapshotUnreadable(object=description, detail="it decodes to a different definition")
     return [(page[start : start + _SEGMENT_BYTES], 0) for start in range(0, len(page), _SEGMENT_BYTES)]
 
 
@@ -375,11 +375,11 @@ def encode_table(table: PageTable, nonce: bytes = b"") -> bytes:
     _validate_table(table)
     packed = msgspec.msgpack.encode(table)
     if len(packed) > MAX_TABLE_BYTES:
-        raise reasons.snapshot_too_large(object="page table", size=len(packed), limit=MAX_TABLE_BYTES)
+        raise SnapshotTooLarge(object="page table", size=len(packed), limit=MAX_TABLE_BYTES)
     try:
         msgspec.msgpack.decode(packed, type=PageTable)
     except msgspec.ValidationError as error:
-        raise reasons.snapshot_unreadable(object="page table", detail=error) from error
+        raise SnapshotUnreadable(object="page table", detail=error) from error
     frame: bytes = lz4.frame.compress(packed, content_checksum=True, store_size=True)
     nonce_frame = _SKIPPABLE_FRAME.pack(_SKIPPABLE_MAGIC, len(nonce)) + nonce if nonce else b""
     return _select_magic(table) + frame + nonce_frame

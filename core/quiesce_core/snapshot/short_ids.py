@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable
 from itertools import islice
 
-from quiesce import reasons
+from quiesce.errors import AmbiguousId
 
 MIN_SHORT_ID_CHARACTERS = 4
 _MAX_LISTED_MATCHES = 10
@@ -46,7 +46,7 @@ def select_only_match(text: str, matches: Iterable[str]) -> str | None:
     if len(first_matches) > 1:
         listed = ", ".join(first_matches[:_MAX_LISTED_MATCHES])
         more = " and others" if len(first_matches) > _MAX_LISTED_MATCHES else ""
-        raise reasons.ambiguous_id(short_id=text, matches=listed + more)
+        raise AmbiguousId(short_id=text, matches=listed + more)
     return next(iter(first_matches), None)
 
 

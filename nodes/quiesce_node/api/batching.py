@@ -16,8 +16,15 @@ from typing import TypeVar
 
 import structlog
 
-from quiesce import reasons
-from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, ReadTooLarge, Scope
+from quiesce.errors import (
+    DeadlineExceeded,
+    InvalidRequest,
+    MaxResponseBytesExceeded,
+    QuiesceError,
+    ReadTooLarge,
+    Scope,
+    build_error_from_reason,
+)
 from quiesce.limits import BATCHED_REQUESTS, BATCHED_RESPONSE_BYTES, OPEN_BATCHED_REQUESTS
 from quiesce.v1.records_pb2 import (
     READ_CONSISTENCY_LINEARIZABLE,
@@ -190,9 +197,7 @@ class BatchExecutor:
     ) -> None:
         """Count each request in the metrics as if it were a separate call."""
         counts = self._latencies.requests.get_method_counts(f"Records/{kind.capitalize()}")
-        errors = [
-            reasons.build_error_from_reason(part.error.reason, {}) for part in response.parts if part.HasField("error")
-        ]
+        errors = [build_error_from_reason(part.error.reason, {}) for part in response.parts if part.HasField("error")]
         for error in errors:
             counts.count_requests(error.status.name, seconds)
         if succeeded_count := len(response.parts) - len(errors):
@@ -231,7 +236,7 @@ class BatchExecutor:
             if outcome.HasField("failure"):
                 _add_error_part(response, part_index, build_outcome_error(outcome))
             elif outcome.write.ByteSize() > limit_bytes:
-                _add_error_part(response, part_index, reasons.max_response_bytes_exceeded(limit=limit_bytes))
+                _add_error_part(response, part_index, MaxResponseBytesExceeded(limit=limit_bytes))
             else:
                 response.parts.add(place=part_index).write.CopyFrom(outcome.write)
 
@@ -277,12 +282,12 @@ class BatchExecutor:
                 response_part.lookup.CopyFrom(lookup_response)
                 if is_truncated_by_size(part.lookup, lookup_response.matches):
                     # Batching must not change the result, and a separate call would return more records.
-                    raise reasons.max_response_bytes_exceeded(limit=part.lookup.max_response_bytes)
+                    raise MaxResponseBytesExceeded(limit=part.lookup.max_response_bytes)
             case _:
                 raise InvalidRequest(detail="a part of the call contains no request")
 
         if response_part.ByteSize() > limit_bytes + _PART_BYTES:
-            raise reasons.max_response_bytes_exceeded(limit=limit_bytes)
+            raise MaxResponseBytesExceeded(limit=limit_bytes)
         response.parts.append(response_part)
 
 
@@ -320,9 +325,9 @@ def _read_records(view: StoreView, request: GetRequest, limit_bytes: int) -> Get
     try:
         response = view.get(request.database, request.ids, limit_bytes)
     except ReadTooLarge:
-        raise reasons.max_response_bytes_exceeded(limit=limit_bytes) from None
+        raise MaxResponseBytesExceeded(limit=limit_bytes) from None
     if response.ByteSize() > limit_bytes + _PART_BYTES:
-        raise reasons.max_response_bytes_exceeded(limit=limit_bytes)
+        raise MaxResponseBytesExceeded(limit=limit_bytes)
     return response
 
 

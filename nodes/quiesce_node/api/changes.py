@@ -18,12 +18,12 @@ from typing import NamedTuple, TypeVar
 
 import structlog
 
-from quiesce import reasons
 from quiesce.errors import (
     ClusterReplaced,
     DamagedStore,
     DiskFailed,
     InvalidRequest,
+    NodeAbstains,
     QuiesceError,
     Unavailable,
     UnknownDatabase,
@@ -220,7 +220,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
 
     def _abstain_if_diverged(self) -> None:
         if self._state.node_id in self._state.store.state.diverged.named_at:
-            raise reasons.node_abstains(node_id=self._state.node_id)
+            raise NodeAbstains(node_id=self._state.node_id)
 
     async def _read_store(self, read: Callable[[], Result]) -> Result:
         """Run `read` in a thread. Raise OutOfService if the store turns out to be damaged."""

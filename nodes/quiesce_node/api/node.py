@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 
 from prometheus_client import Metric
 
-from quiesce import __version__, reasons
-from quiesce.errors import ClusterDegraded, DamagedStore, InvalidRequest
+from quiesce import __version__
+from quiesce.errors import ClusterDegraded, DamagedStore, InvalidRequest, NotAwaitingRestore, ReplicaDiverged
 from quiesce.internal.v1 import checkpoints_pb2, checkpoints_pb2_grpc, node_restore_pb2, node_restore_pb2_grpc
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, node_pb2_grpc
@@ -284,7 +284,7 @@ class NodeService(
             pause_s = min(2 * pause_s, _POLL_INTERVAL_S)
         self.serving_control.refresh_lease()
         if self.identity.node_id in list_diverged_members(self.state.store.state):
-            raise reasons.replica_diverged(
+            raise ReplicaDiverged(
                 node_id=self.identity.node_id, detail="this was detected by an earlier backup or scrub"
             )
         async with aclosing(self.workers.create_snapshot(request)) as reports:
@@ -358,7 +358,7 @@ class NodeService(
         self, _request: node_restore_pb2.PrepareRestoreRequest, _context: Context
     ) -> node_restore_pb2.PrepareRestoreResponse:
         """Reject the call, because this node already has data."""
-        raise reasons.not_awaiting_restore(node_id=self.identity.node_id, address=self.address)
+        raise NotAwaitingRestore(node_id=self.identity.node_id, address=self.address)
 
     async def Restore(
         self, _request: node_pb2.RestoreNodeRequest, _context: Context
@@ -367,7 +367,7 @@ class NodeService(
         # The unreachable `yield` makes this streaming handler an async generator.
         for _ in ():
             yield node_pb2.RestoreProgress()
-        raise reasons.not_awaiting_restore(node_id=self.identity.node_id, address=self.address)
+        raise NotAwaitingRestore(node_id=self.identity.node_id, address=self.address)
 
     async def _wait_until_grantable(
         self, request: node_pb2.AcquireLeaseRequest | checkpoints_pb2.AcquireBackupLeaseRequest, call_timeout_s: float

@@ -21,8 +21,7 @@ from typing import Any, TypeVar, cast
 
 import structlog
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest, ReadTooLarge, is_error
+from quiesce.errors import InvalidRequest, MaxResponseBytesExceeded, ReadTooCostly, ReadTooLarge
 from quiesce.limits import LARGE_RESPONSES, READ_CPU_S, READ_RESPONSE_BYTES
 from quiesce.v1 import databases_pb2, records_pb2, records_pb2_grpc
 from quiesce.v1.changes_pb2 import WatchToken
@@ -232,10 +231,10 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
             thread_read = await self._scheduler.submit(read_in_thread)
             return await asyncio.wrap_future(thread_read)
         except ReadTooLarge as error:
-            is_server_limit = limit == READ_RESPONSE_BYTES or is_error(error, reasons.read_too_costly)
+            is_server_limit = limit == READ_RESPONSE_BYTES or isinstance(error, ReadTooCostly)
             if is_server_limit:
                 raise
-            raise reasons.max_response_bytes_exceeded(limit=limit) from None
+            raise MaxResponseBytesExceeded(limit=limit) from None
         finally:
             if thread_read is None:
                 view.close()
@@ -348,7 +347,7 @@ def generate_scan_responses(
     record_count = 0
     size_bytes = len(parts[0])
     if size_bytes > limit:
-        raise reasons.max_response_bytes_exceeded(limit=limit)
+        raise MaxResponseBytesExceeded(limit=limit)
 
     batches = _scan_packed_records(view, request, database)
     for batch_record_count, encoded in _split_oversized_batches(batches, limit - len(header)):
@@ -383,7 +382,7 @@ def _split_oversized_batches(batches: Iterable[PackedRecords], limit_bytes: int)
         for record in records_pb2.ScanResponse.FromString(batch.wire).records:
             wire = records_pb2.ScanResponse(records=[record]).SerializeToString()
             if len(wire) > limit_bytes:
-                raise reasons.max_response_bytes_exceeded(limit=limit_bytes)
+                raise MaxResponseBytesExceeded(limit=limit_bytes)
             yield PackedRecords(1, wire)
 
 

@@ -19,8 +19,20 @@ from typing import TypeVar
 from cryptography.exceptions import InvalidKey
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest, NoLeader, NotAllowed, NotApplied, NotAuthenticated, QuiesceError, is_error
+from quiesce.errors import (
+    InvalidRequest,
+    LogInFailed,
+    NoLeader,
+    NotAllowed,
+    NotApplied,
+    NotAuthenticated,
+    QuiesceError,
+    TooManyLogIns,
+    UnknownToken,
+    UnknownUser,
+    UserChanged,
+    UserExists,
+)
 from quiesce.internal.v1.peer_pb2 import Account, ChangeAccount
 from quiesce.limits import LOG_INS, PASSWORD_HASHES, TOKENS, USER_DATABASES
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
@@ -160,7 +172,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
                 request.password, password_hash, Principal.from_address(source.host), context
             )
             if account is None or account.user.locked or not matches:
-                raise reasons.log_in_failed(user=request.name)
+                raise LogInFailed(user=request.name)
         return await self._add_token(context, request.name, "log-in", LOG_IN_TTL_MS, verified_account=account)
 
     async def WhoAmI(self, request: users_pb2.WhoAmIRequest, context: Context) -> User:
@@ -190,7 +202,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
 
         def create_account(account: Account | None) -> Account:
             if account is not None:
-                raise reasons.user_exists(user=request.name)
+                raise UserExists(user=request.name)
             return Account(user=user, password_hash=password_hash)
 
         return await self._change_account(context, request.name, create_account)
@@ -229,7 +241,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
                         request.old_password, verified_account.password_hash, caller.principal, context
                     )
                     if not matches:
-                        raise reasons.log_in_failed(user=request.name)
+                        raise LogInFailed(user=request.name)
         elif caller is not None:
             caller.require_right(RIGHT_USERS)
         password_hash = await self._hasher.validate_and_hash(request.password, context)
@@ -291,7 +303,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
             remaining_tokens = [info for info in changed.user.tokens if not info.id.startswith(revoked_id)]
             revoked_count = len(changed.user.tokens) - len(remaining_tokens)
             if revoked_id and revoked_count != 1:
-                raise reasons.unknown_token(user=name, token=revoked_id[:8])
+                raise UnknownToken(user=name, token=revoked_id[:8])
             del changed.user.tokens[:]
             changed.user.tokens.extend(remaining_tokens)
             return changed
@@ -365,7 +377,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
             try:
                 await self._proposals.propose(timeout_s=get_remaining_timeout_s(context), change_account=command)
             except NotApplied as error:
-                if not is_error(error, reasons.user_changed) or attempt == _MAX_CHANGE_ATTEMPTS - 1:
+                if not isinstance(error, UserChanged) or attempt == _MAX_CHANGE_ATTEMPTS - 1:
                     raise
                 continue
             return _hide_token_hashes(changed.user)
@@ -383,7 +395,7 @@ def _hide_token_hashes(stored_user: User) -> User:
 
 def _require_account(account: Account | None, name: str) -> Account:
     if account is None:
-        raise reasons.unknown_user(user=name)
+        raise UnknownUser(user=name)
     return account
 
 
@@ -414,7 +426,7 @@ def _check_password_unchanged(account: Account, verified_account: Account | None
     if verified_account is None:
         return
     if account.user.locked or account.password_hash != verified_account.password_hash:
-        raise reasons.log_in_failed(user=account.user.name)
+        raise LogInFailed(user=account.user.name)
 
 
 def _validate_user(user: User) -> None:
@@ -434,7 +446,7 @@ class PasswordHasher:
 
     def __init__(self, admission: AdmissionController) -> None:
         def build_error(_pool: Pool, _detail: str) -> NotApplied:
-            return reasons.too_many_log_ins(retry_ms=1_000)
+            return TooManyLogIns(retry_ms=1_000)
 
         self._log_ins = admission.create_pool("log_ins", LOG_INS, build_error, unauthenticated_share=1)
         self._hashes = admission.create_pool("password_hashes", PASSWORD_HASHES, build_error, unauthenticated_share=1)

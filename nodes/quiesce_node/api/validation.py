@@ -12,8 +12,7 @@ from typing import Any
 
 import msgspec
 
-from quiesce import reasons
-from quiesce.errors import BatchTooLarge, InvalidRequest
+from quiesce.errors import BatchTooLarge, InvalidRequest, RecordTooLarge
 from quiesce.internal.v1 import database_recovery_pb2
 from quiesce.limits import (
     BATCH_BYTES,
@@ -220,7 +219,7 @@ def validate_and_encode_write(request: records_pb2.WriteRequest) -> bytes:
                 operation_count += max(0, len(operation_sizes) - 1)
 
     if (largest := max(sizes, default=0)) > RECORD_BYTES:
-        raise reasons.record_too_large(size=largest, limit=RECORD_BYTES)
+        raise RecordTooLarge(size=largest, limit=RECORD_BYTES)
     if operation_count > BATCH_OPERATIONS:
         raise BatchTooLarge(size=operation_count, unit="operations", limit=BATCH_OPERATIONS)
     if (total := sum(sizes)) > BATCH_BYTES:

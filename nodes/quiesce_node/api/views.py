@@ -18,8 +18,16 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor, Future
 from typing import Any, NoReturn, TypeVar
 
-from quiesce import reasons
-from quiesce.errors import ClusterReplaced, DeadlineExceeded, QuiesceError
+from quiesce.errors import (
+    ClusterReplaced,
+    DatabaseImporting,
+    DeadlineExceeded,
+    MaxResponseBytesExceeded,
+    QuiesceError,
+    ScanStalled,
+    SessionExpired,
+    ViewClosed,
+)
 from quiesce.internal.v1.peer_pb2 import Outcome
 from quiesce.limits import VIEW_S
 from quiesce.records.changes import WatchToken
@@ -128,7 +136,7 @@ class ViewProvider:
             return
         # The order matters, because the applier thread may open the session between the two checks.
         if state.is_future_session(session_id) or state.get_session_owner(session_id) not in ("", caller.name):
-            raise reasons.session_expired(session_id=session_id)
+            raise SessionExpired(session_id=session_id)
 
     def find_stored_outcome(self, request: records_pb2.WriteRequest) -> Outcome | None:
         """Return the stored outcome of an already applied write, or None if the write must go through the log.
@@ -295,7 +303,7 @@ class OpenViews:
                 )
                 limit = get_max_response_bytes(request)
                 if response.ByteSize() > limit:
-                    raise reasons.max_response_bytes_exceeded(limit=limit)
+                    raise MaxResponseBytesExceeded(limit=limit)
 
                 self._shared_views[view_id] = shared_view
                 await send_stream_message(context, response, self._stall_s)
@@ -330,13 +338,13 @@ class OpenViews:
         async with self._calls.admit_read_in_view(context):
             shared_view = self._shared_views.get(request.view)
             if shared_view is None or shared_view.database != request.database:
-                raise reasons.view_closed(view=request.view, database=request.database)
+                raise ViewClosed(view=request.view, database=request.database)
             try:
                 # This timeout has no deadline. `SharedView.close` triggers it to cancel the read.
                 async with asyncio.timeout(None) as scope:
                     yield await shared_view.share(_SCANNED_FAMILIES.get(type(request)), scope)
             except TimeoutError:
-                raise reasons.view_closed(view=request.view, database=request.database) from None
+                raise ViewClosed(view=request.view, database=request.database) from None
 
 
 async def send_stream_message(context: Context, message: Any, stall_s: float) -> None:
@@ -350,7 +358,7 @@ async def send_stream_message(context: Context, message: Any, stall_s: float) ->
         async with asyncio.timeout(stall_s):
             await context.write(message)
     except TimeoutError:
-        raise reasons.scan_stalled(seconds=f"{stall_s:g}") from None
+        raise ScanStalled(seconds=f"{stall_s:g}") from None
 
 
 class SharedView:
@@ -397,7 +405,7 @@ class SharedView:
         while (now_s := self._loop.time()) < deadline_s:
             remaining_s = stall_s if self._reads else self._last_used_s + stall_s - now_s
             if remaining_s <= 0:
-                raise reasons.scan_stalled(seconds=f"{stall_s:g}")
+                raise ScanStalled(seconds=f"{stall_s:g}")
             await asyncio.sleep(min(remaining_s, deadline_s - now_s))
         raise DeadlineExceeded(operation="The query", seconds=VIEW_S)
 
@@ -431,7 +439,7 @@ def get_online_database(view: StoreView, name: str) -> databases_pb2.Database:
     """
     database = view.get_database(name)
     if database.state == databases_pb2.DATABASE_STATE_IMPORTING:
-        raise reasons.database_importing(database=name)
+        raise DatabaseImporting(database=name)
     visible_clusters = [cluster for cluster in database.clusters if not cluster.importing]
     if len(visible_clusters) < len(database.clusters):
         del database.clusters[:]

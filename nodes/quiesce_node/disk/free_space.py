@@ -16,8 +16,7 @@ from pathlib import Path
 
 import structlog
 
-from quiesce import reasons
-from quiesce.errors import NotApplied
+from quiesce.errors import DiskFull, NotApplied
 from quiesce.text import format_node_ids, format_size
 from quiesce_node.disk.compactor import Compactor
 from quiesce_node.disk.watermark import Watermark
@@ -209,7 +208,7 @@ class FreeSpaceMonitor:
         return f"{location},"
 
     def _build_disk_full_error(self, location: str, free_bytes: int | None) -> NotApplied:
-        return reasons.disk_full(
+        return DiskFull(
             node_id=self._consensus.node_id,
             path=location,
             free="too little" if free_bytes is None else format_size(free_bytes),

@@ -14,8 +14,7 @@ from pathlib import Path
 
 import structlog
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore, DiskFailed, QuiesceError, is_error
+from quiesce.errors import DamagedStore, DiskFailed, DiskFull, IndexNotBuilt, QuiesceError, ReadOnlyCluster
 from quiesce.internal.v1.peer_pb2 import BuildIndex
 from quiesce_core.base.durable_files import remove_tree
 from quiesce_core.daemon.children import URGENT_NICE, ChildFailed, ChildProgram, run_child
@@ -97,7 +96,7 @@ class IndexBuilder:
         if len(sort_errors) >= MAX_FAILED_SORTS:
             last_error = sort_errors[-1].rstrip(".")
             detail = f"sorting its entries failed repeatedly on node {self._state.node_id}: {last_error}"
-            step.failure.CopyFrom(to_failure_outcome(reasons.index_not_built(index=name, detail=detail)).failure)
+            step.failure.CopyFrom(to_failure_outcome(IndexNotBuilt(index=name, detail=detail)).failure)
 
         # Even an empty step is rejected while the disk is full, so proposing one first makes the build wait for free
         # space before it takes a checkpoint.
@@ -143,7 +142,7 @@ class IndexBuilder:
                 )
                 return find_index_build(self._state.store.state, step) is not None
             except QuiesceError as error:
-                if is_error(error, reasons.disk_full, reasons.read_only_cluster) or not self._consensus.is_leader:
+                if isinstance(error, DiskFull | ReadOnlyCluster) or not self._consensus.is_leader:
                     raise
                 _log.info("retrying index build step", error=str(error))
                 await asyncio.sleep(ERROR_BACKOFF_S)
@@ -151,4 +150,4 @@ class IndexBuilder:
 
 def _is_sort_failure(error: Exception) -> bool:
     """Return whether the sort itself failed. Other errors, such as a leader change, merely interrupt the build."""
-    return isinstance(error, ChildFailed | DiskFailed | OSError) or is_error(error, reasons.disk_full)
+    return isinstance(error, (ChildFailed | DiskFailed | OSError, DiskFull))

@@ -15,10 +15,9 @@ from pathlib import Path
 
 import structlog
 
-from quiesce import reasons
 from quiesce.addresses import format_members
 from quiesce.client.connections import ConnectionPool
-from quiesce.errors import DeadlineExceeded, InvalidConfiguration, OutcomeUnknown, QuiesceError
+from quiesce.errors import DeadlineExceeded, InvalidConfiguration, NodeRemoved, OutcomeUnknown, QuiesceError
 from quiesce.internal.v1.peer_pb2 import Membership
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
@@ -97,7 +96,7 @@ class AddressReconciler:
         """
         self._identity = replace(self._identity, removed=True)
         write_identity(self._directory, self._identity)
-        return reasons.node_removed(node_id=self._identity.node_id, cluster_id=self._identity.cluster_id)
+        return NodeRemoved(node_id=self._identity.node_id, cluster_id=self._identity.cluster_id)
 
     async def run(self, consensus: Consensus, proposals: Proposer) -> None:
         """Replicate the initial members and any newly configured addresses, then wait until cancelled.

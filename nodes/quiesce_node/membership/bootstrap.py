@@ -20,16 +20,19 @@ from typing import Any
 
 import structlog
 
-from quiesce import __version__, reasons
+from quiesce import __version__
 from quiesce.addresses import format_members, to_client_address, to_internal_address
 from quiesce.errors import (
+    DirectoryLost,
     DiskFailed,
     InvalidConfiguration,
     InvalidRequest,
+    NodeRemoved,
     NoLeader,
+    PeersUnreachable,
     QuiesceError,
     WrongCluster,
-    is_error,
+    build_disk_error,
 )
 from quiesce.internal.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello
 from quiesce.v1 import node_pb2, node_pb2_grpc
@@ -122,7 +125,7 @@ def confirm_identity(config: NodeConfig, data: DataDirectory, identity: NodeIden
     _check_cluster_name(config, identity)
     check_not_rolled_back(data.path)
     if identity.removed:
-        raise reasons.node_removed(node_id=identity.node_id, cluster_id=identity.cluster_id)
+        raise NodeRemoved(node_id=identity.node_id, cluster_id=identity.cluster_id)
     return identity
 
 
@@ -194,7 +197,7 @@ async def agree_on_cluster_id(
         _log.info("the initial members have agreed on the cluster id", cluster_id=agreed_identity.cluster_id)
         return agreed_identity
     except QuiesceError as error:
-        if is_error(error, reasons.directory_lost):
+        if isinstance(error, DirectoryLost):
             data.discard_contents()
         raise
     finally:
@@ -228,7 +231,7 @@ async def _poll_initial_members(identity: NodeIdentity, bootstrap: Bootstrap, re
 
         now = time.monotonic()
         if require_within_s and now - started_at >= require_within_s:
-            raise reasons.peers_unreachable(
+            raise PeersUnreachable(
                 members=_format_missing_members(identity.members, bootstrap), seconds=f"{require_within_s:g}"
             )
         if now - warned_at >= _WARNING_INTERVAL_S:
@@ -315,7 +318,7 @@ class Bootstrap:
         cluster_id = response.cluster_id
         was_reported = cluster_id in self._record.cluster_ids
         if response.has_met_all and not (member in self._record.answered and was_reported):
-            raise reasons.directory_lost(
+            raise DirectoryLost(
                 node_id=self._identity.node_id, cluster_id=self._cluster_name, witness=member, path=self._directory
             )
         self._reported_ids[member] = cluster_id
@@ -334,7 +337,7 @@ class Bootstrap:
             try:
                 (self._directory / BOOTSTRAP_FILE).unlink()
             except OSError as error:
-                raise reasons.build_disk_error("remove", self._directory / BOOTSTRAP_FILE, error) from error
+                raise build_disk_error("remove", self._directory / BOOTSTRAP_FILE, error) from error
             sync_directory(self._directory)
             self._finished = True
             return identity

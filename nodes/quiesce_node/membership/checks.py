@@ -4,8 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
-from quiesce import reasons
-from quiesce.errors import ClusterDegraded, InvalidRequest, QuiesceError, build_lease_in_use_error
+from quiesce.errors import (
+    ClusterDegraded,
+    InvalidRequest,
+    MembershipChangeRefused,
+    QuiesceError,
+    UnknownNode,
+    build_lease_in_use_error,
+)
 from quiesce.limits import PEER_DOWN_S
 from quiesce.v1 import node_pb2
 from quiesce_node.raft import PeerProgress
@@ -58,7 +64,7 @@ def check_can_drain(
         ClusterDegraded: a voter is unreachable, lagging, not ready, repairing or diverged, or no other could serve.
     """
     if node_id not in voters:
-        raise reasons.unknown_node(node_id=node_id, known=", ".join(map(str, sorted(voters))))
+        raise UnknownNode(node_id=node_id, known=", ".join(map(str, sorted(voters))))
     if lease is not None and log_time_ms < lease.expires_ms:
         ends_ms = (calendar_ms or log_time_ms) + lease.expires_ms - log_time_ms
         raise build_lease_in_use_error(lease.node_id, lease.owner, lease.reason, ends_ms)
@@ -112,7 +118,7 @@ def check_learner_caught_up(node_id: int, learner: PeerProgress | None, last_ind
 
 def _build_temporary_refusal(match_index: int, last_index: int, detail: str) -> QuiesceError:
     """Return a temporary refusal. Only temporary refusals have the two index fields, which show the progress."""
-    return reasons.membership_change_refused(detail=detail, match_index=match_index, last_index=last_index)
+    return MembershipChangeRefused(detail=detail, match_index=match_index, last_index=last_index)
 
 
 SILENCE_ADVICE = f"If its machine is down, retry once it has been unreachable for {PEER_DOWN_S} s"
@@ -143,10 +149,8 @@ def check_voter_removal(
             f"{remedy} first, or pass --force"
         )
         if is_active(node_id, progress):
-            raise reasons.membership_change_refused(detail=f"node {node_id} is running, and {need}")
-        raise reasons.membership_change_refused(
-            detail=f"node {node_id} may still be running, and {need}. {SILENCE_ADVICE}"
-        )
+            raise MembershipChangeRefused(detail=f"node {node_id} is running, and {need}")
+        raise MembershipChangeRefused(detail=f"node {node_id} may still be running, and {need}. {SILENCE_ADVICE}")
 
 
 def check_majority_reachable(voters_after: Iterable[int], progress: Mapping[int, PeerProgress]) -> list[int]:
@@ -160,7 +164,7 @@ def check_majority_reachable(voters_after: Iterable[int], progress: Mapping[int,
     majority = len(voters) // 2 + 1
     if len(voters) - len(unreachable) < majority:
         unreachable_ids = ", ".join(map(str, unreachable))
-        raise reasons.membership_change_refused(
+        raise MembershipChangeRefused(
             detail=f"a quorum would need {majority} of {len(voters)} voters, but these nodes are not responding: "
             f"{unreachable_ids}. Start these nodes first, or remove an unreachable node"
         )

@@ -12,10 +12,17 @@ from collections.abc import Callable, Iterable
 
 import structlog
 
-from quiesce import reasons
 from quiesce.addresses import format_members, parse_node_address, to_client_address
 from quiesce.client.connections import ConnectionPool
-from quiesce.errors import InvalidConfiguration, QuiesceError, WrongCluster
+from quiesce.errors import (
+    DirectoryLost,
+    InvalidConfiguration,
+    NodeIdTaken,
+    NodeRemoved,
+    PeersUnreachable,
+    QuiesceError,
+    WrongCluster,
+)
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1 import node_pb2
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
@@ -66,7 +73,7 @@ def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList
     if config.cluster_name not in ("", lineage.name, lineage.cluster_id):
         raise WrongCluster(actual=lineage.name, expected=config.cluster_name)
     if config.node_id in member_list.removed_node_ids:
-        raise reasons.node_removed(node_id=config.node_id, cluster_id=member_list.cluster_id)
+        raise NodeRemoved(node_id=config.node_id, cluster_id=member_list.cluster_id)
     check_level_supported(member_list.level)
 
     members = {member.node_id: member for member in member_list.members}
@@ -79,9 +86,9 @@ def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList
     if has_participated:
         if own_member.address != to_client_address(config.advertise):
             detail = f"the node at {own_member.address} is already part of the cluster"
-            raise reasons.node_id_taken(node_id=config.node_id, detail=detail)
+            raise NodeIdTaken(node_id=config.node_id, detail=detail)
         # The node has lost entries that it acknowledged, and the leader relies on them.
-        raise reasons.directory_lost(
+        raise DirectoryLost(
             node_id=config.node_id, cluster_id=lineage.name, witness=member_list.leader_id, path=config.data
         )
 
@@ -174,9 +181,7 @@ async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) 
 
             now = monotonic()
             if config.require_leader_within and not had_leader and now - started_at >= config.require_leader_within:
-                raise reasons.peers_unreachable(
-                    members=", ".join(config.join), seconds=f"{config.require_leader_within:g}"
-                )
+                raise PeersUnreachable(members=", ".join(config.join), seconds=f"{config.require_leader_within:g}")
             if now - warned_at >= _WARNING_INTERVAL_S:
                 warned_at = now
                 _log.warning("still waiting to join", **_describe_wait_reason(config, responses, errors))

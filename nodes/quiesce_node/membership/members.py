@@ -13,9 +13,9 @@ from dataclasses import replace
 
 import structlog
 
-from quiesce import __version__, reasons
+from quiesce import __version__
 from quiesce.addresses import split_address, to_client_address, to_internal_address
-from quiesce.errors import ClusterDegraded, InvalidRequest, QuiesceError, is_error
+from quiesce.errors import ClusterDegraded, InvalidRequest, MembershipChangeRefused, QuiesceError
 from quiesce.internal.v1.peer_pb2 import Command, Membership, MembershipChange
 from quiesce.v1 import node_pb2
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY
@@ -289,7 +289,7 @@ class ClusterMembers:
 
     def _check_store_may_be_copied(self) -> None:
         if refusal := self._explain_copy_refusal():
-            raise reasons.membership_change_refused(detail=f"a new node would copy the leader's store, but {refusal}")
+            raise MembershipChangeRefused(detail=f"a new node would copy the leader's store, but {refusal}")
 
     def _list_voters_after(self, change: MembershipChange) -> list[int]:
         """Return the voters after `change`. Do not cache the result, because another change may complete meanwhile."""
@@ -320,7 +320,7 @@ class ClusterMembers:
         change = MembershipChange(remove=node_id)
         address = self._consensus.peers.members.get(node_id)
         if node_id != self._node_id and self._node_id in self._state.store.state.diverged.named_at:
-            raise reasons.membership_change_refused(
+            raise MembershipChangeRefused(
                 detail=f"the new node would copy the damaged store of the leader, node {self._node_id}. First make "
                 "a healthy node the leader: see `quiesce nodes transfer-leader --help`"
             )
@@ -332,7 +332,7 @@ class ClusterMembers:
                     detail = f"node {node_id} is still running at {address}. {remedy_if_running}"
                 else:
                     detail = f"node {node_id} may still be running at {address}. {remedy_if_running}. {SILENCE_ADVICE}"
-                raise reasons.membership_change_refused(detail=detail)
+                raise MembershipChangeRefused(detail=detail)
             check_voter_removal(node_id, self._list_voters_after(change), progress, require_spare=False)
 
         await self._retry_check(check_replaceable)
@@ -355,7 +355,7 @@ class ClusterMembers:
             await self._leadership.hand_over(timeout_s)
         except ClusterDegraded as error:
             detail = f"node {self._node_id} is the leader, and no other node can take over"
-            raise reasons.membership_change_refused(detail=detail) from error
+            raise MembershipChangeRefused(detail=detail) from error
         raise self._consensus.build_not_leader_error()
 
     async def _retry_check(self, check: Callable[[Mapping[int, PeerProgress], bool], None]) -> None:
@@ -383,7 +383,7 @@ class ClusterMembers:
             try:
                 return check(progress, is_last_attempt)
             except QuiesceError as error:
-                if not is_error(error, reasons.membership_change_refused) or is_last_attempt:
+                if not isinstance(error, MembershipChangeRefused) or is_last_attempt:
                     raise
             await asyncio.sleep(_POLL_INTERVAL_S)
 

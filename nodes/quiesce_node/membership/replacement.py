@@ -20,10 +20,19 @@ from typing import NoReturn
 
 import structlog
 
-from quiesce import reasons
 from quiesce.addresses import is_same_or_successor, to_client_address
 from quiesce.client.connections import ConnectionPool
-from quiesce.errors import DamagedStore, QuiesceError, is_error
+from quiesce.errors import (
+    AwaitingReplacement,
+    AwaitingRestore,
+    DamagedLog,
+    DamagedStore,
+    DirectoryLost,
+    LogRolledBack,
+    QuiesceError,
+    WritesLost,
+    build_error_from_reason,
+)
 from quiesce.v1.node_pb2 import MemberList
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.daemon.process import restart_process
@@ -37,7 +46,7 @@ from quiesce_node.serving.calls import start_rejecting_server
 # This environment variable carries the cause across the restart. Unlike a file, it does not outlive the process, so a
 # later start tries the data again, for example after an operator has mounted the right disk.
 _CAUSE_VARIABLE = "QUIESCE_REPLACEMENT_CAUSE"
-_CAUSES = (DamagedStore, reasons.damaged_log, reasons.log_rolled_back, reasons.writes_lost, reasons.directory_lost)
+_CAUSES = (DamagedStore, DamagedLog, LogRolledBack, WritesLost, DirectoryLost)
 _POLL_INTERVAL_S = 0.5
 _GRACE_S = 0.5
 _RESTART_TIMEOUT_S = 10.0
@@ -57,7 +66,7 @@ def adopt_successor_id(config: NodeConfig) -> NodeConfig:
 
 def can_await_replacement(config: NodeConfig, error: BaseException) -> bool:
     """Return whether the node should wait to be replaced after `error`, which requires a known peer to poll."""
-    return is_error(error, *_CAUSES) and not config.exit_if_lost and bool(_list_peer_addresses(config))
+    return isinstance(error, _CAUSES) and not config.exit_if_lost and bool(_list_peer_addresses(config))
 
 
 async def is_replaced(config: NodeConfig) -> bool:
@@ -89,7 +98,7 @@ def restart_after_fatal_error(config: NodeConfig, loop: asyncio.AbstractEventLoo
 def take_replacement_cause() -> QuiesceError | None:
     """Return why this process must wait for a replacement, or None. The next restart does not inherit the cause."""
     text = os.environ.pop(_CAUSE_VARIABLE, "")
-    return reasons.build_error_from_reason(**json.loads(text)) if text else None
+    return build_error_from_reason(**json.loads(text)) if text else None
 
 
 async def serve_until_replaced(config: NodeConfig, data: DataDirectory, server: RpcServer, cause: QuiesceError) -> None:
@@ -104,13 +113,13 @@ async def serve_until_replaced(config: NodeConfig, data: DataDirectory, server: 
     _log.error("waiting for an operator to replace this node", cause=cause.name, error=str(cause))
     # Callers cannot be authenticated here, so they only get the name of the error, and the log indexes of any lost
     # writes. The details are in the log.
-    lost_entries = f"{cause.fields['first']} to {cause.fields['last']}" if is_error(cause, reasons.writes_lost) else ""
+    lost_entries = f"{cause.fields['first']} to {cause.fields['last']}" if isinstance(cause, WritesLost) else ""
     await start_rejecting_server(
         server,
-        lambda: reasons.awaiting_replacement(address=config.advertise, cause=cause.name, lost_entries=lost_entries),
+        lambda: AwaitingReplacement(address=config.advertise, cause=cause.name, lost_entries=lost_entries),
     )
     try:
-        identity = await wait_for_successor(config, may_restore=is_error(cause, reasons.directory_lost))
+        identity = await wait_for_successor(config, may_restore=isinstance(cause, DirectoryLost))
     finally:
         await server.stop(_GRACE_S)
     if identity is None:
@@ -135,7 +144,7 @@ async def wait_for_successor(config: NodeConfig, *, may_restore: bool) -> NodeId
                     return identity
                 addresses.update(member.address for member in member_list.members)
             addresses.discard(to_client_address(config.advertise))
-            if may_restore and not member_lists and any(is_error(error, reasons.awaiting_restore) for error in errors):
+            if may_restore and not member_lists and any(isinstance(error, AwaitingRestore) for error in errors):
                 _log.warning("the other nodes have lost their data too")
                 return None
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -147,7 +156,7 @@ def _build_successor_identity(config: NodeConfig, member_list: MemberList) -> No
     try:
         return build_identity_if_added(replace(config, node_id=successor_id, cluster_name=""), member_list)
     except QuiesceError as error:
-        if is_error(error, reasons.directory_lost):
+        if isinstance(error, DirectoryLost):
             # This successor is from an earlier replacement. It is the node that lost its data, so wait for the next.
             return None
         raise

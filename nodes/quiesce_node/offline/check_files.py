@@ -16,8 +16,7 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore, DiskFailed, QuiesceError, is_error
+from quiesce.errors import DamagedLog, DamagedStore, DiskFailed, QuiesceError, build_disk_error
 from quiesce.internal.v1.peer_pb2 import LogEntry
 from quiesce_core._native import decode_entries
 from quiesce_node.raft import CommittedEntry
@@ -66,7 +65,7 @@ class Findings:
     def add(self, location: object, detail: str, byte: int | None = None, *, log: bool = False) -> None:
         """Add a finding. Set `log` if the damage is in the Raft log rather than in the store."""
         self.count += 1
-        error = reasons.damaged_log if log else DamagedStore
+        error = DamagedLog if log else DamagedStore
         if len(self.listed) < MAX_FINDINGS:
             self.listed.append(Finding(error.reason, str(location), detail, byte))
 
@@ -81,7 +80,7 @@ class Findings:
         try:
             yield
         except QuiesceError as error:
-            if is_error(error, reasons.damaged_log):
+            if isinstance(error, DamagedLog):
                 self.add(error.fields["file"], error.fields["detail"], int(error.fields["byte"]), log=True)
             else:
                 self.add(error.fields.get("path", str(location)), error.fields.get("detail", str(error)))
@@ -118,7 +117,7 @@ def open_read_only_mirror(directory: Path, *, strict_wal: bool) -> Iterator[Engi
             finally:
                 engine.close()
     except OSError as error:
-        raise reasons.build_disk_error("mirror", directory, error) from error
+        raise build_disk_error("mirror", directory, error) from error
 
 
 def check_store_files(directory: Path, findings: Findings) -> TableFileStats:
@@ -207,7 +206,7 @@ def _read_file(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:
-        raise reasons.build_disk_error("read", path, error) from error
+        raise build_disk_error("read", path, error) from error
 
 
 class ReadOnlyDisk(Disk):

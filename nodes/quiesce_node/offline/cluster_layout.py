@@ -13,10 +13,9 @@ from pathlib import Path
 
 import msgspec
 
-from quiesce import reasons
 from quiesce.addresses import join_address, parse_address
 from quiesce.client.connections import split_addresses
-from quiesce.errors import FileUnusable, QuiesceError
+from quiesce.errors import DirectoryNotEmpty, FileUnusable, QuiesceError
 from quiesce_core.base.durable_files import make_directories, write_durably
 from quiesce_core.base.file_locks import lock_directory
 from quiesce_node.data_directory import read_identity
@@ -83,7 +82,7 @@ def read_layout(directory: Path) -> ClusterLayout | None:
             detail = "the restore into it is not complete. If it is no longer running, repeat `quiesce restore`"
             raise FileUnusable(file=directory, detail=detail) from None
         if directory.is_dir() and any(entry.name not in _LEFTOVER_FILES for entry in directory.iterdir()):
-            raise reasons.directory_not_empty(path=directory) from None
+            raise DirectoryNotEmpty(path=directory) from None
         return None
     except OSError as error:
         raise FileUnusable(file=file, detail=error.strerror or error) from None

@@ -31,8 +31,18 @@ from typing import Protocol
 import msgspec
 import structlog
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, DamagedStore, DiskFailed, InvalidRequest, QuiesceError, is_error
+from quiesce.errors import (
+    ChangesDoNotFit,
+    DamagedObject,
+    DamagedStore,
+    DatabaseNotRestored,
+    DirectoryNotEmpty,
+    DiskFailed,
+    IndexNotRestored,
+    InvalidRequest,
+    QuiesceError,
+    build_disk_error,
+)
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, ArchiveCursor, Replication, StandbySource
@@ -218,7 +228,7 @@ def restore_node(
             data.discard_contents(for_restore=True)
             raise
     except OSError as error:
-        raise reasons.build_disk_error("restore", data_directory, error) from error
+        raise build_disk_error("restore", data_directory, error) from error
     return report
 
 
@@ -314,9 +324,7 @@ def _fill_store(loader: StoreLoader, load: SnapshotLoad, index: int, term: int) 
         entries = loader.finish(index, term, load.report_index_progress, load.read_key_owners)
     except UnfitIndex as error:
         option = shlex.join(("--without-index", f"{error.database}/{error.index}"))
-        raise reasons.index_not_restored(
-            index=error.index, database=error.database, detail=error.detail, option=option
-        ) from None
+        raise IndexNotRestored(index=error.index, database=error.database, detail=error.detail, option=option) from None
 
     # Report only the snapshot's own index entries. Each document in `system` has exactly one entry.
     system_entries = len(snapshot.policies or ()) + len(snapshot.repositories or ())
@@ -447,7 +455,7 @@ class SnapshotLoad:
                 path=path, detail=f"it contains the databases {names}, but the snapshot contains {self._names}"
             )
         if differing := self.point.list_differing_databases(table, self._rows.__getitem__):
-            raise reasons.database_not_restored(
+            raise DatabaseNotRestored(
                 databases=", ".join(differing),
                 detail=f"unexpected checksum (content id) {compute_table_content_id(table)}",
                 option=_format_exclusion_options(differing),
@@ -535,7 +543,7 @@ class SnapshotLoad:
         try:
             yield
         except QuiesceError as damage:
-            if not is_error(damage, DamagedObject, reasons.changes_do_not_fit):
+            if not isinstance(damage, DamagedObject | ChangesDoNotFit):
                 raise
             names = [name]
             for pack, pack_digest in enumerate(self.point.table.packs):
@@ -547,7 +555,7 @@ class SnapshotLoad:
                 f"{damage.fields['detail']}. As a result, database {', '.join(names)} cannot be restored. "
                 f"Add `{_format_exclusion_options(names)}` to restore the other databases"
             )
-            raise damage.kind(**{**damage.fields, "detail": detail}) from damage
+            raise damage.with_fields(detail=detail) from damage
 
     def _has_damage(self, name: str, pack: int) -> bool:
         """Return whether a database has a damaged segment in a pack."""
@@ -692,7 +700,7 @@ def restore_local_cluster(
             with suppress(OSError, DiskFailed):
                 _clean_up_after_failure(directory, first_node_data, keep_directory=existed)
             if isinstance(error, OSError):
-                raise reasons.build_disk_error("restore", directory, error) from error
+                raise build_disk_error("restore", directory, error) from error
             raise
 
         # The cluster is complete. If this process crashes now, the node removes the downloads when it first starts.
@@ -739,11 +747,11 @@ def check_restore_directory(directory: Path) -> None:
     except FileNotFoundError:
         return
     except OSError as error:
-        raise reasons.build_disk_error("restore", directory, error) from error
+        raise build_disk_error("restore", directory, error) from error
     # If the cluster file exists, the nodes are complete, even if the marker could not be removed.
     is_unfinished = RESTORE_MARKER in names and CLUSTER_FILE not in names
     if names and not is_unfinished:
-        raise reasons.directory_not_empty(path=directory)
+        raise DirectoryNotEmpty(path=directory)
 
 
 def _remove_unfinished_nodes(directory: Path, first_node_data: DataDirectory) -> None:

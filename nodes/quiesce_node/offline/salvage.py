@@ -16,10 +16,9 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from quiesce import reasons
 from quiesce.addresses import to_client_address
 from quiesce.client.connections import ConnectionPool
-from quiesce.errors import QuiesceError, is_error
+from quiesce.errors import ClusterAlive, DamagedLog, QuiesceError, WritesLost, build_disk_error
 from quiesce.internal.v1.peer_pb2 import LogEntry, Membership
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1.node_pb2 import NodeStatus
@@ -90,7 +89,7 @@ def salvage_node(
         durable_files.make_directories(target)
         data.begin_initialization()
     except OSError as error:
-        raise reasons.build_disk_error("salvage", target, error) from error
+        raise build_disk_error("salvage", target, error) from error
 
     try:
         if survivor.store is not None:
@@ -106,7 +105,7 @@ def salvage_node(
         data.begin_initialization()
         data.finish_initialization()
         if isinstance(error, OSError):
-            raise reasons.build_disk_error("salvage", target, error) from error
+            raise build_disk_error("salvage", target, error) from error
         raise
     return SalvageReport(identity, index, term)
 
@@ -222,7 +221,7 @@ def read_survivor(directory: Path) -> Survivor:
         term=max(hard_state.term, recovered.last_position.term),
         entries=entries,
         diverged=diverged or data.damage_marker.exists(),
-        has_lost_writes=is_error(read_rollback_marker(directory), reasons.writes_lost),
+        has_lost_writes=isinstance(read_rollback_marker(directory), WritesLost),
     )
 
 
@@ -233,7 +232,7 @@ def _read_unapplied_entries(recovered: RecoveredLog, applied_index: int, raft_di
         try:
             LogEntry.FromString(entry.data)
         except DecodeError as error:
-            raise reasons.damaged_log(file=raft_directory, byte=0, detail=f"entry {entry.index}: {error}") from error
+            raise DamagedLog(file=raft_directory, byte=0, detail=f"entry {entry.index}: {error}") from error
     return entries
 
 
@@ -252,7 +251,7 @@ def clone_store_directory(source: Path, target: Path) -> None:
             if not path.name.startswith(_SKIPPED_FILES):
                 _link_or_copy_file(path, target / path.name)
     except OSError as error:
-        raise reasons.build_disk_error("copy", source, error) from error
+        raise build_disk_error("copy", source, error) from error
     durable_files.sync_tree(target)
     durable_files.sync_directory(target.parent)
 
@@ -279,7 +278,7 @@ def require_leaderless_peers(cluster_id: str, members: Mapping[int, str]) -> dic
         if isinstance(status, NodeStatus) and status.cluster_id == cluster_id and status.leader_id:
             address = to_client_address(members[node_id])
             leader = status.leader_id
-            raise reasons.cluster_alive(cluster_id=cluster_id, node_id=node_id, address=address, leader_id=leader)
+            raise ClusterAlive(cluster_id=cluster_id, node_id=node_id, address=address, leader_id=leader)
     return statuses
 
 

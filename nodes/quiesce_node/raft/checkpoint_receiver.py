@@ -18,8 +18,15 @@ from typing import NamedTuple, TypeVar
 
 import structlog
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore, DiskFailed, InvalidRequest, QuiesceError, is_error
+from quiesce.errors import (
+    DamagedStore,
+    DiskFailed,
+    DiskFull,
+    InvalidRequest,
+    NodeOverloaded,
+    NoSpaceOnDevice,
+    QuiesceError,
+)
 from quiesce.internal.v1.peer_pb2 import ReceivedState, StateChunk, StateInstalled, StateOffer, TermHistory
 from quiesce.text import format_duration, format_size
 from quiesce.v1.node_pb2 import StateTransferStatus
@@ -219,12 +226,12 @@ class CheckpointReceiver:
         finally:
             receiving.cancel()
         if self._receiving is not receiving or receiving.cancelled():
-            raise reasons.node_overloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
+            raise NodeOverloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
         self._receiving = None
         try:
             receiving.result()
         except QuiesceError as error:
-            if isinstance(error, DiskFailed) or is_error(error, reasons.disk_full):
+            if isinstance(error, (DiskFailed, DiskFull)):
                 self._restart_transfer(f"node {self._node_id} could not store the checkpoint")
             raise
         _log.info("checkpoint received", sender=sender, index=index, bytes=header.total_bytes)
@@ -256,7 +263,7 @@ class CheckpointReceiver:
 
     def _check_not_installing(self) -> None:
         if self._installing is not None:
-            raise reasons.node_overloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
+            raise NodeOverloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
 
     def _cancel_receiving(self) -> None:
         """Cancel the running attempt. Its work on the checkpoint thread still runs before any new work."""
@@ -411,7 +418,7 @@ class CheckpointReceiver:
             except DiskFailed as error:
                 # Files that the disk failed to write cannot be trusted, and the log needs the free space.
                 self._staging.clear()
-                if not is_error(error, reasons.no_space_on_device):
+                if not isinstance(error, NoSpaceOnDevice):
                     # Any other disk error is fatal, because the Raft log is on the same disk.
                     self._options.on_fatal(error)
                 raise
@@ -430,7 +437,7 @@ class CheckpointReceiver:
             needed_bytes, free_bytes, self._options.monotonic(), self._get_position().commit_index
         )
         _log.warning("not enough free space for a checkpoint", free=free_bytes, needed=needed_bytes)
-        raise reasons.disk_full(
+        raise DiskFull(
             node_id=self._node_id, path=self._directory, free=format_size(free_bytes), reserve=format_size(needed_bytes)
         )
 

@@ -20,8 +20,7 @@ from typing import TypeVar
 
 import structlog
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore, QuiesceError, is_error
+from quiesce.errors import DamagedStore, DiskFull, NodeOverloaded, QuiesceError
 from quiesce.internal.v1.peer_pb2 import PeerHello, ReceivedState, StateChunk, StateInstalled, StateOffer
 from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_core.base.throttle import Throttle
@@ -201,7 +200,7 @@ class CheckpointSender:
                 self._rejections += 1
                 self._suspects_records = True
                 pause_s = min(pause_s * 4**self._rejections, self._options.checkpoint_keep_s)
-            elif is_error(error, reasons.disk_full):
+            elif isinstance(error, DiskFull):
                 pause_s = PAUSE_AFTER_DISK_FULL_S
             if isinstance(error, DamagedStore | _CheckpointRejected):
                 await self._check_own_store(transfer)
@@ -244,7 +243,7 @@ class CheckpointSender:
                 try:
                     return await self._send_missing_parts(transfer, address, offer, header)
                 except QuiesceError as error:
-                    if transfer.is_accepted and is_error(error, reasons.node_overloaded):
+                    if transfer.is_accepted and isinstance(error, NodeOverloaded):
                         # The connection was lost after the last chunk, and the receiver is still installing.
                         transfer.progressed_at_s = self._options.monotonic()
                     elif self._can_resume(transfer, error):
@@ -257,7 +256,7 @@ class CheckpointSender:
     def _can_resume(self, transfer: _OutgoingTransfer, error: QuiesceError) -> bool:
         """Return whether to keep the checkpoint for another attempt. It pins obsolete tables on this node's disk."""
         silence_s = self._options.monotonic() - transfer.progressed_at_s
-        is_final = isinstance(error, DamagedStore) or is_error(error, reasons.disk_full)
+        is_final = isinstance(error, (DamagedStore, DiskFull))
         return transfer.is_accepted and not is_final and silence_s < self._options.checkpoint_keep_s
 
     async def _send_missing_parts(

@@ -31,16 +31,17 @@ from typing import TypeVar, cast
 
 import structlog
 
-from quiesce import reasons
 from quiesce.errors import (
     BatchTooLarge,
     DeadlineExceeded,
     DiskFailed,
+    NodeOverloaded,
     NoLeader,
     NotLeader,
     OutcomeUnknown,
     QuiesceError,
     Unavailable,
+    UnknownNode,
 )
 from quiesce.internal.v1.peer_pb2 import Command, GetAcknowledgedResponse, LogEntry, Membership, Outcome, TermHistory
 from quiesce.limits import MEBIBYTE, MESSAGE_BYTES
@@ -136,7 +137,7 @@ class Consensus:
         self.proposal_bytes = Pool(
             "proposal_bytes",
             self._options.waiting_bytes,
-            lambda _, detail: reasons.node_overloaded(node_id=node_id, detail=detail, retry_ms=_RETRY_MS),
+            lambda _, detail: NodeOverloaded(node_id=node_id, detail=detail, retry_ms=_RETRY_MS),
         )
         self._min_command_bytes = self._options.waiting_bytes // self._options.waiting_proposals
         # Pool slots whose callers timed out or were cancelled, each with `_enqueued_commands` at that moment.
@@ -460,7 +461,7 @@ class Consensus:
         for proposal_id in proposal_ids:
             future = self._outcome_futures.get(proposal_id)
             if future is not None and not future.done():
-                future.set_exception(error.kind(**error.fields))
+                future.set_exception(error.with_fields())
 
     def build_not_leader_error(self) -> QuiesceError:
         """Return the error that redirects a caller to the leader, or NoLeader if no other leader is known."""
@@ -484,7 +485,7 @@ class Consensus:
         if not self._running:
             raise NoLeader
         if len(self._readers) >= self._options.waiting_readers:
-            raise reasons.node_overloaded(
+            raise NodeOverloaded(
                 node_id=self.node_id, detail=f"{len(self._readers)} reads are waiting", retry_ms=_RETRY_MS
             )
 
@@ -554,7 +555,7 @@ class Consensus:
         if not self.is_leader:
             raise self.build_not_leader_error()
         if target not in node.status.voters:
-            raise reasons.unknown_node(node_id=target, known=", ".join(map(str, node.status.voters)))
+            raise UnknownNode(node_id=target, known=", ".join(map(str, node.status.voters)))
         if target == self.node_id:
             return target
 

@@ -18,8 +18,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
-from quiesce import reasons
-from quiesce.errors import ExitCode, QuiesceError, is_error
+from quiesce.errors import ExitCode, LogRolledBack, QuiesceError, WritesLost, build_disk_error, build_error_from_reason
 from quiesce.text import escape_control_characters
 from quiesce_core.base import durable_files
 from quiesce_core.base.durable_files import write_durably
@@ -34,7 +33,7 @@ def call_with_disk_errors(operation: str, path: Path, function: Callable[P, T], 
     try:
         return function(*args, **kwargs)
     except OSError as error:
-        raise reasons.build_disk_error(operation, path, error) from error
+        raise build_disk_error(operation, path, error) from error
 
 
 def _glob_files(directory: Path, pattern: str) -> Sequence[Path]:
@@ -95,14 +94,14 @@ class Disk:
             while remaining:
                 remaining = remaining[os.write(descriptor, remaining) :]
         except OSError as error:
-            raise reasons.build_disk_error("write", path, error) from error
+            raise build_disk_error("write", path, error) from error
 
     def sync(self, descriptor: int, path: Path) -> None:
         """Make the content of a file durable."""
         try:
             os.fdatasync(descriptor)
         except OSError as error:
-            raise reasons.build_disk_error("fdatasync", path, error) from error
+            raise build_disk_error("fdatasync", path, error) from error
 
     def sync_directory(self, path: Path) -> None:
         """Make a directory's entries durable."""
@@ -163,10 +162,10 @@ def read_rollback_marker(directory: Path) -> QuiesceError | None:
         return None
     try:
         marker = unseal_json(path.read_bytes())
-        is_cluster_loss = marker.get("reason") == reasons.writes_lost.reason
-        return (reasons.writes_lost if is_cluster_loss else reasons.log_rolled_back)(**marker["fields"])
+        is_cluster_loss = marker.get("reason") == WritesLost.reason
+        return (WritesLost if is_cluster_loss else LogRolledBack)(**marker["fields"])
     except (OSError, MalformedObject, KeyError):
-        return reasons.build_error_from_reason(reasons.log_rolled_back.reason, {})
+        return build_error_from_reason(LogRolledBack.reason, {})
 
 
 def check_not_rolled_back(directory: Path) -> None:
@@ -184,7 +183,7 @@ def mark_rollback_and_exit(
 ) -> None:
     """Exit because of `error`. If acknowledged entries were lost, write the rollback marker first."""
     try:
-        if is_error(error, reasons.log_rolled_back, reasons.writes_lost):
+        if isinstance(error, LogRolledBack | WritesLost):
             _write_rollback_marker(directory, error)
         before_exit(error)
     finally:

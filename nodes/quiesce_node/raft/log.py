@@ -26,7 +26,7 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from quiesce import reasons
+from quiesce.errors import DirectoryNotEmpty
 from quiesce_node.raft.disk import Disk
 from quiesce_node.raft.options import SEGMENT_BYTES, SaltGenerator, generate_salt
 from quiesce_node.raft.timing import OperationTimer
@@ -355,7 +355,7 @@ def initialise_log(
     disk = disk or Disk()
     disk.make_directory(directory)
     if disk.list(directory, ".log"):
-        raise reasons.directory_not_empty(path=directory)
+        raise DirectoryNotEmpty(path=directory)
     hard_state = HardState(term=term, vote=0, commit=index)
     state = LogState(hard_state, LogPosition(index, term), tuple(voters), tuple(learners), last_index=index)
     write_segment(directory, SegmentHeader(number=1, first_sequence=1, salt=new_salt()), state, disk)

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 import structlog
 
-from quiesce import reasons
+from quiesce.errors import LogRolledBack, WritesLost
 from quiesce.internal.v1.peer_pb2 import GetAcknowledgedResponse, TermHistory
 from quiesce.v1.node_pb2 import VoteDelay
 from quiesce_core._native import RaftCore, Status
@@ -101,9 +101,7 @@ class LostEntryGuard:
         # An acknowledgement from an older term proves nothing, because a later leader may have truncated the log.
         # Committed entries never change, so the history counts in any term.
         if response.term >= status.term and response.index > last_index:
-            raise reasons.log_rolled_back(
-                node_id=self._node_id, last=last_index, acknowledged=response.index, leader_id=leader
-            )
+            raise LogRolledBack(node_id=self._node_id, last=last_index, acknowledged=response.index, leader_id=leader)
         self.check_history(response.history)
 
     def check_history(self, history: TermHistory) -> bool:
@@ -122,7 +120,7 @@ class LostEntryGuard:
             return True
         if history.starts[-1].term > (self._core.term_at(status.commit) or 0):
             # The commit index may be stale after a restart, so later entries may have been acknowledged too.
-            raise reasons.writes_lost(node_id=self._node_id, first=first_lost_index, last=status.last_index)
+            raise WritesLost(node_id=self._node_id, first=first_lost_index, last=status.last_index)
         return False
 
     def _find_first_conflict(self, history: TermHistory, base_index: int, commit_index: int) -> int | None:

@@ -22,8 +22,7 @@ from typing import NamedTuple, cast
 import structlog
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import OutcomeUnknown, QuiesceError
+from quiesce.errors import MembershipChanging, NodeOverloaded, OutcomeUnknown, QuiesceError
 from quiesce.internal.v1.peer_pb2 import Membership, ReplicaReport
 from quiesce.limits import MEBIBYTE
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NODE_ROLE_UNSPECIFIED, NodeRole, VoteDelay
@@ -305,7 +304,7 @@ class RaftNode:
         """
         proposals = self._waiting
         if self._cache.is_full():
-            error = reasons.node_overloaded(node_id=self.node_id, detail="its Raft log is full", retry_ms=500)
+            error = NodeOverloaded(node_id=self.node_id, detail="its Raft log is full", retry_ms=500)
             self._fail_proposals([proposal.proposal_id for proposal in proposals], error)
         else:
             packed = pack_proposals(
@@ -448,7 +447,7 @@ class RaftNode:
         """
         status = self.core.status()
         if status.role == NODE_ROLE_LEADER and status.changing:
-            self._fail_proposals([proposal_id], reasons.membership_changing())
+            self._fail_proposals([proposal_id], MembershipChanging())
             return
         appended = self.core.propose_membership(kind, node, data)
         if appended is None:

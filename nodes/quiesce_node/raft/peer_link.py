@@ -15,9 +15,8 @@ from typing import NoReturn
 
 import structlog
 
-from quiesce import reasons
 from quiesce.addresses import to_internal_address
-from quiesce.errors import QuiesceError, is_error
+from quiesce.errors import NodeRemoved, QuiesceError
 from quiesce.internal.v1.peer_pb2 import PeerHello, RaftBatch, ReplicaReport
 from quiesce.limits import MEBIBYTE, PEER_DOWN_S
 from quiesce_node.raft.node import APPEND_MESSAGE
@@ -160,7 +159,7 @@ class PeerLink:
             except Exception as error:  # noqa: BLE001 - if this task died, the peer would be cut off forever
                 backoff.record_failure(error)
                 self._record_end_of_attempt(error, started_at)
-                if is_error(error, reasons.node_removed) and error.fields["node_id"] == str(self._hello.from_node_id):
+                if isinstance(error, NodeRemoved) and error.fields["node_id"] == str(self._hello.from_node_id):
                     self._on_refused(self.peer_id)
             self._heartbeats.clear()
             self._drop_appends()

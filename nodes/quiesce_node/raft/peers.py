@@ -14,9 +14,8 @@ from typing import Any, NamedTuple
 
 import structlog
 
-from quiesce import reasons
 from quiesce.addresses import to_client_address, to_internal_address
-from quiesce.errors import InvalidRequest, QuiesceError, WrongCluster
+from quiesce.errors import InvalidRequest, NodeRemoved, QuiesceError, WrongCluster
 from quiesce.internal.v1.peer_pb2 import (
     GetAcknowledgedRequest,
     GetAcknowledgedResponse,
@@ -522,4 +521,4 @@ class PeerService:
             raise InvalidRequest(detail=f"node {sender} is not a peer of node {self._node_id}")
         # Unknown senders are accepted: this node may not have applied their addition yet.
         if sender in self._peers.removed:
-            raise reasons.node_removed(node_id=sender, cluster_id=caller.cluster_id)
+            raise NodeRemoved(node_id=sender, cluster_id=caller.cluster_id)

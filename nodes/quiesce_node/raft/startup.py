@@ -22,8 +22,7 @@ from pathlib import Path
 import structlog
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore, DiskFailed, QuiesceError
+from quiesce.errors import DamagedLog, DamagedStore, DiskFailed, QuiesceError
 from quiesce_core._native import RaftCore
 from quiesce_node.raft.applier import StateMachine
 from quiesce_node.raft.disk import Disk
@@ -393,7 +392,7 @@ def align_log_with_store(recovered: RecoveredLog, applied: tuple[int, int], stor
 
 def build_damaged_log_error(path: Path, offset: int, detail: str) -> QuiesceError:
     """Return a DamagedLog error for a file and byte offset."""
-    return reasons.damaged_log(file=path, byte=offset, detail=detail)
+    return DamagedLog(file=path, byte=offset, detail=detail)
 
 
 _EMPTY_HARD_STATE = HardState(0, 0, 0)

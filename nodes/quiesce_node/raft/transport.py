@@ -21,9 +21,17 @@ from typing import TypeVar
 import structlog
 from google.protobuf.message import DecodeError, Message
 
-from quiesce import reasons
 from quiesce.addresses import is_same_or_successor, join_address, split_address
-from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, ServerOverloaded, Unavailable
+from quiesce.errors import (
+    DeadlineExceeded,
+    InvalidRequest,
+    QuiesceError,
+    ServerOverloaded,
+    Unavailable,
+    WrongCertificate,
+    WrongNode,
+    build_error_from_reason,
+)
 from quiesce.internal.v1.peer_pb2 import Failure, PeerHello, PeerKeepalive
 from quiesce.limits import (
     MEBIBYTE,
@@ -287,7 +295,7 @@ class PeerCall:
                     return payload
                 if kind == FrameKind.FAILURE:
                     failure = Failure.FromString(payload)
-                    return reasons.build_error_from_reason(failure.reason, dict(failure.fields))
+                    return build_error_from_reason(failure.reason, dict(failure.fields))
                 if self._is_stalled(PeerKeepalive.FromString(payload).received_bytes):
                     detail = "the node stopped reading from the connection, or the network drops the data"
                     return self._build_unavailable_error(detail, self._stall_timeout_s)
@@ -356,7 +364,7 @@ def check_own_certificate(node_id: int) -> None:
 def _check_certificate_name(common_name: str, node_id: int) -> None:
     match = _NODE_NAME.fullmatch(common_name)
     if match is not None and not is_same_or_successor(node_id, int(match[1])):
-        raise reasons.wrong_certificate(node_id=node_id, name=common_name)
+        raise WrongCertificate(node_id=node_id, name=common_name)
 
 
 # --- the server
@@ -405,9 +413,7 @@ class IncomingCall:
             # A caller that has lost its disk knows only the initial members.
             return
         if self.caller.to_node_id != node_id:
-            raise reasons.wrong_node(
-                actual=node_id, address=self._get_called_address(), expected=self.caller.to_node_id
-            )
+            raise WrongNode(actual=node_id, address=self._get_called_address(), expected=self.caller.to_node_id)
 
     async def read_request(self, request_type: type[M]) -> M:
         """Return the next request. Raises EOFError if the caller has closed the connection."""

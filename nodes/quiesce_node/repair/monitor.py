@@ -16,8 +16,7 @@ from functools import partial
 
 import structlog
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError
+from quiesce.errors import NotTied, QuiesceError, StateTransferRefused
 from quiesce.internal.v1.checkpoints_pb2 import RecordVerificationRequest
 from quiesce.internal.v1.peer_pb2 import Command, CompareReplicas, ReplicaReport
 from quiesce.text import format_node_ids
@@ -97,7 +96,7 @@ class ReplicaMonitor:
     def check_may_send_store(self) -> None:
         """Raise StateTransferRefused if this node's store must not be copied."""
         if refusal := self.explain_copy_refusal():
-            raise reasons.state_transfer_refused(node_id=self.state.node_id, detail=refusal)
+            raise StateTransferRefused(node_id=self.state.node_id, detail=refusal)
 
     def check_store_sender(self, sender: int) -> None:
         """Raise StateTransferRefused if a checkpoint from `sender` could overwrite the only correct store."""
@@ -106,7 +105,7 @@ class ReplicaMonitor:
         if replicas.is_overruled(sender):
             refusal = f"the data on node {sender} is known to be wrong"
         if refusal:
-            raise reasons.state_transfer_refused(node_id=self.state.node_id, detail=refusal)
+            raise StateTransferRefused(node_id=self.state.node_id, detail=refusal)
 
     def _describe_tie(self, replicas: ReplicaReports) -> str:
         tied_voters = replicas.list_tied_voters(self.state.node_id)
@@ -127,14 +126,14 @@ class ReplicaMonitor:
         node_id = self.state.node_id
         replicas = self._collect_reports()
         if node_id not in replicas.voters:
-            raise reasons.not_tied(node_id=node_id, detail="it is a learner. Promote it first")
+            raise NotTied(node_id=node_id, detail="it is a learner. Promote it first")
         if fault := self._find_fault():
-            raise reasons.not_tied(node_id=node_id, detail=f"its own store is faulty: {fault}")
+            raise NotTied(node_id=node_id, detail=f"its own store is faulty: {fault}")
         await asyncio.to_thread(self.state.provenance.update, partial(record_decision, replicas, node_id))
         ties = self.state.provenance.current.ties
         overruled_nodes = sorted(node for node, tie in ties.items() if tie.decision_index)
         if not overruled_nodes:
-            raise reasons.not_tied(node_id=node_id, detail="it is not in a tie")
+            raise NotTied(node_id=node_id, detail="it is not in a tie")
         _log.warning("an operator named this node as the correct one of a tie", overruled_nodes=overruled_nodes)
         return overruled_nodes
 

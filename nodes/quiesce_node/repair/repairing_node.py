@@ -15,8 +15,7 @@ from typing import NoReturn
 
 import structlog
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore, QuiesceError
+from quiesce.errors import DamagedStore, NodeRemoved, NodeRepairing, QuiesceError
 from quiesce.internal.v1.peer_pb2 import ReplicaReport, TermHistory
 from quiesce.text import format_size
 from quiesce.v1.node_pb2 import StateTransferStatus
@@ -155,7 +154,7 @@ class RepairingNode:
         while not (self._is_installed or stop.is_set()):
             if self._removed.is_set():
                 write_identity(self._data.path, replace(self._identity, removed=True))
-                raise reasons.node_removed(node_id=self._identity.node_id, cluster_id=self._identity.cluster_id)
+                raise NodeRemoved(node_id=self._identity.node_id, cluster_id=self._identity.cluster_id)
             await asyncio.to_thread(self._watermark.measure_free_space)
             self._request_store(min_index)
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -226,4 +225,4 @@ class RepairingNode:
         self._is_installed = True
 
     def _build_refusal(self) -> QuiesceError:
-        return reasons.node_repairing(node_id=self._identity.node_id, cause=self._damage.cause, step=self._step)
+        return NodeRepairing(node_id=self._identity.node_id, cause=self._damage.cause, step=self._step)

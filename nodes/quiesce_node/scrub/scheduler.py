@@ -17,8 +17,7 @@ from pathlib import Path
 import structlog
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore, QuiesceError
+from quiesce.errors import DamagedStore, QuiesceError, build_disk_error
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.node_pb2 import ScrubStatus
 from quiesce_core.base.durable_files import remove_tree, write_durably
@@ -258,7 +257,7 @@ class Scrubber:
         try:
             self._state.create_checkpoint(checkpoint, durable=False)
         except OSError as error:
-            raise reasons.build_disk_error("writing", checkpoint, error) from error
+            raise build_disk_error("writing", checkpoint, error) from error
 
     def _get_store_id(self) -> str:
         return f"{self._identity.cluster_id}/{self._state.store.engine.directory.name}"
@@ -317,6 +316,6 @@ class Scrubber:
         try:
             self._data.scrub.mkdir(exist_ok=True)
         except OSError as error:
-            raise reasons.build_disk_error("creating", self._data.scrub, error) from error
+            raise build_disk_error("creating", self._data.scrub, error) from error
         write_durably(self._progress_path, seal_json(progress))
         self._saved_progress = progress

@@ -17,9 +17,8 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from quiesce import reasons
 from quiesce.client.connections import CLUSTER_ID_KEY
-from quiesce.errors import DamagedStore, DiskFailed, NoLeader, OutOfService, QuiesceError, WrongCluster
+from quiesce.errors import DamagedStore, DiskFailed, NodeOverloaded, NoLeader, OutOfService, QuiesceError, WrongCluster
 from quiesce_core.server.calls import Context
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Slot
@@ -142,7 +141,7 @@ class ClientCalls:
         return self.admission.create_pool(
             name,
             capacity,
-            lambda _, detail: reasons.node_overloaded(node_id=self._node_id, detail=detail, retry_ms=_RETRY_MS),
+            lambda _, detail: NodeOverloaded(node_id=self._node_id, detail=detail, retry_ms=_RETRY_MS),
         )
 
     def build_not_serving_error(self, reason: str = "") -> QuiesceError:

@@ -10,8 +10,7 @@ import enum
 
 import structlog
 
-from quiesce import reasons
-from quiesce.errors import ClusterDegraded, InvalidRequest, QuiesceError
+from quiesce.errors import ClusterDegraded, InvalidRequest, NodeCannotLead, QuiesceError
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce_node.raft import Consensus, PeerProgress
 from quiesce_node.state import ReplicatedState
@@ -112,7 +111,7 @@ class NodeLeadership:
             raise InvalidRequest(detail=f"node {target_id} {reason} and cannot be the leader")
         progress = self.get_voters_as_leader().get(target_id)
         if progress is not None and (obstacle := self._find_obstacle(target_id, progress)):
-            raise reasons.node_cannot_lead(node_id=target_id, detail=obstacle)
+            raise NodeCannotLead(node_id=target_id, detail=obstacle)
         return await self._consensus.transfer_leadership(target_id, timeout_s=timeout_s)
 
     async def step_down(self, timeout_s: float, *, leaving: bool = False) -> None:

@@ -17,8 +17,7 @@ from typing import TypeVar
 from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily
 
-from quiesce import reasons
-from quiesce.errors import DeadlineExceeded, ServerOverloaded
+from quiesce.errors import DeadlineExceeded, ServerOverloaded, UserThrottled
 from quiesce.limits import APPLY_DELAY_S, MEBIBYTE
 
 Result = TypeVar("Result")
@@ -224,7 +223,7 @@ class ProposalPacer:
 
 def _count_and_build_refusal(account: _ApplyAccount) -> ServerOverloaded:
     account.refusals += 1
-    return reasons.user_throttled(retry_ms=_RETRY_MS)
+    return UserThrottled(retry_ms=_RETRY_MS)
 
 
 async def wait_for_proposal(proposal: asyncio.Future[Result], timeout_s: float) -> None:

@@ -18,8 +18,7 @@ from contextlib import AbstractContextManager, nullcontext
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from quiesce import reasons
-from quiesce.errors import NotApplied, QuiesceError, is_error
+from quiesce.errors import LevelTooLow, NotApplied, QuiesceError, build_error_from_reason
 from quiesce.internal.v1 import peer_pb2
 from quiesce.text import clock_ms
 from quiesce.v1.node_pb2 import ClusterLevel
@@ -145,7 +144,7 @@ class Proposer:
         try:
             set_and_check_level(command, self._level())
         except NotApplied as error:
-            if not is_error(error, reasons.level_too_low):
+            if not isinstance(error, LevelTooLow):
                 raise
             # Only the leader's level is reliable. A joining node is at the first level until it receives the state.
             self._consensus.check_can_propose()
@@ -285,4 +284,4 @@ def raise_on_failure(outcome: peer_pb2.Outcome) -> peer_pb2.Outcome:
 
 def build_outcome_error(outcome: peer_pb2.Outcome) -> QuiesceError:
     """Convert a failed outcome into the corresponding exception."""
-    return reasons.build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))
+    return build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))

@@ -13,8 +13,7 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest
+from quiesce.errors import ChangeLogOff, ChangeTooLarge, InvalidRequest
 from quiesce.internal.v1.peer_pb2 import Command, TrimChanges
 from quiesce.limits import CHANGE_BYTES, CHANGE_KEYS_BYTES
 from quiesce.records.changes import ChangePosition, derive_statement_id
@@ -91,7 +90,7 @@ def delete_change_log(working: WorkingState) -> None:
 def _record_archived(working: WorkingState, archived: ChangePosition, position: ChangePosition) -> None:
     state = working.state.change_log
     if state is None:
-        raise reasons.change_log_off()
+        raise ChangeLogOff
     if archived >= position:
         raise InvalidRequest(detail=f"position {archived} cannot be archived, because the log ends at {position}")
     working.set_change_log(replace(state, archived=max(state.archived, archived)))
@@ -202,14 +201,14 @@ def record_write(
 
 def _check_change_size(size_bytes: int) -> None:
     if size_bytes > CHANGE_BYTES:
-        raise reasons.change_too_large(size=size_bytes, unit="bytes", limit=CHANGE_BYTES)
+        raise ChangeTooLarge(size=size_bytes, unit="bytes", limit=CHANGE_BYTES)
 
 
 def check_dictionary_keys(entry_keys: Iterable[bytes]) -> None:
     """Raise ChangeTooLarge if these keys do not fit in one change. A small request can modify gigabytes of keys."""
     size_bytes = sum(len(key) + _KEY_OWNER_BYTES for key in entry_keys)
     if size_bytes > CHANGE_KEYS_BYTES:
-        raise reasons.change_too_large(size=size_bytes, unit="bytes of DICTIONARY keys", limit=CHANGE_KEYS_BYTES)
+        raise ChangeTooLarge(size=size_bytes, unit="bytes of DICTIONARY keys", limit=CHANGE_KEYS_BYTES)
 
 
 def _add_key_owners(change: Change, schema: CompiledSchema, entries: Changes) -> None:

@@ -19,8 +19,16 @@ import structlog
 from google.protobuf.message import EncodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from quiesce import reasons
-from quiesce.errors import FINAL_OUTCOME_FIELD, InvalidRequest, LeaseInUse, QuiesceError, Scope
+from quiesce.errors import (
+    FINAL_OUTCOME_FIELD,
+    InvalidRequest,
+    LeaseInUse,
+    QuiesceError,
+    Scope,
+    UnexpectedFault,
+    UpgradeRequired,
+    UserChanged,
+)
 from quiesce.internal.v1.peer_pb2 import (
     Account,
     BuildIndex,
@@ -144,7 +152,7 @@ def _log_unexpected_fault(position: CommandPosition, error: Exception) -> Quiesc
     """Log a bug that a command triggered, and return the error to report for that command."""
     _log.error("command failed unexpectedly", index=position.index, number=position.number, exc_info=error)
     # Report only the type. The message may contain a memory address, or differ between library versions.
-    return reasons.unexpected_fault(detail=type(error).__name__)
+    return UnexpectedFault(detail=type(error).__name__)
 
 
 def _apply_atomically(working: WorkingState, command: Command, kind: str | None, position: CommandPosition) -> Outcome:
@@ -310,11 +318,11 @@ def _change_account(working: WorkingState, request: ChangeAccount, log_index: in
     current_account = working.state.accounts.get(name)
     current_version = 0 if current_account is None else current_account.version
     if request.expected_version != current_version:
-        raise reasons.user_changed(user=name)
+        raise UserChanged(user=name)
     if request.is_first_admin:
         # The proposer checks this too, but a new leader may not have applied the earlier creation yet.
         if working.state.is_first_admin_closed:
-            raise reasons.user_changed(user=name)
+            raise UserChanged(user=name)
         working.close_first_admin()
     if current_account is None and len(working.state.accounts) >= USERS:
         raise InvalidRequest(detail=f"the cluster has reached the limit of {USERS} users. Delete unused users first")
@@ -452,7 +460,7 @@ def decode_commands(data: bytes, log_index: int, node_id: int) -> Sequence[Comma
         if command.WhichOneof("command") is None and problem is None:
             problem = "a command is of an unknown kind"
     if problem is not None:
-        raise reasons.upgrade_required(node_id=node_id, index=log_index, detail=problem)
+        raise UpgradeRequired(node_id=node_id, index=log_index, detail=problem)
     return entry.commands
 
 

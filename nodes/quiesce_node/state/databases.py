@@ -6,8 +6,16 @@ changes before they run, and to flush again immediately after a range deletion.
 
 from __future__ import annotations
 
-from quiesce import reasons
-from quiesce.errors import DatabaseExists, InvalidRequest, InvalidSchemaChange, UnfitValue
+from quiesce.errors import (
+    DatabaseExists,
+    DatabaseImporting,
+    DatabaseNotEmpty,
+    DatabaseNotImporting,
+    DefinitionTooLarge,
+    InvalidRequest,
+    InvalidSchemaChange,
+    UnfitValue,
+)
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.internal.v1.peer_pb2 import BuildIndex, Failure
 from quiesce.limits import DATABASES, DEFINITIONS_BYTES, SCHEMA_CHANGE_WORK
@@ -54,7 +62,7 @@ def create_database(working: WorkingState, request: CreateDatabaseRequest, log_i
             return working.get_definition_with_counters(existing)
         raise DatabaseExists(database=name)
     if len(working.state.databases) >= DATABASES:
-        raise reasons.definition_too_large(
+        raise DefinitionTooLarge(
             database=name, size=len(working.state.databases) + 1, unit="databases", limit=DATABASES
         )
     result = build_new_database(name, working.allocate_database_id(), importing=request.importing)
@@ -75,7 +83,7 @@ def publish_database(working: WorkingState, request: PublishDatabaseRequest, log
     """
     schema = working.get_schema(request.name)
     if not schema.importing:
-        raise reasons.database_not_importing(database=request.name)
+        raise DatabaseNotImporting(database=request.name)
     message = Database()
     message.CopyFrom(schema.definition)
     message.state = DatabaseState.DATABASE_STATE_ONLINE
@@ -85,9 +93,9 @@ def publish_database(working: WorkingState, request: PublishDatabaseRequest, log
 
     replaced = working.get_schema(request.replaces)
     if replaced.importing:
-        raise reasons.database_importing(database=replaced.name)
+        raise DatabaseImporting(database=replaced.name)
     if any(working.pending.get_record_count(replaced.id, cluster) for cluster in replaced.clusters):
-        raise reasons.database_not_empty(database=replaced.name)
+        raise DatabaseNotEmpty(database=replaced.name)
     remove_database(working, replaced)
     working.remove_database(request.name)
     message.name = replaced.name
@@ -249,9 +257,7 @@ def _check_definition_work(old_schema: CompiledSchema, new_schema: CompiledSchem
     """Return the new definition's cost in work units. Raises DefinitionTooLarge if it grew and exceeds the budget."""
     work = price_definition(new_schema.definition)
     if work > SCHEMA_CHANGE_WORK and work > price_definition(old_schema.definition):
-        raise reasons.definition_too_large(
-            database=new_schema.name, size=work, unit="units of work", limit=SCHEMA_CHANGE_WORK
-        )
+        raise DefinitionTooLarge(database=new_schema.name, size=work, unit="units of work", limit=SCHEMA_CHANGE_WORK)
     return work
 
 
@@ -365,7 +371,7 @@ def _check_definition_size(working: WorkingState, result: SchemaResult) -> None:
     )
     if total_bytes > DEFINITIONS_BYTES:
         unit = "bytes of definitions across all databases"
-        raise reasons.definition_too_large(database=message.name, size=total_bytes, unit=unit, limit=DEFINITIONS_BYTES)
+        raise DefinitionTooLarge(database=message.name, size=total_bytes, unit=unit, limit=DEFINITIONS_BYTES)
 
 
 def _store_definition(working: WorkingState, result: SchemaResult, log_index: int) -> CompiledSchema:

@@ -8,9 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from quiesce import reasons
 from quiesce.addresses import MAX_NODE_ID, SUCCESSOR_ID_STEP, parse_node_address, to_client_address, to_internal_address
-from quiesce.errors import InvalidConfiguration, InvalidRequest, QuiesceError
+from quiesce.errors import (
+    InvalidConfiguration,
+    InvalidRequest,
+    MembershipChangeRefused,
+    NodeIdTaken,
+    QuiesceError,
+    UnknownNode,
+)
 from quiesce.internal.v1.peer_pb2 import Membership, MembershipChange
 from quiesce.v1.node_pb2 import NodeReplacement
 
@@ -120,7 +126,7 @@ def plan_replacement(membership: Membership | None, node_id: int, address: str) 
     membership = _require_membership(membership)
     replacement = find_replacement(membership, node_id) or _choose_successor(membership, node_id, address)
     if address and _build_validated_node(node_id, address).address != replacement.address:
-        raise reasons.membership_change_refused(
+        raise MembershipChangeRefused(
             detail=f"node {node_id} already has a successor at {replacement.address}. To choose another address, "
             f"run `quiesce nodes replace {replacement.successor_id} --address {address}`"
         )
@@ -144,7 +150,7 @@ def _choose_successor(membership: Membership, node_id: int, address: str) -> Nod
         member = _require_member(membership, node_id)
         address = address or member.address
     elif not address:
-        raise reasons.membership_change_refused(
+        raise MembershipChangeRefused(
             detail=f"node {node_id} was removed, so its address is no longer known. Specify it with --address"
         )
     used_ids = _collect_used_ids(membership)
@@ -162,19 +168,19 @@ def _collect_used_ids(membership: Membership) -> set[int]:
 
 def build_unknown_node_error(membership: Membership, node_id: int) -> QuiesceError:
     """Return the error for a node id that is not a member."""
-    return reasons.unknown_node(node_id=node_id, known=", ".join(str(node.node_id) for node in membership.nodes))
+    return UnknownNode(node_id=node_id, known=", ".join(str(node.node_id) for node in membership.nodes))
 
 
 def _add_learner(membership: Membership, new_node: Membership.Node) -> Membership:
     node = _build_validated_node(new_node.node_id, new_node.address)
     node.learner = True
     if node.node_id in membership.removed:
-        raise reasons.node_id_taken(node_id=node.node_id, detail="a node with this id was removed")
+        raise NodeIdTaken(node_id=node.node_id, detail="a node with this id was removed")
     for other in membership.nodes:
         if other.node_id == node.node_id:
-            raise reasons.node_id_taken(node_id=node.node_id, detail=f"it belongs to the member at {other.address}")
+            raise NodeIdTaken(node_id=node.node_id, detail=f"it belongs to the member at {other.address}")
     if len(membership.nodes) >= MAX_NODES:
-        raise reasons.membership_change_refused(
+        raise MembershipChangeRefused(
             detail=f"a cluster can have at most {MAX_NODES} nodes, including learners, "
             f"and this cluster already has {len(membership.nodes)}"
         )
@@ -184,10 +190,10 @@ def _add_learner(membership: Membership, new_node: Membership.Node) -> Membershi
 def _promote_learner(membership: Membership, node_id: int) -> Membership:
     member = _require_member(membership, node_id)
     if not member.learner:
-        raise reasons.membership_change_refused(detail=f"node {node_id} is already a voter")
+        raise MembershipChangeRefused(detail=f"node {node_id} is already a voter")
     voter_count = len(list_voter_ids(membership))
     if voter_count >= MAX_VOTERS:
-        raise reasons.membership_change_refused(
+        raise MembershipChangeRefused(
             detail=f"a cluster can have at most {MAX_VOTERS} voting nodes, and this cluster already has {voter_count}, "
             f"so node {node_id} remains a learner"
         )
@@ -198,7 +204,7 @@ def _promote_learner(membership: Membership, node_id: int) -> Membership:
 def _remove_member(membership: Membership, node_id: int) -> Membership:
     _require_member(membership, node_id)
     if list_voter_ids(membership) == [node_id]:
-        raise reasons.membership_change_refused(detail=f"node {node_id} is the only voting node")
+        raise MembershipChangeRefused(detail=f"node {node_id} is the only voting node")
     return _build_membership(
         (node for node in membership.nodes if node.node_id != node_id), membership, removed_ids=[node_id]
     )
@@ -206,9 +212,7 @@ def _remove_member(membership: Membership, node_id: int) -> Membership:
 
 def _require_membership(membership: Membership | None) -> Membership:
     if membership is None:
-        raise reasons.membership_change_refused(
-            detail="the cluster has not yet recorded its initial members; try again"
-        )
+        raise MembershipChangeRefused(detail="the cluster has not yet recorded its initial members; try again")
     return membership
 
 
@@ -243,7 +247,7 @@ def _build_membership(
         for address in (to_client_address(node.address), to_internal_address(node.address)):
             other_id = by_address.setdefault(address, node.node_id)
             if other_id != node.node_id:
-                raise reasons.membership_change_refused(
+                raise MembershipChangeRefused(
                     detail=f"nodes {other_id} and {node.node_id} would have the same address, {address}"
                 )
     return Membership(

@@ -8,8 +8,13 @@ from __future__ import annotations
 
 from functools import cache
 
-from quiesce import reasons
-from quiesce.errors import DatabaseExists, InvalidRequest
+from quiesce.errors import (
+    DatabaseExists,
+    DatabaseImporting,
+    DatabaseNotImporting,
+    InvalidRequest,
+    RecoveredDatabaseDiffers,
+)
 from quiesce.indexing import IndexPlan, build_index_entries, plan_index
 from quiesce.internal.v1.database_recovery_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
 from quiesce.records.types import MAX_POSITION
@@ -57,7 +62,7 @@ def set_key_owners(working: WorkingState, request: SetKeyOwnersRequest) -> None:
             # Lookups would report a damaged store if an entry had no matching record.
             if key not in collect_record_keys(owner.cluster, owner.position):
                 rid_text = keys.format_rid(owner.cluster, owner.position)
-                raise reasons.recovered_database_differs(
+                raise RecoveredDatabaseDiffers(
                     detail=f"record {rid_text} does not contain the key assigned to it in index `{index.name}`"
                 )
             rid = keys.ENTRY_RID.pack(owner.cluster, owner.position)
@@ -111,7 +116,7 @@ def publish_recovered(working: WorkingState, request: PublishRecoveredRequest, l
     replaced = working.state.databases.get(request.new_name)
     if replaced is not None and request.replaced_name:
         if replaced.importing:
-            raise reasons.database_importing(database=replaced.name)
+            raise DatabaseImporting(database=replaced.name)
         used_ids.remember_used_ids(working, replaced)
         _put_into_service(working, replaced, request.replaced_name, log_index)
     _put_into_service(working, schema, request.new_name, log_index)
@@ -120,7 +125,7 @@ def publish_recovered(working: WorkingState, request: PublishRecoveredRequest, l
 def _get_hidden_schema(working: WorkingState, name: str) -> CompiledSchema:
     schema = working.get_schema(name)
     if not schema.importing:
-        raise reasons.database_not_importing(database=name)
+        raise DatabaseNotImporting(database=name)
     return schema
 
 
@@ -136,7 +141,7 @@ def _check_records(working: WorkingState, schema: CompiledSchema, request: Publi
     }
     expected = {(name, tally.cluster): RecordTally(tally.records, tally.checksum) for tally in request.tallies}
     if difference := next(describe_differences(stored, expected), None):
-        raise reasons.recovered_database_differs(detail=difference)
+        raise RecoveredDatabaseDiffers(detail=difference)
 
 
 def _put_into_service(working: WorkingState, schema: CompiledSchema, name: str, log_index: int) -> None:

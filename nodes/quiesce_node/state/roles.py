@@ -7,8 +7,7 @@ become a standby through a restore. See docs/decisions/0180.
 
 from __future__ import annotations
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest
+from quiesce.errors import InvalidRequest, RoleChangeRefused
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.changes_pb2 import (
@@ -75,7 +74,7 @@ def change_role(working: WorkingState, command: Command, position: ChangePositio
 
 def _demote(working: WorkingState, replication: Replication, successor_id: str, position: ChangePosition) -> None:
     if replication.role == CLUSTER_ROLE_STANDBY:
-        raise reasons.role_change_refused(detail="this cluster is a standby. Demote its primary")
+        raise RoleChangeRefused(detail="this cluster is a standby. Demote its primary")
     replication.successor_id = replication.successor_id or successor_id
     if replication.role == CLUSTER_ROLE_PRIMARY:
         replication.role = CLUSTER_ROLE_DEMOTED
@@ -88,9 +87,9 @@ def _demote(working: WorkingState, replication: Replication, successor_id: str, 
 
 def _cancel_demotion(replication: Replication, expected: Replication) -> None:
     if replication.role == CLUSTER_ROLE_STANDBY:
-        raise reasons.role_change_refused(detail="this cluster is a standby. Cancel the demotion on its primary")
+        raise RoleChangeRefused(detail="this cluster is a standby. Cancel the demotion on its primary")
     if replication.role == CLUSTER_ROLE_DEMOTED and replication != expected:
-        raise reasons.role_change_refused(detail="the demotion was modified concurrently")
+        raise RoleChangeRefused(detail="the demotion was modified concurrently")
     replication.role = CLUSTER_ROLE_PRIMARY
     replication.successor_id = ""
     replication.ClearField("demoted_at")
@@ -99,7 +98,7 @@ def _cancel_demotion(replication: Replication, expected: Replication) -> None:
 def _promote(working: WorkingState, replication: Replication, *, forced: bool) -> None:
     """Make a standby the primary. A forced promotion skips the ids and versions that lost writes may have used."""
     if replication.role == CLUSTER_ROLE_DEMOTED:
-        raise reasons.role_change_refused(detail="this cluster is demoted. Promote its standby")
+        raise RoleChangeRefused(detail="this cluster is demoted. Promote its standby")
     if replication.role == CLUSTER_ROLE_STANDBY:
         replication.role = CLUSTER_ROLE_PRIMARY
         working.pending.deleted_ranges.append((META, *keys.get_change_parts_range()))

@@ -16,8 +16,7 @@ from operator import attrgetter
 
 from blake3 import blake3
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest
+from quiesce.errors import InvalidRequest, OutcomeForgotten, SequenceReused, SessionExpired
 from quiesce.internal.v1.peer_pb2 import Outcome
 from quiesce.limits import OUTCOMES, OUTCOMES_BYTES, SESSION_OUTCOMES, SESSIONS
 from quiesce.v1.records_pb2 import OpenSessionResponse, WriteRequest
@@ -78,7 +77,7 @@ def check_same_request(request: WriteRequest, digest: bytes) -> None:
     """Raise SequenceReused if `digest`, taken from a stored outcome, belongs to a different request."""
     # A request without operations only asks for the stored outcome, so there is nothing to compare.
     if request.operations and digest != compute_request_digest(encode_canonical(request)):
-        raise reasons.sequence_reused(session_id=request.session_id, sequence=request.sequence)
+        raise SequenceReused(session_id=request.session_id, sequence=request.sequence)
 
 
 class Sessions:
@@ -161,14 +160,14 @@ class Sessions:
         """
         session = self._sessions.get(request.session_id)
         if session is None:
-            raise reasons.session_expired(session_id=request.session_id)
+            raise SessionExpired(session_id=request.session_id)
         if request.sequence == 0:
             raise InvalidRequest(detail="a write in a session needs a sequence number of 1 or higher")
         if request.sequence in session.outcome_sizes:
             encoded = self._pending.get(META, keys.outcome_key(request.session_id, request.sequence))
             return Outcome.FromString(encoded or b"")
         if request.sequence <= session.discarded_through:
-            raise reasons.outcome_forgotten(session_id=request.session_id, sequence=request.sequence)
+            raise OutcomeForgotten(session_id=request.session_id, sequence=request.sequence)
         return None
 
     def store_outcome(self, request: WriteRequest, encoded: bytes, outcome: Outcome, now_ms: int) -> None:

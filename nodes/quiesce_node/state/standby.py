@@ -15,8 +15,7 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest, QuiesceError
+from quiesce.errors import InvalidRequest, QuiesceError, StandbyStopped
 from quiesce.indexing import build_index_entries, is_updated_by_writes, plan_index
 from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest
 from quiesce.internal.v1.peer_pb2 import Account
@@ -189,7 +188,7 @@ def _set_cursor(working: WorkingState, cursor: ArchiveCursor, change: Change | N
 
 def _build_mismatch_error(change: Change, problem: str) -> QuiesceError:
     subject = f"the change at position {_get_position(change)} in database `{change.database}`"
-    return reasons.standby_stopped(detail=f"{subject} cannot be applied because {problem}")
+    return StandbyStopped(detail=f"{subject} cannot be applied because {problem}")
 
 
 def _get_schema(working: WorkingState, change: Change) -> CompiledSchema:
@@ -210,7 +209,7 @@ def _apply_account(working: WorkingState, change: AccountChange, log_index: int)
     try:
         account = Account.FromString(change.secret)
     except DecodeError:
-        raise reasons.standby_stopped(detail=f"the change to user `{change.name}` cannot be decoded") from None
+        raise StandbyStopped(detail=f"the change to user `{change.name}` cannot be decoded") from None
     # Raise the version, so that a concurrent login on the standby cannot write back the old account.
     account.version = max(log_index, working.state.accounts.get(change.name, account).version + 1)
     working.set_account(change.name, account)

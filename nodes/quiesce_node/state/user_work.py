@@ -8,7 +8,7 @@ total has reached that limit by the time the write is applied, the write is reje
 
 from __future__ import annotations
 
-from quiesce import reasons
+from quiesce.errors import UserThrottled
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.limits import UNAPPLIED_WORK
 from quiesce_node.state.pending import PendingChanges
@@ -38,7 +38,7 @@ class UserWork:
     def check_limit(self, command: Command) -> None:
         """Raise UserThrottled if the user's earlier writes have used up this write's `work_limit`, unless that is 0."""
         if 0 < command.work_limit <= self._totals.get(command.user, 0):
-            raise reasons.user_throttled(retry_ms=_RETRY_MS)
+            raise UserThrottled(retry_ms=_RETRY_MS)
 
     def add_work(self, command: Command, work: int) -> None:
         """Add a write's work to its user's total, whether or not the write succeeded."""

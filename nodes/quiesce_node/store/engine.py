@@ -39,8 +39,7 @@ from rocksdict import (
     WriteOptions,
 )
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore, DiskFailed
+from quiesce.errors import DamagedStore, DirectoryInUse, DiskFailed, NoSpaceOnDevice, build_disk_error
 from quiesce.limits import CONNECTIONS, MEBIBYTE, RESERVED_FILES
 from quiesce_core.base.durable_files import remove_tree, sync_directory
 from quiesce_node.store.keys import APPLIED
@@ -592,7 +591,7 @@ def _replace_wal_link_with_copy(directory: Path) -> None:
             temporary_path.replace(directory / f"{number}.log")
             link.unlink()
         except OSError as error:
-            raise reasons.build_disk_error("copy", link, error) from error
+            raise build_disk_error("copy", link, error) from error
 
 
 def scan_range(cursor: Cursor, begin: bytes, end: bytes, directory: Path) -> Iterator[tuple[bytes, bytes]]:
@@ -678,10 +677,10 @@ def translate_rocksdb_error(error: Exception, operation: str, path: Path) -> Exc
         return error
     text = " ".join(str(error).split())
     if "lock hold by current process" in text or "While lock file" in text:
-        return reasons.directory_in_use(path=path, lock=path / "LOCK")
+        return DirectoryInUse(path=path, lock=path / "LOCK")
     # Search the entire message, because RocksDB reports some system failures as "Corruption: … IO error: …".
     if "IO error" in text and not _LOST_DATA.search(text):
-        kind = reasons.no_space_on_device if _NO_SPACE.search(text) else DiskFailed
+        kind = NoSpaceOnDevice if _NO_SPACE.search(text) else DiskFailed
         return kind(operation=operation, path=path, detail=text)
     return DamagedStore(path=path, detail=text or type(error).__name__)
 

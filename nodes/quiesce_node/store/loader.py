@@ -15,8 +15,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import DuplicateKey, InvalidDocument, InvalidRequest
+from quiesce.errors import DirectoryNotEmpty, DuplicateKey, InvalidDocument, InvalidRequest
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.internal.v1.provenance_pb2 import Provenance
@@ -79,7 +78,7 @@ class StoreLoader:
     def __init__(self, directory: Path, next_database: int = 1, workers: ProcessPool | None = None) -> None:
         """Create a store in an empty directory, to be bulk loaded by a restore. `next_database` is the next free id."""
         if directory.exists() and any(directory.iterdir()):
-            raise reasons.directory_not_empty(path=directory)
+            raise DirectoryNotEmpty(path=directory)
         self._store = Store(directory)
         self._engine = self._store.engine
         # The RocksDB directory, which a `CheckpointReader` can open after `finish`.

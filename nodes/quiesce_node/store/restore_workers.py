@@ -11,7 +11,7 @@ import struct
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-from quiesce import reasons
+from quiesce.errors import RestoreWorkerFailed, build_disk_error
 from quiesce_core._native import segment_rows
 from quiesce_core.daemon.process_pool import PoolProcessFailed, ProcessPool
 from quiesce_node.store.engine import write_table
@@ -34,7 +34,7 @@ def start_restore_workers(count: int, on_wait: Callable[[], None]) -> Iterator[P
         try:
             yield workers
         except PoolProcessFailed as failure:
-            raise reasons.restore_worker_failed(detail=failure.detail) from failure
+            raise RestoreWorkerFailed(detail=failure.detail) from failure
 
 
 def write_record_table(path: Path, key_prefix: bytes, segments: Iterable[PageSegment]) -> None:
@@ -63,4 +63,4 @@ def write_spooled_table(path: Path, key_prefix: bytes, spool_path: Path) -> None
         write_record_table(path, key_prefix, read_segments())
         spool_path.unlink()
     except OSError as error:
-        raise reasons.build_disk_error("read", spool_path, error) from error
+        raise build_disk_error("read", spool_path, error) from error

@@ -16,8 +16,7 @@ from pathlib import Path
 
 import google_crc32c
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore
+from quiesce.errors import DamagedStore, build_disk_error
 
 _BLOCK_BYTES = 32_768
 # A record header: the masked CRC-32C, the data length, and the record type.
@@ -47,7 +46,7 @@ def check_manifest(directory: Path) -> LogEnd | None:
     try:
         end = validate_log(manifest.read_bytes())
     except OSError as error:
-        raise reasons.build_disk_error("read", manifest, error) from error
+        raise build_disk_error("read", manifest, error) from error
     if end.damage is not None:
         raise DamagedStore(path=manifest, detail=f"at byte {end.offset}: {end.damage}")
     return end
@@ -84,7 +83,7 @@ def _read_first_sequence(wal: Path) -> int:
         # Another process has the store open and deleted this file. RocksDB will report the lock conflict.
         return 0
     except OSError as error:
-        raise reasons.build_disk_error("read", wal, error) from error
+        raise build_disk_error("read", wal, error) from error
     if len(block) < _HEADER.size + _BATCH_HEADER.size or not validate_log(block).records:
         return 0
     sequence, change_count = _BATCH_HEADER.unpack_from(block, _HEADER.size)
@@ -107,7 +106,7 @@ def find_manifest(directory: Path) -> Path | None:
             raise DamagedStore(path=directory, detail=f"{_CURRENT} is missing") from None
         return None
     except OSError as error:
-        raise reasons.build_disk_error("read", directory / _CURRENT, error) from error
+        raise build_disk_error("read", directory / _CURRENT, error) from error
 
     match = _MANIFEST_NAME.fullmatch(content)
     if match is None:

@@ -24,8 +24,7 @@ from pathlib import Path
 
 from rocksdict import RdictIter, Snapshot
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore
+from quiesce.errors import ChangeLogOff, DamagedStore, StoreClosed, build_disk_error
 from quiesce_core.base import durable_files
 from quiesce_node.store.change_log import KEYS_END, ChangeLogView
 from quiesce_node.store.engine import CACHE_BYTES, CHANGES, FULL_WORKSPACE_BYTES, Batch, Cursor, Engine, close_on_error
@@ -106,7 +105,7 @@ class Store:
                 state = published.state
                 engine = published.generation.engine
                 if state.change_log is None:
-                    raise reasons.change_log_off()
+                    raise ChangeLogOff
                 cursor = Cursor(engine.open_iterator(CHANGES, KEYS_END))
                 cleanup.callback(cursor.close)
             yield ChangeLogView(cursor, engine.directory, state.change_log, state.position, state.databases)
@@ -197,7 +196,7 @@ class Store:
         with self._lock:
             published = self._published
             if published.generation.retired:
-                raise reasons.store_closed()
+                raise StoreClosed
             published.generation.views += 1
             iterators = published.spare_iterators.pop() if published.spare_iterators else None
             return published, iterators
@@ -323,7 +322,7 @@ class StoreFileSystem:
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
             shutil.move(source, target)
         except OSError as error:
-            raise reasons.build_disk_error("moving", source, error) from error
+            raise build_disk_error("moving", source, error) from error
 
     def sync_directory(self, directory: Path) -> None:
         """Make a directory's entries durable."""

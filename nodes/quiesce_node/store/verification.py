@@ -9,8 +9,7 @@ from __future__ import annotations
 import errno
 from pathlib import Path
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore
+from quiesce.errors import DamagedStore, build_disk_error
 from quiesce_core._native import find_table_damage
 from quiesce_node.store.rocksdb_files import validate_log
 
@@ -33,7 +32,7 @@ def verify_store_file(path: Path, name: str | None = None) -> None:
             damage = validate_log(path.read_bytes()).damage
     except OSError as error:
         if error.errno != errno.EIO:
-            raise reasons.build_disk_error("read", path, error) from error
+            raise build_disk_error("read", path, error) from error
         damage = "it cannot be read: Input/output error"
     if damage is not None:
         raise DamagedStore(path=path, detail=damage)

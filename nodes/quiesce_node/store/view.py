@@ -14,8 +14,16 @@ from typing import NamedTuple, TypeVar
 
 from rocksdict import RdictIter, Snapshot
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore, QuiesceError, ReadTooLarge, UnknownDatabase
+from quiesce.errors import (
+    DamagedStore,
+    DatabaseImporting,
+    QuiesceError,
+    ReadTooCostly,
+    ReadTooLarge,
+    StoreClosed,
+    UnknownDatabase,
+    UnknownRecordCluster,
+)
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import INDEX_PAGE_ENTRIES, READ_CPU_S, READ_RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
@@ -110,7 +118,7 @@ class StoreView:
         Closing it calls `on_closed`, but does not release the state. Both views share the limit on concurrent scans.
         """
         if self._snapshots is None:
-            raise reasons.store_closed()
+            raise StoreClosed
         return StoreView(self._snapshots, self._iterators, self._state, self._directory, lambda _: on_closed())
 
     def limit_time(self, seconds: float) -> None:
@@ -135,7 +143,7 @@ class StoreView:
     def _iter_with_cpu_limit(self, items: Sequence[Item]) -> Iterator[Item]:
         for item in items:
             if self.is_out_of_time():
-                raise reasons.read_too_costly(count=len(items), seconds=READ_CPU_S)
+                raise ReadTooCostly(count=len(items), seconds=READ_CPU_S)
             yield item
 
     @property
@@ -260,7 +268,7 @@ class StoreView:
         """
         schema = self._get_readable_schema(database)
         if schema.get_cluster(cluster).importing:
-            raise reasons.unknown_record_cluster(cluster=cluster, database=database)
+            raise UnknownRecordCluster(cluster=cluster, database=database)
         begin, end = keys.get_cluster_range(schema.id, cluster)
         if after is not None:
             begin = keys.RECORD.pack(schema.id, cluster, min(after, MAX_POSITION) + 1)
@@ -453,7 +461,7 @@ class StoreView:
     def _get_readable_schema(self, name: str) -> CompiledSchema:
         schema = self.get_schema(name)
         if schema.importing:
-            raise reasons.database_importing(database=name)
+            raise DatabaseImporting(database=name)
         return schema
 
     def _build_database_with_counters(self, schema: CompiledSchema) -> Database:
@@ -477,7 +485,7 @@ class StoreView:
 
     def _get_family_snapshot(self, name: str) -> Snapshot:
         if self._snapshots is None:
-            raise reasons.store_closed()
+            raise StoreClosed
         return self._snapshots[name]
 
     def _scan_range(self, family: str, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -489,7 +497,7 @@ class StoreView:
         A view has one iterator per column family, so only one scan can use it at a time.
         """
         if self._snapshots is None:
-            raise reasons.store_closed()
+            raise StoreClosed
         rows = self._iterators.pop(family, None)
         if rows is None:
             raise RuntimeError(f"scans of `{family}` in a view must run one at a time")
@@ -497,7 +505,7 @@ class StoreView:
             for step in scan_rows(rows):
                 yield step
                 if self._snapshots is None:
-                    raise reasons.store_closed()
+                    raise StoreClosed
         finally:
             if self._snapshots is not None:
                 self._iterators[family] = rows

@@ -11,8 +11,7 @@ from collections import deque
 from collections.abc import Generator, Mapping, Sequence
 from typing import NamedTuple
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject
+from quiesce.errors import DamagedObject, SnapshotUnreadable
 from quiesce_core.snapshot.containers import (
     Compression,
     MalformedObject,
@@ -80,7 +79,7 @@ def encode_segment(
             # Verify the round trip without downloading the base. Decoding takes only the unchanged records from the
             # base, and `raw` contains those too, so it can stand in.
             if decompress(frame, len(raw), raw) != raw:
-                raise reasons.snapshot_unreadable(object="delta", detail="it does not decode to the original data")
+                raise SnapshotUnreadable(object="delta", detail="it does not decode to the original data")
             return EncodedSegment(frame, base)
     return EncodedSegment(compress(raw, compression), signature=compress_signature(raw, digest))
 

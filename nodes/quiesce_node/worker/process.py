@@ -12,7 +12,8 @@ from importlib.metadata import distributions
 
 import structlog
 
-from quiesce import __version__, reasons
+from quiesce import __version__
+from quiesce.errors import SnapshotWorkerFailed
 from quiesce.text import DAY_MS
 from quiesce_core.daemon.child_protocol import Report
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
@@ -73,9 +74,7 @@ async def run_worker(
             _log.info(f"{program.name} started", pid=child.pid, nice=program.nice)
             return await _supervise(child, asyncio.create_task(read_result(child)), choose_order)
     except ChildFailed as failure:
-        raise reasons.snapshot_worker_failed(
-            node_id=node_id, detail=f"{_describe_pending_upgrade()}{failure}"
-        ) from failure
+        raise SnapshotWorkerFailed(node_id=node_id, detail=f"{_describe_pending_upgrade()}{failure}") from failure
 
 
 async def _supervise(

@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from quiesce import reasons
+from quiesce.errors import ChecksumMismatch
 from quiesce.internal.v1.checkpoints_pb2 import (
     ComputeContentIdRequest,
     ContentIdProgress,
@@ -58,7 +58,7 @@ class CheckpointTask(msgspec.Struct, Generic[Request], frozen=True):
             yield
         except TallyMismatch as mismatch:
             data_directory = self.checkpoint.absolute().parent.parent
-            raise reasons.checksum_mismatch(node_id=self.node_id, detail=mismatch, path=data_directory) from mismatch
+            raise ChecksumMismatch(node_id=self.node_id, detail=mismatch, path=data_directory) from mismatch
 
 
 def create_snapshot(task: CheckpointTask[TakeSnapshotRequest], parent: Parent[SnapshotProgress]) -> None:

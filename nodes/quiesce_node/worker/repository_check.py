@@ -7,8 +7,15 @@ from functools import partial
 
 import structlog
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError, RepositoryMissing, RepositoryUnreachable, is_error
+from quiesce.errors import (
+    NodeCannotWrite,
+    NodeRefusesRepository,
+    QuiesceError,
+    RepositoryChanged,
+    RepositoryMissing,
+    RepositoryNotEncrypted,
+    RepositoryUnreachable,
+)
 from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository, strip_profile
 from quiesce_core.base.store_timeouts import RetryLimit, get_store_timeouts
 from quiesce_core.repository import open_repository
@@ -64,9 +71,9 @@ class RepositoryWriteChecks:
         if isinstance(error, RepositoryUnreachable):
             raise error
         detail = error.message().removesuffix(".")
-        if is_error(error, reasons.repository_changed, reasons.repository_not_encrypted):
-            raise reasons.node_refuses_repository(node_id=node_id, repository=repository, detail=detail) from error
-        raise reasons.node_cannot_write(node_id=node_id, repository=repository, detail=detail) from error
+        if isinstance(error, RepositoryChanged | RepositoryNotEncrypted):
+            raise NodeRefusesRepository(node_id=node_id, repository=repository, detail=detail) from error
+        raise NodeCannotWrite(node_id=node_id, repository=repository, detail=detail) from error
 
 
 def _try_repository_write(repository: str, expected_protection: Protection) -> QuiesceError | None:

@@ -19,8 +19,16 @@ from typing import Any
 
 import structlog
 
-from quiesce import __version__, reasons
-from quiesce.errors import DamagedStore, InvalidRequest, LeaseLost, QuiesceError, Unavailable
+from quiesce import __version__
+from quiesce.errors import (
+    DamagedStore,
+    InvalidRequest,
+    LeaseLost,
+    NoCheckpoint,
+    QuiesceError,
+    SnapshotWorkerFailed,
+    Unavailable,
+)
 from quiesce.internal.v1.checkpoints_pb2 import (
     ComputeContentIdRequest,
     ContentIdProgress,
@@ -191,7 +199,7 @@ class CheckpointWorkers:
 
     async def remove_checkpoint(self, epoch: int) -> None:
         """Stop any workers that are reading a checkpoint, and then remove it."""
-        reason = reasons.no_checkpoint(node_id=self.node_id, epoch=epoch)
+        reason = NoCheckpoint(node_id=self.node_id, epoch=epoch)
         await asyncio.gather(*(worker.stop(reason) for worker in self._running.values() if worker.epoch == epoch))
         await asyncio.to_thread(self.data.remove_checkpoint, epoch)
 
@@ -215,7 +223,7 @@ class CheckpointWorkers:
         """
         worker_input = self._build_task(request)
         while program in self._running:
-            replaced = reasons.snapshot_worker_failed(node_id=self.node_id, detail="another request replaced this one")
+            replaced = SnapshotWorkerFailed(node_id=self.node_id, detail="another request replaced this one")
             await self._running[program].stop(replaced)
             # This request's backup lease may have ended during the wait.
             self._check_lease(request)
@@ -285,14 +293,14 @@ class CheckpointWorkers:
             if isinstance(error, DamagedStore):
                 # A checkpoint that was deleted while being read is not evidence of a damaged store.
                 if self.data.find_checkpoint(request.epoch) is None:
-                    raise reasons.no_checkpoint(node_id=self.node_id, epoch=request.epoch) from error
+                    raise NoCheckpoint(node_id=self.node_id, epoch=request.epoch) from error
                 self.on_damage(error)
             raise
 
     def _build_task(self, request: _Request) -> CheckpointTask[_Request]:
         self._check_lease(request)
         if (checkpoint := self.data.find_checkpoint(request.epoch)) is None:
-            raise reasons.no_checkpoint(node_id=self.node_id, epoch=request.epoch)
+            raise NoCheckpoint(node_id=self.node_id, epoch=request.epoch)
         path, position = checkpoint
         log_position = ManifestPosition(position.term, position.index, position.time_ms, position.epoch)
         return CheckpointTask(request, path, log_position, self.node_id, self.cluster_id, f"quiesce {__version__}")

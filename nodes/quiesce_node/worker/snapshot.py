@@ -14,8 +14,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject
+from quiesce.errors import DamagedObject, TooManyPages
 from quiesce.limits import SNAPSHOT_PAGES
 from quiesce.v1.databases_pb2 import Database
 from quiesce_core.base.throttle import Throttle
@@ -125,7 +124,7 @@ class SnapshotBuilder:
                 pages += 1
                 self._progress(self.counts)
         if pages > SNAPSHOT_PAGES:
-            raise reasons.too_many_pages(pages=f"{pages:,}", limit=f"{SNAPSHOT_PAGES:,}")
+            raise TooManyPages(pages=f"{pages:,}", limit=f"{SNAPSHOT_PAGES:,}")
 
     def _build_source_state(self, databases: Iterable[Database]) -> SourceState:
         unbuilt = [

@@ -11,8 +11,7 @@ from pathlib import Path
 
 import click
 
-from quiesce.errors import ExitCode
-from quiesce.reasons import list_error_kinds
+from quiesce.errors import ExitCode, list_error_classes
 from quiesce_cli.terminal.main import cli
 
 RECORDED_INTERFACE = Path(__file__).with_suffix(".txt")
@@ -22,7 +21,7 @@ def describe_interface() -> Iterator[str]:
     """Yield one line for each fact that must stay true."""
     for code in ExitCode:
         yield f"exit code {code.value}: {code.name}"
-    for error in list_error_kinds():
+    for error in list_error_classes():
         yield f"error {error.reason}: exit code {error.exit_code}, status {error.status.name}"
     for daemon in ("node", "coordinator"):
         command = cli.get_command(click.Context(cli), daemon)

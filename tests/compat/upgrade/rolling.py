@@ -8,7 +8,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from quiesce import reasons
+from quiesce.errors import NodeBelowLevel
 from tests.compat.upgrade.builds import Build
 from tests.robustness.crashes.harness import CrashHarness, InvariantViolated
 
@@ -123,7 +123,7 @@ class Upgrade:
         self._field.cluster.nodes[node].stop()
         older = build.daemon(self._field.cluster.nodes[node])
         older.start()
-        if (found := older.wait_for_failure()) is not reasons.node_below_level:
+        if (found := older.wait_for_failure()) is not NodeBelowLevel:
             raise InvariantViolated(f"node {node} of version {build.name} ended with {found}:\n{older.tail()}")
         print(f"  version {build.name} is refused with NodeBelowLevel", flush=True)
         self._exchange(node, own)

@@ -12,12 +12,11 @@ import pytest
 from dev.harness.archiving import CONTINUOUS_POLICY, turn_on, wait_for_report, wait_until_restorable
 from dev.harness.cli import Answer, quiesce, refused
 from dev.harness.cluster import Cluster
-from quiesce import reasons
+from quiesce.errors import AmbiguousStatement, ChangeTooLarge
 from quiesce.records import create
 from quiesce.records.changes import format_statement_id, generate_statement_id
 from quiesce.v1.databases_pb2 import IndexDefinition, IndexField, SchemaChange
 from tests.support.e2e.small_disks import mount_small_disk, use_all_space
-from tests.support.errors import raises_error
 
 # While the file `bug` exists, the archiver raises an exception that no code expects.
 _PLANT_BUG = """
@@ -73,7 +72,7 @@ def test_statement_id_of_another_database_does_not_move_the_point(cluster: Clust
     direct = (*before, "--repository", str(cluster.repository))
     for source in (before, direct):
         assert f"{expected} item" in run(cluster, "console", *source, "--database=other", "-c", "SELECT FROM V").output
-    refused(quiesce("restore", *direct, "--data", str(tmp_path / "restored")), reasons.ambiguous_statement, "--at")
+    refused(quiesce("restore", *direct, "--data", str(tmp_path / "restored")), AmbiguousStatement, "--at")
 
 
 def test_write_is_archived_or_refused(cluster: Cluster) -> None:
@@ -84,7 +83,7 @@ def test_write_is_archived_or_refused(cluster: Cluster) -> None:
         mine = client.database("mine")
         mine.command("CREATE CLASS Tagged")
         client.raw.alter_schema("mine", [SchemaChange(create_index=index) for index in indexes])
-        with raises_error(reasons.change_too_large):
+        with pytest.raises(ChangeTooLarge):
             mine.write([create({"tags": tags}, class_name="Tagged")])
         mine.write([create({"tags": tags[:100]}, class_name="Tagged")])
         wait_until_restorable(cluster)

@@ -15,9 +15,9 @@ from dev.harness.archives import read_plain_text
 from dev.harness.cli import quiesce, user_environment
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
-from quiesce import Client, create, reasons
+from quiesce import Client, create
 from quiesce.addresses import to_client_address
-from quiesce.errors import NotAllowed
+from quiesce.errors import LogInFailed, NotAllowed
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.rpc.conversion import to_protos
 from quiesce_core.base import failpoints
@@ -28,7 +28,6 @@ from quiesce_node.data_directory import require_identity
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.people import DATABASE, make_database, person
 from tests.support.e2e.users import is_accepted, run_json
-from tests.support.errors import raises_error
 from tests.support.nodes.accounts import read_accounts
 
 OLD_PASSWORD = "correct horse"
@@ -107,7 +106,7 @@ def test_restore_at_end_has_the_last_users_passwords_and_revocations(source: Sou
             with pytest.raises(NotAllowed):
                 client.database(DATABASE).write([create(person(11), class_name="Person")])
             client.users.log_in("ada", NEW_PASSWORD)
-            with raises_error(reasons.log_in_failed):
+            with pytest.raises(LogInFailed):
                 client.users.log_in("ada", OLD_PASSWORD)
 
 

@@ -14,10 +14,10 @@ from dev.harness.archiving import CONTINUOUS_POLICY, find_archiver, turn_on, wai
 from dev.harness.cli import quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
-from quiesce import Client, reasons
+from quiesce import Client
 from quiesce.client import Coordinator
 from quiesce.client.blocking.coordinator import Policies
-from quiesce.errors import InvalidRequest
+from quiesce.errors import ChangeLogOff, ContinuousPolicyExists, InvalidRequest
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.conditions_pb2 import HealthReport
@@ -26,7 +26,6 @@ from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.robustness.crashes.archive_crashes import check_archive
 from tests.support.e2e.metrics import scrape, value
 from tests.support.e2e.people import DATABASE, make_database, person
-from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.timeout(600)
 _NUMBERS = itertools.count(1_000)
@@ -69,7 +68,7 @@ def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
         with pytest.raises(InvalidRequest, match="all databases"):
             policies.create("other", every=60, continuous=60, databases=[DATABASE])
         assert len(turn_on(cluster).snapshots_ms) == 1
-        with raises_error(reasons.continuous_policy_exists):
+        with pytest.raises(ContinuousPolicyExists):
             policies.create("other", every=60, continuous=60)
         write_person(client)
         status = wait_until_restorable(cluster)
@@ -99,7 +98,7 @@ def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
         policies.update(CONTINUOUS_POLICY, continuous=None, confirm=True)
         until(lambda: not is_change_log_on(client), 60, "the change log is off")
         assert not any(map(find_archiver, cluster.coordinators))
-        with raises_error(reasons.change_log_off):
+        with pytest.raises(ChangeLogOff):
             next(client.database(DATABASE).watch())
         write_person(client)
         policies.update(CONTINUOUS_POLICY, continuous=60)

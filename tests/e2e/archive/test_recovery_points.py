@@ -12,8 +12,8 @@ from playwright.sync_api import Page, expect
 
 from dev.harness.cli import refused
 from dev.harness.waiting import until
-from quiesce import Client, reasons
-from quiesce.errors import NotAllowed, QuiesceError
+from quiesce import Client
+from quiesce.errors import DatabasesDiffer, LaterChangesExist, NotAllowed, OutsideRecoveryWindow, QuiesceError
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import clock_ms, format_rfc3339
@@ -49,8 +49,8 @@ def test_commands_and_page_read_a_time_between_snapshots(site: Production, page:
     query = ("--database", DATABASE, "-c", "SELECT count(*) AS good FROM Person WHERE name = 'Good'")
     for target, count in ((("--at", good_time), 5), (("--before", statement), 5), (("--at", "end"), 0)):
         assert f'"good":{count}' in site.run("console", *target, *query, "--output", "json").replace(" ", "")
-    refused(site.try_run("console", "--at", "1 day ago", *query), reasons.outside_recovery_window)
-    refused(site.try_run("snapshots", "diff", "--at", good_time, "--database", DATABASE), reasons.databases_differ)
+    refused(site.try_run("console", "--at", "1 day ago", *query), OutsideRecoveryWindow)
+    refused(site.try_run("snapshots", "diff", "--at", good_time, "--database", DATABASE), DatabasesDiffer)
     site.run("export", DATABASE, "good.json", "--plain", "--before", statement)
     assert (site.operator / "good.json").read_text().count('"Good"') == 5
     site.run("users", "create", "clerk", "--role", "reader", "--database", "orders", "--no-password")
@@ -122,7 +122,7 @@ def test_loss_of_all_machines_under_load_costs_only_seconds(site: Production) ->
 
     restore = site.run_json("init", "--from-kit", str(site.kit), *site.format_host_options(4, 5, 6))["next_command"]
     site.deploy(NAME)
-    refused(site.try_run("restore", "latest"), reasons.later_changes_exist)
+    refused(site.try_run("restore", "latest"), LaterChangesExist)
     plan, result = (site.run_json(*shlex.split(restore)[1:], *options) for options in (["--dry-run"], []))
     assert plan["records"] == result["records"]
     assert ChangePosition.parse(result["point"]["position"]) >= reported

@@ -23,7 +23,7 @@ from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
 from dev.harness.launcher import Launcher
 from dev.harness.waiting import until
-from quiesce import errors, reasons
+from quiesce import errors
 from quiesce.text import clock_ms, format_exact_time
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
@@ -103,13 +103,13 @@ def test_jump_of_all_clocks_gives_no_wrong_state_and_deletes_nothing(
         shop.wait_for_status(lambda status: "window-short" in str(status))
         refused(
             shop.try_run("recover", "--at", after, "--database", "shop", "--replace", "--yes"),
-            reasons.outside_recovery_window,
+            errors.OutsideRecoveryWindow,
         )
     assert shop.read_tags("--at", before, "--repository", shop.address) == "a"
     for wrong_time in (during, after):
         refused(
             answer := shop.restore("--at", wrong_time),
-            reasons.outside_recovery_window,
+            errors.OutsideRecoveryWindow,
             "clocks",
             "Specify a log position",
         )
@@ -148,7 +148,7 @@ def test_window_starts_at_the_policys_own_snapshot(tmp_path: Path) -> None:
         shop.run(*update, "--no-continuous", "--pause")
         shop.wait_for_status(lambda status: not status["archive"])
         until(lambda: shop.try_run("history", "--database", "shop").code, 30, "the change log is off")
-        refused(shop.try_run(*update, "--continuous", "7d", "--wait"), reasons.protection_not_started, "paused")
+        refused(shop.try_run(*update, "--continuous", "7d", "--wait"), errors.ProtectionNotStarted, "paused")
         other_id = json.loads(shop.run("backup", "--output", "json").splitlines()[-1])["snapshot_id"]
         assert "protects all writes" in shop.run(*update, "--resume", "--wait")
         after_wait = shop.insert("a")
@@ -179,7 +179,7 @@ def test_trial_restore_is_named_and_never_chosen_silently(tmp_path: Path) -> Non
             shop.cluster.kill()
             trial.insert("x")
     for source in (["latest"], ["--at", "end"]):
-        refused(shop.restore(*source), reasons.several_clusters, status["cluster_id"], paused["cluster_id"])
+        refused(shop.restore(*source), errors.SeveralClusters, status["cluster_id"], paused["cluster_id"])
     assert (
         shop.read_tags("--at", "end", "--repository", shop.address, "--source-cluster", f"id:{status['cluster_id']}")
         == "ab"
@@ -199,8 +199,8 @@ def test_lost_file_of_a_summarized_group_raises_an_alarm_and_starts_a_snapshot(
         until(lambda: list(tmp_path.rglob(f"{lost.parent.name}.summary")), 30, "its group has a summary")
         shop.cluster.coordinator.kill()
         lost.unlink()
-        refused(shop.try_run("repository", "check", shop.address), reasons.archive_object_damaged, "accept-loss")
-        refused(answer := shop.restore("--at", "end"), reasons.outside_recovery_window, "last good position")
+        refused(shop.try_run("repository", "check", shop.address), errors.ArchiveObjectDamaged, "accept-loss")
+        refused(answer := shop.restore("--at", "end"), errors.OutsideRecoveryWindow, "last good position")
         assert "1 record," in shop.run_offered_restore(answer.error)
         shop.cluster.start()
         shop.wait_for_conditions("warning archive-gap")
@@ -247,16 +247,16 @@ def test_copy_repairs_itself_and_damage_affects_only_dependent_restores(tmp_path
 
     # No check has seen this damage.
     flip_bit(newest := find_change_file(first, "c"))
-    refused(answer := shop.restore("--at", "end"), reasons.archive_damaged, "last good position")
+    refused(answer := shop.restore("--at", "end"), errors.ArchiveDamaged, "last good position")
     assert "2 records" in shop.run_offered_restore(answer.error)
     for path in (path for path in newest.parent.iterdir() if path >= newest):
         path.unlink()
-    refused(shop.restore("--at", "end"), reasons.outside_recovery_window, "last good position")
+    refused(shop.restore("--at", "end"), errors.OutsideRecoveryWindow, "last good position")
     for _ in range(2):
         refused(
             shop.try_run("repository", "copy", str(first), str(tmp_path / "third")), errors.DamagedObject, "incomplete"
         )
-    refused(shop.restore("--at", "end", "--repository", str(tmp_path / "third")), reasons.outside_recovery_window)
+    refused(shop.restore("--at", "end", "--repository", str(tmp_path / "third")), errors.OutsideRecoveryWindow)
     flip_bit(max(offsite.glob("tables/*/*"), key=lambda path: path.stat().st_size))
     refused(answer := shop.restore("--at", "end", "--repository", str(offsite)), errors.DamagedObject)
     assert (
@@ -307,7 +307,7 @@ def test_rolled_back_disks_stop_backups_until_the_loss_is_accepted(tmp_path: Pat
         shop.insert("y")
         shop.wait_for_conditions()
         assert (shop.read_tags("--at", "end"), shop.read_tags("--at", lost_time)) == ("xy", "a")
-    refused(shop.restore("--at", "end"), reasons.several_clusters, end.snapshot_id, status["archive"]["snapshot_id"])
+    refused(shop.restore("--at", "end"), errors.SeveralClusters, end.snapshot_id, status["archive"]["snapshot_id"])
     assert shop.read_tags("--snapshot", end.snapshot_id, "--at", "end", "--repository", shop.address) == "ab"
 
 

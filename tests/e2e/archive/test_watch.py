@@ -13,15 +13,14 @@ import pytest
 from dev.harness.cli import refused
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
-from quiesce import RID, Client, create, delete, reasons, update
+from quiesce import RID, Client, create, delete, update
 from quiesce.client.admin import to_status_protos
-from quiesce.errors import ChangesTrimmed, NotAllowed, NotAuthenticated, OutcomeUnknown
+from quiesce.errors import ChangeLogOff, ChangesTrimmed, NotAllowed, NotAuthenticated, OutcomeUnknown
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.v1.node_pb2 import NodeStatus
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.people import DATABASE, contents, make_database, person
 from tests.support.e2e.production import open_empty_site, turn_on_in_production
-from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -78,7 +77,7 @@ def test_scan_then_watch_loses_nothing_under_drains_and_kills(tmp_path: Path) ->
         counter = make_database(client, people=50)[0]
         database = client.database(DATABASE)
         assert database.scan().watch_token is None
-        with raises_error(reasons.change_log_off):
+        with pytest.raises(ChangeLogOff):
             next(database.watch())
         turn_on_change_log(client)
         try:
@@ -143,7 +142,7 @@ def test_change_log_stays_within_the_lowest_limit_without_a_coordinator(tmp_path
 def test_watch_names_users_and_statements_and_needs_the_right(tmp_path: Path) -> None:
     with open_empty_site(tmp_path) as site:
         site.create()
-        refused(site.try_run("databases", "watch", "--database", DATABASE), reasons.change_log_off, "--continuous")
+        refused(site.try_run("databases", "watch", "--database", DATABASE), ChangeLogOff, "--continuous")
         turn_on_in_production(site)
         site.run("users", "create", "auditor", "--role", "reader", "--database", "orders", "--no-password")
         limited_token = site.run("users", "tokens", "create", "auditor").strip()

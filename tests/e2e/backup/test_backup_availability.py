@@ -30,7 +30,7 @@ from dev.harness.paths import ROOT, program
 from dev.harness.waiting import until
 from quiesce import RID, Client
 from quiesce.addresses import split_address
-from quiesce.client import calls
+from quiesce.client import discovery
 from quiesce.client.sql.statements import ClientDatabase
 from quiesce.errors import OutOfService
 from quiesce.records import create
@@ -323,7 +323,7 @@ def test_library_sends_no_new_call_to_the_drained_node(
     with cluster.client() as active, cluster.client() as idle, cluster.client() as fresh:
         with monkeypatch.context() as patch:
             # This client stops following drains at once.
-            patch.setattr(calls, "IDLE_S", 0.0)
+            patch.setattr(discovery, "IDLE_S", 0.0)
             work(idle)
         work(active)
         web.fetch(f"document/{SHOP}/6:0")

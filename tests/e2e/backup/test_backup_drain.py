@@ -16,8 +16,16 @@ import pytest
 from dev.harness.cli import quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
-from quiesce import reasons
-from quiesce.errors import BackupRunning, InvalidRequest, QuiesceError, is_error
+from quiesce.errors import (
+    BackupCancelled,
+    BackupRunning,
+    InvalidRequest,
+    NotAwaitingRestore,
+    QuiesceError,
+    UnknownJob,
+    UnknownNode,
+    UnknownRepository,
+)
 from quiesce.records import create
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import jobs_pb2, node_pb2
@@ -25,7 +33,6 @@ from quiesce_core.daemon.children import BACKUP_NICE
 from quiesce_core.repository import open_repository
 from tests.support.e2e.backup import PEOPLE, SLOW, Backup, read_until, serving, wait_until_drainable
 from tests.support.e2e.people import DATABASE, Writer, contents, make_database, person
-from tests.support.errors import raises_error
 
 
 @pytest.fixture(scope="module")
@@ -126,7 +133,7 @@ def test_excluded_node_is_backed_up_only_on_request(cluster: Cluster) -> None:
         jobs = len(backups.list())
         assert Backup(cluster, node_id=alone).end().state == jobs_pb2.JOB_STATE_SUCCEEDED
         assert len(backups.list()) == jobs + 1
-    assert quiesce(*preview, "--node", "9").failure is reasons.unknown_node
+    assert quiesce(*preview, "--node", "9").failure is UnknownNode
 
 
 def test_a_second_backup_is_refused_and_the_first_can_be_cancelled(cluster: Cluster) -> None:
@@ -149,7 +156,7 @@ def test_a_second_backup_is_refused_and_the_first_can_be_cancelled(cluster: Clus
         cancelled = backups.cancel(job.id).proto
         assert cancelled.state == jobs_pb2.JOB_STATE_CANCELLED
         first.end()
-        assert is_error(first.error, reasons.backup_cancelled)
+        assert isinstance(first.error, BackupCancelled)
         until(serving(cluster, job.backup.node_id), 5, "the replica back in rotation")
         assert snapshots.list("fresh") == []
         with cluster.client() as client:
@@ -160,19 +167,19 @@ def test_invalid_requests_touch_no_node(cluster: Cluster, tmp_path: Path) -> Non
     with cluster.backups() as backups, cluster.snapshots() as snapshots:
         # Callers cannot make the daemons open other places than the repositories in the configuration.
         for place in ("nowhere", str(tmp_path), "s3://bucket/of-a-stranger"):
-            with raises_error(reasons.unknown_repository, match="default, fresh"):
+            with pytest.raises(UnknownRepository, match="default, fresh"):
                 backups.create(repository=place).wait()
-            with raises_error(reasons.unknown_repository):
+            with pytest.raises(UnknownRepository):
                 snapshots.list(place)
-            with raises_error(reasons.unknown_repository):
+            with pytest.raises(UnknownRepository):
                 snapshots.restore("latest", cluster.members, repository=place)
         assert list(tmp_path.iterdir()) == []
         with pytest.raises(InvalidRequest):
             backups.create(lease=0.01).wait()
-        with raises_error(reasons.unknown_job):
+        with pytest.raises(UnknownJob):
             backups.cancel("job-of-nobody")
         latest = snapshots.list()[-1].id
-        with raises_error(reasons.not_awaiting_restore):
+        with pytest.raises(NotAwaitingRestore):
             snapshots.restore(latest, cluster.members)
         with pytest.raises(InvalidRequest):
             snapshots.restore(latest, {})

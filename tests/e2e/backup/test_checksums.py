@@ -18,7 +18,8 @@ from dev.harness.cli import Answer, quiesce
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
 from dev.harness.paths import ROOT
-from quiesce import Client, reasons
+from quiesce import Client
+from quiesce.errors import ChecksumMismatch, LineageConflict
 from quiesce.records import create, delete, update
 from quiesce_core.repository import open_repository
 from tests.support.e2e.node_bugs import forget_stamps, leave_out_page, reuse_changed_pages
@@ -77,7 +78,7 @@ def test_snapshot_with_missing_page_is_not_published(tmp_path: Path) -> None:
     with cluster_with(tmp_path, leave_out_page) as cluster, cluster.client() as client:
         make_database(client, 2_100)
         answer, _ = backup(cluster)
-        assert answer.failure is reasons.checksum_mismatch, answer.error
+        assert answer.failure is ChecksumMismatch, answer.error
         assert f"quiesce nodes check {tmp_path}/node-" in answer.error
         assert not open_repository(cluster.repository).list_snapshots()
         # No replica differs from the others, so all of them serve.
@@ -106,7 +107,7 @@ def test_rolled_back_directory_gives_correct_snapshot(tmp_path: Path) -> None:
             for number in range(10_000, 10_200):
                 add_people(client, number, 1)
             answer, job = backup(cluster)
-            if answer.code == reasons.lineage_conflict.exit_code:
+            if answer.code == LineageConflict.exit_code:
                 # The id stays the same, so the old snapshot remains a possible base.
                 confirmed = quiesce("snapshots", "accept-loss", "--yes", "--coordinator", cluster.coordinator_address)
                 assert confirmed.code == 0, confirmed.error

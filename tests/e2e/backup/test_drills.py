@@ -12,9 +12,8 @@ import pytest
 from dev.harness.cli import Answer, quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
-from quiesce import reasons
 from quiesce.client import Coordinator
-from quiesce.errors import DamagedObject, Unavailable, UnknownSnapshot
+from quiesce.errors import DamagedObject, Unavailable, UnknownPolicy, UnknownSnapshot
 from quiesce.records import RID, create
 from quiesce_core.base import failpoints
 from tests.support.children import is_dead
@@ -114,7 +113,7 @@ def test_good_snapshot_is_verified_and_drill_cleans_up(cluster: Cluster) -> None
     assert "1 dangling" in jobs(cluster, "show", "--watch", found["id"]).output
     assert "cannot be cancelled" in jobs(cluster, "cancel", found["id"]).error
     assert run_drill(cluster, "nobody").failure is UnknownSnapshot
-    assert run_drill(cluster, "--policy", "nobody").failure is reasons.unknown_policy
+    assert run_drill(cluster, "--policy", "nobody").failure is UnknownPolicy
 
 
 @pytest.mark.promise("P8", fault="a pack is damaged")

@@ -11,14 +11,12 @@ import pytest
 
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import async_until
-from quiesce import reasons
-from quiesce.errors import LeaseLost, Unavailable, is_error
+from quiesce.errors import AwaitingRestore, LeaseLost, NotAwaitingRestore, SnapshotWorkerFailed, Unavailable
 from quiesce.internal.v1 import checkpoints_pb2
 from quiesce.v1 import databases_pb2, node_pb2, records_pb2
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot.manifest import decode_manifest
 from tests.support.e2e.raw import collected, leader_of, raw_nodes, refusal, typed, wait_until_all_serve
-from tests.support.errors import raises_error
 
 SERVING = node_pb2.SERVING_STATE_SERVING
 DRAINED = node_pb2.SERVING_STATE_DRAINED
@@ -111,7 +109,7 @@ async def test_a_worker_ends_with_its_caller_its_lease_and_its_daemon(cluster, n
 
     _, reading, workers = await start_slow_snapshot(cluster, nodes, out_id, epoch, "superseded")
     _, second, others = await start_slow_snapshot(cluster, nodes, out_id, epoch, "superseding")
-    with raises_error(reasons.snapshot_worker_failed, match="replaced this one"):
+    with pytest.raises(SnapshotWorkerFailed, match="replaced this one"):
         await reading
     await wait_for_exit(workers)
 
@@ -163,7 +161,7 @@ async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp
             for node in new.values():
                 await node.is_in(node_pb2.SERVING_STATE_AWAITING_RESTORE)
                 get = node.records.Get(records_pb2.GetRequest(database="moved"), timeout=10)
-                assert is_error(await refusal(get), reasons.awaiting_restore)
+                assert isinstance(await refusal(get), AwaitingRestore)
             members = [node_pb2.Member(node_id=n, address=a) for n, a in restored.members.items()]
             restore = node_pb2.RestoreNodeRequest(
                 repository=str(cluster.repository), snapshot_id="s-1", cluster_id="new", members=members
@@ -177,7 +175,7 @@ async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp
                 scan = records_pb2.ScanRequest(database="moved", whole_database=True)
                 messages = await collected(node.records.Scan(scan, timeout=30))
                 assert [record.body for message in messages for record in message.records] == BODIES
-                with raises_error(reasons.not_awaiting_restore):
+                with pytest.raises(NotAwaitingRestore):
                     await collected(node.restore.Restore(restore, timeout=10))
             # After a restart with the same arguments, the node serves instead of awaiting another restore.
             restored.nodes[1].kill()

@@ -13,8 +13,7 @@ import pytest
 from dev.harness.cli import Answer, quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
-from quiesce import reasons
-from quiesce.errors import InvalidRequest, Unavailable
+from quiesce.errors import ConfirmationRequired, InvalidRequest, PolicyExists, Unavailable, UnknownPolicy
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import jobs_pb2
 from quiesce_core.repository import open_repository
@@ -63,10 +62,10 @@ def test_policy_lifecycle(cluster: Cluster) -> None:
     # No run is due during the test.
     answer = policies(cluster, "create", "nightly", "--cron", "30 2 29 2 *", "--zone", "Europe/Berlin")
     assert answer.code == 0, answer.error
-    assert policies(cluster, "create", "nightly", "--every", "1h").failure is reasons.policy_exists
+    assert policies(cluster, "create", "nightly", "--every", "1h").failure is PolicyExists
     assert policies(cluster, "create", "other", "--cron", "at noon").failure is InvalidRequest
     assert policies(cluster, "create", "other", "--cron", "0 2 * * *", "--every", "1h").code == 2
-    assert policies(cluster, "show", "nobody").failure is reasons.unknown_policy
+    assert policies(cluster, "show", "nobody").failure is UnknownPolicy
     runs = json.loads(policies(cluster, "show", "nightly", "--output", "json").output)["next_runs"]
     assert len(runs) == 3
     assert all(later["at_ms"] > earlier["at_ms"] for earlier, later in itertools.pairwise(runs))
@@ -87,7 +86,7 @@ def test_policy_lifecycle(cluster: Cluster) -> None:
     resumed = shown(cluster, "nightly")
     assert (resumed["paused"], resumed["spec"]["schedule"]["retries"]) == (False, 5)
     refused = policies(cluster, "delete", "nightly")
-    assert refused.code == reasons.confirmation_required.exit_code
+    assert refused.code == ConfirmationRequired.exit_code
     assert "30 2 29 2 * Europe/Berlin" in refused.error
     assert policies(cluster, "delete", "nightly", "--yes").code == 0
     assert json.loads(policies(cluster, "list", "--output", "json").output)["policies"] == []

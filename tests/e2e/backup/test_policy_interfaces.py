@@ -151,7 +151,7 @@ class Interfaces:
         try:
             self._coordinator.policies.create(_NAME, **{name: value.python for name, value in settings.items()})
         except QuiesceError as error:
-            assert error.kind is not QuiesceError, error  # noqa: PT017 - a refusal is one of two correct results
+            assert type(error) is not QuiesceError, error  # noqa: PT017 - a refusal is one of two correct results
             return False
         return True
 

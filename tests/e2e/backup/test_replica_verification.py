@@ -13,8 +13,8 @@ import pytest
 from dev.harness.cli import quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
-from quiesce import RID, Client, reasons
-from quiesce.errors import DamagedStore, LeaseLost
+from quiesce import RID, Client
+from quiesce.errors import DamagedStore, LeaseLost, NoCheckpoint, NodesDiverged, NotServing
 from quiesce.internal.v1 import checkpoints_pb2
 from quiesce.records import update
 from quiesce.v1 import node_pb2
@@ -30,7 +30,6 @@ from tests.support.e2e.metrics import value
 from tests.support.e2e.people import DATABASE, contents, make_database, person, write_people
 from tests.support.e2e.raw import blocking_channel
 from tests.support.e2e.replicas import ask_coordinator, backup, flip_silently, reconnect_coordinator
-from tests.support.errors import raises_error
 
 PEOPLE = 3_000
 
@@ -88,7 +87,7 @@ def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster,
     assert len(held[out]) == 64
 
     shutil.rmtree(cluster.data(out) / "checkpoints" / str(lease.epoch))
-    with raises_error(reasons.no_checkpoint):
+    with pytest.raises(NoCheckpoint):
         list(daemon.compute_content_id(out, request))
     cluster.nodes[out].kill()
     cluster.nodes[out].start()
@@ -131,7 +130,7 @@ def back_up_diverged_replica(cluster: Cluster) -> tuple[int, list[RID]]:
     preview = ask_coordinator(cluster, "--output", "json", "backup", "--dry-run")
     assert json.loads(preview.output)["node_id"] == chosen
     answer, second = backup(cluster)
-    assert answer.failure is reasons.nodes_diverged, answer.error
+    assert answer.failure is NodesDiverged, answer.error
     assert f"Affected nodes: {chosen}." in answer.error
     assert second["backup"]["diverged_nodes"] == [chosen]
     assert second["backup"]["node_id"] not in (0, chosen)
@@ -169,12 +168,12 @@ def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster,
     # Each backup reports it again, and drains no further replica.
     reconnect_coordinator(cluster)
     answer, third = backup(cluster)
-    assert answer.failure is reasons.nodes_diverged
+    assert answer.failure is NodesDiverged
     assert (third["backup"]["diverged_nodes"], third["backup"]["drained"]) == ([chosen], False)
     listed = ask_coordinator(cluster, "jobs", "list")
     assert f"diverged: node {chosen}" in listed.output
     until(lambda: shown_as_diverged(cluster, chosen) == 1, 30, "the metric that names it")
-    until(lambda: health(cluster) == reasons.not_serving.exit_code, 30, "the health check reflects it")
+    until(lambda: health(cluster) == NotServing.exit_code, 30, "the health check reflects it")
 
     # If no other node may be used, there is no snapshot.
     before = len(repository.list_snapshots())

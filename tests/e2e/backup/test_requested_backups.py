@@ -16,8 +16,8 @@ import yaml
 from dev.harness.cli import Answer, quiesce, user_environment
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
-from quiesce import Coordinator, create, reasons
-from quiesce.errors import CoordinatorNotLeader, Unavailable
+from quiesce import Coordinator, create
+from quiesce.errors import CoordinatorNotLeader, FileExists, Unavailable
 from quiesce.text import clock_ms
 from quiesce_core.repository import open_repository
 from tests.support.e2e.backup import find_leading_coordinator
@@ -179,7 +179,7 @@ def test_requested_snapshot_is_labelled_saved_copied_and_later_expires(cluster: 
     answer = run(cluster, *request, "--save", str(file))
     assert answer.code == 0, answer.error
     assert "snapshots pin" in answer.output
-    assert run(cluster, *request, "--save", str(file)).failure is reasons.file_exists
+    assert run(cluster, *request, "--save", str(file)).failure is FileExists
     assert run(cluster, *request).code == 0
 
     # The copy has the label too, and needs no cluster to show it.

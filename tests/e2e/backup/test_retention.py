@@ -17,9 +17,8 @@ from dev.harness.cli import Answer, quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.paths import ROOT
 from dev.harness.waiting import until
-from quiesce import reasons
 from quiesce.client import Coordinator
-from quiesce.errors import DamagedObject, ErrorKind
+from quiesce.errors import ConfirmationRequired, DamagedObject, LastSnapshot, QuiesceError, SnapshotPinned
 from quiesce.records import create
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.removal import list_active_pins
@@ -40,7 +39,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def command(cluster: Cluster, *arguments: str, failure: ErrorKind | None = None) -> Answer:
+def command(cluster: Cluster, *arguments: str, failure: type[QuiesceError] | None = None) -> Answer:
     answer = quiesce(*arguments, "--coordinator", cluster.coordinator_address)
     assert (answer.failure, answer.code == 0) == (failure, failure is None), answer.error
     return answer
@@ -84,22 +83,22 @@ def test_retention_applies_rules_and_respects_pins(cluster: Cluster, tmp_path: P
     show = ("policies", "show", "nightly")
     until(lambda: command(cluster, *show).output.count("deleted: no rule keeps it") == 2, 10, "two deletions are shown")
 
-    command(cluster, "snapshots", "delete", first, "--force", "--yes", failure=reasons.snapshot_pinned)
+    command(cluster, "snapshots", "delete", first, "--force", "--yes", failure=SnapshotPinned)
     command(cluster, "snapshots", "unpin", first)
     prune = ("snapshots", "forget", "--policy", "nightly")
     dry = json.loads(command(cluster, *prune, "--dry-run", "--output", "json").output)
     assert [row["decision"]["snapshot_id"] for row in dry["snapshots"] if row["outcome"] != "keep"] == [first]
     assert first in snapshots(cluster)
     # Without a terminal, both commands only say what they would delete.
-    refused = command(cluster, *prune, failure=reasons.confirmation_required)
+    refused = command(cluster, *prune, failure=ConfirmationRequired)
     assert "deletes 1 of 3 snapshots" in refused.error
-    refused = command(cluster, "snapshots", "delete", kept[1], failure=reasons.confirmation_required)
+    refused = command(cluster, "snapshots", "delete", kept[1], failure=ConfirmationRequired)
     assert f"{PEOPLE + 3:,} records" in refused.error
     assert snapshots(cluster) == kept
     command(cluster, *prune, "--yes")
     assert snapshots(cluster) == kept[1:]
     command(cluster, "snapshots", "delete", kept[1], "--yes")
-    command(cluster, "snapshots", "delete", kept[2], "--yes", failure=reasons.last_snapshot)
+    command(cluster, "snapshots", "delete", kept[2], "--yes", failure=LastSnapshot)
 
     repository = str(cluster.repository)
     waiting = json.loads(quiesce("snapshots", "prune", "--repository", repository, "--output", "json").output)

@@ -10,8 +10,8 @@ from dev.harness.archiving import turn_on, wait_for_report, wait_until_restorabl
 from dev.harness.cli import quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
-from quiesce import Client, reasons
-from quiesce.errors import DamagedStore
+from quiesce import Client
+from quiesce.errors import DamagedStore, NodesDiverged
 from quiesce.records import update
 from quiesce.v1.conditions_pb2 import HealthReport
 from quiesce_coordinator.health.conditions import ConditionKind
@@ -65,7 +65,7 @@ def test_damage_that_two_replicas_share_reaches_no_snapshot(tmp_path: Path) -> N
         client.database(DATABASE).write([update(people[7], {"@class": "Person", **person(7, seen=1)})])
         wait_until_drainable(cluster)
         answer, job = backup(cluster, "--node", "2")
-        assert (answer.failure, job["backup"]["diverged_nodes"]) == (reasons.nodes_diverged, [1, 3]), answer.error
+        assert (answer.failure, job["backup"]["diverged_nodes"]) == (NodesDiverged, [1, 3]), answer.error
         assert restored_contents(cluster, str(job["snapshot_id"])) == contents(client)
 
 
@@ -107,7 +107,7 @@ def test_scrub_names_the_damaged_replica_and_no_other(tmp_path: Path) -> None:
         assert (shown.code, "Qerson" in shown.output, "seen" in shown.output) == (0, False, True), shown.error
         assert backup(cluster, "--node", "2")[0].code == DamagedStore.exit_code
         answer, job = backup(cluster)
-        assert (answer.failure, job["backup"]["node_id"]) == (reasons.nodes_diverged, 1), answer.error
+        assert (answer.failure, job["backup"]["node_id"]) == (NodesDiverged, 1), answer.error
         assert restored_contents(cluster, str(job["snapshot_id"])) == contents(client)
 
         # After a repair, the scrub and then a backup return the nodes to service.

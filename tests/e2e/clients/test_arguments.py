@@ -17,14 +17,13 @@ from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.descriptor import MethodDescriptor
 
 from dev.harness.cluster import Cluster, free_ports
-from quiesce import reasons
 from quiesce.client.connections import ConnectionPool
+from quiesce.errors import AmbiguousId, ServiceNotOffered
 from quiesce.rpc import methods_pb2
 from quiesce.rpc.method import RpcCall, RpcMethod
 from quiesce.v1.node_pb2 import Member
 from quiesce_cli.terminal.main import cli, run
 from tests.support.e2e.people import make_database
-from tests.support.errors import raises_error
 
 Capture = pytest.CaptureFixture[str]
 
@@ -289,7 +288,7 @@ def test_command_accepts_a_short_id(command: str, route: str, site: Site, capsys
 
 @pytest.mark.parametrize("name", list_snapshot_methods())
 async def test_method_lists_the_matches_of_an_ambiguous_id(name: str, site: Site) -> None:
-    with raises_error(reasons.ambiguous_id, match=site.snapshot_ids[0]):
+    with pytest.raises(AmbiguousId, match=site.snapshot_ids[0]):
         await send_call(site, site.cluster.coordinator_address, build_call(name, site.ambiguous_id))
 
 
@@ -342,9 +341,9 @@ def test_job_commands_accept_latest_and_a_short_id(command: str, site: Site, cap
 
 
 async def test_call_at_the_port_of_the_other_daemon_names_the_right_one(site: Site) -> None:
-    with raises_error(reasons.service_not_offered, match=r"quiesce\.v1\.Backups.*Coordinators"):
+    with pytest.raises(ServiceNotOffered, match=r"quiesce\.v1\.Backups.*Coordinators"):
         await send_call(site, site.cluster.addresses, methods_pb2.Backups.Create())
-    with raises_error(reasons.service_not_offered, match=r"quiesce\.v1\.Databases"):
+    with pytest.raises(ServiceNotOffered, match=r"quiesce\.v1\.Databases"):
         await send_call(site, site.cluster.coordinator_address, methods_pb2.Databases.List())
 
 

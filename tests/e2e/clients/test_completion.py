@@ -15,7 +15,7 @@ from dev.harness.cli import quiesce, user_environment
 from dev.harness.cluster import Cluster
 from dev.harness.paths import program
 from dev.harness.waiting import until
-from quiesce import reasons
+from quiesce.errors import PolicyExists
 from tests.support.terminal import ANSWERS_WITHIN_S, PseudoTerminal
 
 
@@ -78,7 +78,7 @@ def test_tab_completes_commands_names_and_ids(cluster: Cluster, shell: Shell) ->
     # The test runs once for each shell.
     assert quiesce("policies", "create", "nightly", "--every", "1d", *coordinator).code in (
         0,
-        reasons.policy_exists.exit_code,
+        PolicyExists.exit_code,
     )
     shell.completed("quiesce datab", "ases ")
     shell.completed("quiesce databases list --al", "l ")

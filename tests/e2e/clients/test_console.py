@@ -18,8 +18,18 @@ import pytest
 from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
 from dev.harness.paths import ROOT
-from quiesce import RID, create, errors, reasons
-from quiesce.errors import ErrorKind
+from quiesce import RID, create, errors
+from quiesce.errors import (
+    CheckFailed,
+    ConfirmationRequired,
+    DatabaseNotEmpty,
+    InvalidOption,
+    InvalidTransaction,
+    NoDatabaseChosen,
+    NotAnExport,
+    QuiesceError,
+    UnreadableScript,
+)
 from quiesce_core.orientdb import ExportReader
 from tests.support.e2e.console_scripts import console, run, to_console
 from tests.support.e2e.people import make_database
@@ -106,7 +116,7 @@ def test_a_transaction_of_the_console_is_applied_completely_or_not_at_all(cluste
     assert "is consistent: 3 records" in printed
     for ending in ("", "USE people; COMMIT"):
         answer = console(cluster, "--database", "pair", "-c", pair + ending)
-        assert answer.code == reasons.invalid_transaction.exit_code, answer.error
+        assert answer.code == InvalidTransaction.exit_code, answer.error
     assert rows(cluster, "SELECT count(*) AS n FROM Person", "pair") == [{"n": 2}]
     run(cluster, "-c", "DROP DATABASE pair")
 
@@ -119,7 +129,7 @@ def test_check_reports_inconsistencies(cluster: Cluster) -> None:
     with cluster.client() as client:
         client.database("bad").write([create({"out": RID(6, 0)}, class_name="Knows", unsafe=True)])
     answer = console(cluster, "--database", "bad", "-c", "CHECK DATABASE")
-    assert answer.failure is reasons.check_failed
+    assert answer.failure is CheckFailed
     for problem in (
         "#7:0: `in` points to #6:1, which does not exist",
         "#7:1: vertex #6:0 does not link back to this edge",
@@ -137,7 +147,7 @@ def test_export_and_import_round_trip(cluster: Cluster, tmp_path: Path) -> None:
     with ExportReader(target) as reader:
         assert reader is not None
     answer = console(cluster, "--database", "people", "-c", f"IMPORT DATABASE {target}")
-    assert (answer.failure, "already contains records" in answer.error) == (reasons.database_not_empty, True)
+    assert (answer.failure, "already contains records" in answer.error) == (DatabaseNotEmpty, True)
     run(cluster, "-c", f"CREATE DATABASE copy; IMPORT DATABASE {target}")
     assert rows(cluster, "SELECT count(*) AS n FROM Person", "copy") == [{"n": 2000}]
     # Merge a second copy, using OrientDB's option syntax. Its records get new ids.
@@ -145,11 +155,11 @@ def test_export_and_import_round_trip(cluster: Cluster, tmp_path: Path) -> None:
     run(cluster, "--database", "copy", "-c", again)
     assert rows(cluster, "SELECT count(*) AS n FROM Person", "copy") == [{"n": 4000}]
     answer = console(cluster, "--database", "copy", "-c", f"IMPORT DATABASE {target} -marge=true")
-    assert (answer.failure, "-marge=true" in answer.error) == (reasons.invalid_option, True)
+    assert (answer.failure, "-marge=true" in answer.error) == (InvalidOption, True)
     # An import that fails leaves the database as it was.
     target.write_text("nothing")
     answer = console(cluster, "-c", f"CREATE DATABASE again; CREATE CLASS Mine; IMPORT DATABASE {target}")
-    assert answer.failure is reasons.not_an_export
+    assert answer.failure is NotAnExport
     run(cluster, "-c", "USE again; INFO CLASS Mine; DROP DATABASE; DROP DATABASE copy")
 
 
@@ -181,7 +191,9 @@ def test_backup_runs_from_console(cluster: Cluster) -> None:
         ("HELP frobnicate", errors.InvalidRequest, "FROBNICATE"),
     ],
 )
-def test_invalid_statements_report_errors(cluster: Cluster, statement: str, error: ErrorKind, words: str) -> None:
+def test_invalid_statements_report_errors(
+    cluster: Cluster, statement: str, error: type[QuiesceError], words: str
+) -> None:
     answer = console(cluster, "--database", "people", "-c", f"{statement}; CREATE CLASS Never")
     assert answer.failure is error, answer.error
     assert words in answer.error
@@ -191,19 +203,19 @@ def test_invalid_statements_report_errors(cluster: Cluster, statement: str, erro
 
 
 def test_unreadable_script_is_rejected(cluster: Cluster, tmp_path: Path) -> None:
-    assert console(cluster, str(tmp_path / "none.sql")).failure is reasons.unreadable_script
+    assert console(cluster, str(tmp_path / "none.sql")).failure is UnreadableScript
     (tmp_path / "latin.sql").write_bytes(b"SELECT '\xe4'")
     answer = console(cluster, str(tmp_path / "latin.sql"))
-    assert (answer.failure, "byte 8" in answer.error) == (reasons.unreadable_script, True)
+    assert (answer.failure, "byte 8" in answer.error) == (UnreadableScript, True)
     answer = console(cluster, script="SELECT FROM Person")
-    assert answer.failure is reasons.no_database_chosen
+    assert answer.failure is NoDatabaseChosen
 
 
 def test_a_destructive_script_without_yes_does_nothing_at_all(cluster: Cluster) -> None:
     answer = quiesce(
         *to_console(cluster, "--database", "people"), script="CREATE CLASS Never\nDROP CLASS Person UNSAFE"
     )
-    assert answer.code == reasons.confirmation_required.exit_code
+    assert answer.code == ConfirmationRequired.exit_code
     assert "Line 2 destroys data" in answer.error
     assert "Never" not in run(cluster, "--database", "people", "-c", "LIST CLASSES")
 

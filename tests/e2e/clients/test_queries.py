@@ -14,11 +14,10 @@ import pytest
 
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
-from quiesce import AsyncClient, reasons
-from quiesce.errors import NoAnswer, OutOfService, QuiesceError, UnknownClass, is_error
+from quiesce import AsyncClient
+from quiesce.errors import NoAnswer, OutOfService, QuiesceError, ScanStalled, UnknownClass, WrongParameters
 from quiesce.records import Row, create, update
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
-from tests.support.errors import raises_error
 
 pytestmark = [pytest.mark.usefixtures("fixed_window")]
 # Enough accounts that a scan needs two messages.
@@ -236,12 +235,12 @@ def test_slow_query_continues_and_stalled_query_ends(tmp_path: Path) -> None:
         next(rows)
         # This query waits for the only scan slot, until the node aborts the stalled query.
         assert next(bank.query("SELECT count(*) AS n FROM Person"))["n"] == PEOPLE
-        assert is_error(rest(rows), reasons.scan_stalled)
+        assert isinstance(rest(rows), ScanStalled)
 
 
 def test_wrong_queries_get_typed_errors(cluster: Cluster) -> None:
     with cluster.client() as client:
-        with raises_error(reasons.wrong_parameters, match="`:name` has no value"):
+        with pytest.raises(WrongParameters, match="`:name` has no value"):
             client.database("bank").query("SELECT FROM Person WHERE name = :name", {"nmae": "Ada"})
         with pytest.raises(UnknownClass):
             next(client.database("bank").query("SELECT FROM Nobody"))

@@ -11,15 +11,14 @@ from typing import Any
 import pytest
 
 from dev.harness.cluster import Cluster
-from quiesce import AsyncClient, Client, reasons
+from quiesce import AsyncClient, Client
 from quiesce.client import WriteResult
 from quiesce.client.raw import AsyncRawClient
-from quiesce.errors import QuiesceError, StaleVersion, TransactionAborted
+from quiesce.errors import DatabaseReplaced, InvalidTransaction, QuiesceError, StaleVersion, TransactionAborted
 from quiesce.records import RID
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.v1.records_pb2 import Operation
 from quiesce_cli.terminal.console.session import ConsoleSession
-from tests.support.errors import raises_error
 
 CLIENTS = 8
 
@@ -49,7 +48,7 @@ def test_a_block_commits_at_its_end_and_rolls_back_after_an_error(client: Client
     assert temporary_id is not None
     assert tx.get_final_id(temporary_id) == ada.rid != temporary_id
     assert [row.rid for row in graph.query("SELECT expand(out()) FROM :ada", {"ada": ada})] == [bob.rid]
-    with raises_error(reasons.invalid_transaction):
+    with pytest.raises(InvalidTransaction):
         tx.command("DELETE VERTEX V")
 
     def delete_all(interference: str) -> None:
@@ -76,7 +75,7 @@ def test_transaction_does_not_commit_to_recreated_database(client: Client) -> No
             graph.command("CREATE VERTEX SET name = 'new'")
 
     graph.command("CREATE VERTEX SET name = 'old'")
-    with raises_error(reasons.database_replaced):
+    with pytest.raises(DatabaseReplaced):
         overwrite_after_replacement()
     assert [row["name"] for row in graph.query("SELECT FROM V")] == ["new"]
 
@@ -91,7 +90,7 @@ def test_console_uses_recreated_database_unless_it_has_variables(cluster: Cluste
 
     run_and_replace_database("CREATE VERTEX")
     run_and_replace_database("LET a = CREATE VERTEX")
-    with raises_error(reasons.database_replaced):
+    with pytest.raises(DatabaseReplaced):
         run_and_replace_database("DELETE VERTEX $a")
     console.use_database("graph")
     run_and_replace_database("CREATE VERTEX")

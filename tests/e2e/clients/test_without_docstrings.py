@@ -11,13 +11,12 @@ import pytest
 from dev.harness.cli import quiesce, refused
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
-from quiesce.errors import UnknownClass
-from quiesce.reasons import list_error_kinds
+from quiesce.errors import UnknownClass, list_error_classes
 
 
 def test_errors_have_their_messages() -> None:
-    program = "import pickle, sys\nfor error in pickle.load(sys.stdin.buffer): print(error.kind())"
-    errors = [kind() for kind in list_error_kinds()]
+    program = "import pickle, sys\nfor error in pickle.load(sys.stdin.buffer): print(type(error)())"
+    errors = [kind() for kind in list_error_classes()]
     output = subprocess.check_output([sys.executable, "-OO", "-c", program], input=pickle.dumps(errors), timeout=60)
     assert output.decode().splitlines() == [str(error) for error in errors]
 

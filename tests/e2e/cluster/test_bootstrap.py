@@ -13,7 +13,7 @@ import pytest
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
-from quiesce import reasons
+from quiesce.errors import DirectoryLost
 from quiesce.v1.node_pb2 import SERVING_STATE_CATCHING_UP
 from tests.support.e2e.people import contents, make_database
 
@@ -73,7 +73,7 @@ def test_node_with_lost_directory_is_not_treated_as_new(cluster: Cluster) -> Non
         make_database(client, 10)
     wipe(cluster, 3)
     cluster.nodes[3].start()
-    assert cluster.wait_until_lost(3) is reasons.directory_lost
+    assert cluster.wait_until_lost(3) is DirectoryLost
     assert "quiesce nodes replace 3" in cluster.nodes[3].tail()
     assert [entry.name for entry in cluster.data(3).iterdir()] == ["lock"]
     with cluster.client() as client:
@@ -97,5 +97,5 @@ def test_two_nodes_with_lost_directories_do_not_bootstrap_new_cluster(cluster: C
     nobody_leads(cluster, 2, 3)
     cluster.nodes[1].start()
     for node in (2, 3):
-        assert cluster.wait_until_lost(node) is reasons.directory_lost
+        assert cluster.wait_until_lost(node) is DirectoryLost
     assert cluster.nodes[1].running

@@ -17,7 +17,8 @@ from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster, free_ports
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
-from quiesce import RID, Client, reasons
+from quiesce import RID, Client
+from quiesce.errors import WritesLost
 from quiesce.records import create
 from quiesce_node.data_directory import DataDirectory
 from tests.support.e2e.people import DATABASE, contents, make_database, person
@@ -95,14 +96,14 @@ def test_state_transfer_does_not_overwrite_the_lost_writes(cluster: Cluster) -> 
 
         until(write_until_compacted, 100, "the logs no longer reach back to the lost writes")
     cluster.nodes[1].start()
-    assert cluster.wait_until_lost(1) is reasons.writes_lost
+    assert cluster.wait_until_lost(1) is WritesLost
 
 
 @pytest.mark.parametrize("is_noticed", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_node_with_lost_writes_stops_and_keeps_them(cluster: Cluster, is_noticed: bool) -> None:
     elect_leader_without_last_writes(cluster, is_noticed=is_noticed)
     cluster.nodes[1].start()
-    assert cluster.wait_until_lost(1) is reasons.writes_lost
+    assert cluster.wait_until_lost(1) is WritesLost
     status = read_status(cluster)
     assert "The cluster has lost acknowledged writes, and node 1 has stopped" in status
     assert re.search(r"without log entries \d+ to \d+", status)
@@ -126,7 +127,7 @@ def test_node_with_lost_writes_stops_and_keeps_them(cluster: Cluster, is_noticed
         finally:
             reader.stop()
         cluster.nodes[1].start()
-        assert cluster.wait_until_lost(1) is reasons.writes_lost
+        assert cluster.wait_until_lost(1) is WritesLost
         assert quiesce("nodes", "replace", "1", "--yes", "--cluster", cluster.addresses).code == 0
         assert "later" in read_notes(client)
 
@@ -140,7 +141,7 @@ def test_node_with_lost_writes_stops_although_it_does_not_know_the_leader(cluste
 
     cluster.nodes[1].start()
 
-    assert cluster.wait_until_lost(1) is reasons.writes_lost
+    assert cluster.wait_until_lost(1) is WritesLost
 
 
 def test_node_under_repair_passes_on_the_writes_that_only_its_log_has(cluster: Cluster) -> None:
@@ -171,4 +172,4 @@ def test_vote_waits_for_a_reachable_longer_log_until_the_operator_accepts_the_lo
     cluster.wait_until_serving(90)
     assert "no longer waiting for unreachable voters" in cluster.nodes[2].log.read_text()
     cluster.nodes[1].start()
-    assert cluster.wait_until_lost(1) is reasons.writes_lost
+    assert cluster.wait_until_lost(1) is WritesLost

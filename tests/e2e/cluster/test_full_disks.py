@@ -12,8 +12,8 @@ import pytest
 from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
-from quiesce import Client, reasons
-from quiesce.errors import QuiesceError, is_error
+from quiesce import Client
+from quiesce.errors import DiskFull, NoSpaceOnDevice, QuiesceError
 from quiesce.records import create
 from quiesce.v1 import node_pb2
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, person, write_people
@@ -114,7 +114,7 @@ def test_writes_resume_after_disks_fill_singly_and_together(cluster: Cluster, pe
                 with cluster.client(timeout_s=2) as other:
                     other.database(DATABASE).write([create(person(1), class_name="Person")])
             except QuiesceError as error:
-                return str(error) if is_error(error, reasons.disk_full) else ""
+                return str(error) if isinstance(error, DiskFull) else ""
             return ""
 
         until(lambda: f"while node {down} cannot be reached" in answer(), 30, "a write is refused with DiskFull")
@@ -149,7 +149,7 @@ def test_node_exits_on_externally_filled_disk_and_resumes_with_free_space(cluste
     daemon = cluster.nodes[node]
     until(lambda: daemon.exit_code is not None or "disk full" in daemon.tail(200), 30, "the node notices")
     if daemon.exit_code is not None:
-        assert daemon.failure is reasons.no_space_on_device, daemon.tail()
+        assert daemon.failure is NoSpaceOnDevice, daemon.tail()
         assert "wait for more free space" in daemon.tail()
     daemon.kill()
     # Without its ballast file, it has nothing to remove.

@@ -12,9 +12,16 @@ from grpc_status import rpc_status
 
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import async_until
-from quiesce import reasons
 from quiesce.client.connections import CLUSTER_ID_KEY
-from quiesce.errors import DatabaseExists, DeadlineExceeded, NotLeader, WrongCluster, is_error, suppress_errors
+from quiesce.errors import (
+    DatabaseExists,
+    DeadlineExceeded,
+    NodeOverloaded,
+    NotLeader,
+    ScanStalled,
+    UserThrottled,
+    WrongCluster,
+)
 from quiesce.rpc import from_rpc_error
 from quiesce.v1 import databases_pb2, node_pb2, records_pb2
 from tests.support.e2e.raw import collected, leader_of, raw_nodes, read_to_end, refusal, typed, wait_until_all_serve
@@ -155,17 +162,17 @@ async def test_excess_scan_is_rejected_and_idle_scans_expire(nodes):
     with pytest.raises(grpc.aio.AioRpcError) as failed:
         await one_more.read()
     assert failed.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-    assert is_error(from_rpc_error(failed.value, addresses="-"), reasons.node_overloaded, reasons.user_throttled)
+    assert isinstance(from_rpc_error(failed.value, addresses="-"), NodeOverloaded | UserThrottled)
     retry = error_details_pb2.RetryInfo()
     assert any(detail.Unpack(retry) for detail in rpc_status.from_call(failed.value).details)
     assert retry.retry_delay.ToMilliseconds() > 0
 
     # Scans that their clients do not read end long before their deadlines. Then new scans are accepted.
     async def room():
-        with suppress_errors(reasons.node_overloaded, reasons.user_throttled):
+        with contextlib.suppress(NodeOverloaded, UserThrottled):
             return await collected(leader.records.Scan(request, timeout=30))
         return None
 
     assert sum(len(message.records) for message in await async_until(room, 30, "room for a scan")) >= 8
     for scan in unread:
-        assert is_error(await refusal(read_to_end(scan)), reasons.scan_stalled)
+        assert isinstance(await refusal(read_to_end(scan)), ScanStalled)

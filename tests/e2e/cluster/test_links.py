@@ -9,10 +9,10 @@ import pytest
 from dev.harness.cluster import STABLE_LEADER
 from dev.harness.links import LinkedCluster
 from dev.harness.waiting import until
-from quiesce import Client, create, reasons
+from quiesce import Client, create
+from quiesce.errors import MembershipChangeRefused, NodeCannotLead
 from quiesce.limits import BATCH_BYTES, MEBIBYTE
 from quiesce.records import encode_document
-from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.timeout(600)
 RECORD_BYTES = 64 << 10
@@ -100,9 +100,9 @@ def test_node_that_is_cut_off_is_not_removed_as_dead(tmp_path: Path) -> None:
         follower = cluster.followers()[0]
         cluster.links.isolate(follower)
 
-        with raises_error(reasons.membership_change_refused, match="may still be running"):
+        with pytest.raises(MembershipChangeRefused, match="may still be running"):
             client.admin.remove_node(follower)
-        with raises_error(reasons.membership_change_refused, match="may still be running"):
+        with pytest.raises(MembershipChangeRefused, match="may still be running"):
             client.admin.replace_node(follower)
 
         cluster.nodes[follower].kill()
@@ -118,5 +118,5 @@ def test_leadership_transfer_to_a_node_that_is_cut_off_names_that_node(tmp_path:
         cluster.links.isolate(follower)
         until(lambda: not all(member.active for member in client.admin.status(leader).members), 30, "it is missed")
 
-        with raises_error(reasons.node_cannot_lead, match=f"Node {follower} .* does not respond to the leader"):
+        with pytest.raises(NodeCannotLead, match=f"Node {follower} .* does not respond to the leader"):
             client.admin.transfer_leadership(follower)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -11,9 +12,9 @@ import pytest
 
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
-from quiesce import Client, reasons
+from quiesce import Client
 from quiesce.client.writes import ClientSession
-from quiesce.errors import NotApplied, OutcomeUnknown, Unavailable, suppress_errors
+from quiesce.errors import NotApplied, OutcomeUnknown, SequenceReused, Unavailable
 from quiesce.records import create
 from quiesce.text import clock_ms
 from quiesce.v1 import records_pb2
@@ -42,7 +43,7 @@ def arrive_late(cluster: Cluster, request: records_pb2.WriteRequest) -> None:
 
     async def send() -> None:
         async with RawNode(cluster.members[cluster.leader()]) as leader:
-            with suppress_errors(reasons.sequence_reused):
+            with contextlib.suppress(SequenceReused):
                 await typed(leader.records.Write(request, timeout=10))
 
     asyncio.run(send())

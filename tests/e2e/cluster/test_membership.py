@@ -9,7 +9,7 @@ import pytest
 
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
-from quiesce import reasons
+from quiesce.errors import NodeRemoved
 from tests.support.e2e.people import check_all, contents, hammer, make_database
 
 
@@ -54,13 +54,13 @@ def test_every_node_is_replaced_one_by_one_under_writers(tmp_path: Path) -> None
         # The leader transfers leadership before it is removed, and cannot rejoin afterwards.
         cluster.grow(5, client)
         gone = cluster.nodes[leader]
-        assert cluster.shrink(leader, client) is reasons.node_removed
+        assert cluster.shrink(leader, client) is NodeRemoved
         gone.start()
-        assert gone.wait_for_failure() is reasons.node_removed
+        assert gone.wait_for_failure() is NodeRemoved
         assert "was removed from cluster" in gone.tail()
         last = next(node for node in (1, 2, 3) if node not in (lost, leader))
         cluster.grow(6, client)
-        assert cluster.shrink(last, client) is reasons.node_removed
+        assert cluster.shrink(last, client) is NodeRemoved
         cluster.wait_until_serving()
         for writer in writers:
             writer.end()

@@ -13,10 +13,9 @@ import pytest
 from dev.harness.cli import Answer, quiesce, refused
 from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
 from dev.harness.waiting import until
-from quiesce import Client, errors, reasons
+from quiesce import Client, errors
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING
 from tests.support.e2e.people import contents, make_database
-from tests.support.errors import raises_error
 
 
 @pytest.fixture(scope="module")
@@ -39,13 +38,13 @@ def members(cluster: Cluster) -> tuple[dict[int, str], list[int]]:
 def test_invalid_membership_changes_are_refused(cluster: Cluster) -> None:
     before = members(cluster)
     first = cluster.members[1]
-    refused(nodes(cluster, "add", "2=127.0.0.1:9"), reasons.node_id_taken, "id 2", cluster.members[2])
-    refused(nodes(cluster, "add", f"9={first}"), reasons.membership_change_refused, first)
-    refused(nodes(cluster, "promote", "9"), reasons.unknown_node, "9", "1, 2, 3")
-    refused(nodes(cluster, "remove", "9", "--yes"), reasons.unknown_node, "9")
-    refused(nodes(cluster, "address", "9=127.0.0.1:9"), reasons.unknown_node, "9")
-    refused(nodes(cluster, "address", f"2={first}"), reasons.membership_change_refused, first)
-    refused(nodes(cluster, "address", "2=127.0.0.1:9"), reasons.membership_change_refused, "is unreachable")
+    refused(nodes(cluster, "add", "2=127.0.0.1:9"), errors.NodeIdTaken, "id 2", cluster.members[2])
+    refused(nodes(cluster, "add", f"9={first}"), errors.MembershipChangeRefused, first)
+    refused(nodes(cluster, "promote", "9"), errors.UnknownNode, "9", "1, 2, 3")
+    refused(nodes(cluster, "remove", "9", "--yes"), errors.UnknownNode, "9")
+    refused(nodes(cluster, "address", "9=127.0.0.1:9"), errors.UnknownNode, "9")
+    refused(nodes(cluster, "address", f"2={first}"), errors.MembershipChangeRefused, first)
+    refused(nodes(cluster, "address", "2=127.0.0.1:9"), errors.MembershipChangeRefused, "is unreachable")
     assert nodes(cluster, "add", "4").code == 2
     assert members(cluster) == before
 
@@ -55,12 +54,12 @@ def test_cluster_is_limited_to_nine_nodes(cluster: Cluster) -> None:
     with cluster.client() as client:
         for node in more:
             client.admin.add_node(node, f"127.0.0.1:{node}")
-        refused(nodes(cluster, "add", "17=127.0.0.1:17"), reasons.membership_change_refused, "at most 9 nodes")
+        refused(nodes(cluster, "add", "17=127.0.0.1:17"), errors.MembershipChangeRefused, "at most 9 nodes")
         # The new nodes do not run. This blocks nothing, and they cannot get a vote.
-        refused(nodes(cluster, "promote", "11"), reasons.membership_change_refused, "node 11 is not responding")
+        refused(nodes(cluster, "promote", "11"), errors.MembershipChangeRefused, "node 11 is not responding")
         for node in more:
             client.admin.remove_node(node)
-    refused(nodes(cluster, "add", "11=127.0.0.1:11"), reasons.node_id_taken, "removed")
+    refused(nodes(cluster, "add", "11=127.0.0.1:11"), errors.NodeIdTaken, "removed")
     shown = json.loads(nodes(cluster, "list", "--output", "json").output)
     assert ([node["node_id"] for node in shown["nodes"]], shown["removed_node_ids"]) == ([1, 2, 3], list(more))
     assert not any(node["learner"] for node in shown["members"])
@@ -77,7 +76,7 @@ def test_join_with_wrong_address_or_removed_id_is_refused(cluster: Cluster) -> N
         assert f"the value is 127.0.0.1:{port}, but node 4 was added at 127.0.0.1:9" in joiner.tail()
         client.admin.remove_node(4)
     joiner.start()
-    assert joiner.wait_for_failure() is reasons.node_removed
+    assert joiner.wait_for_failure() is errors.NodeRemoved
     assert not (cluster.data(4) / "raft").exists()
 
 
@@ -89,17 +88,17 @@ def test_degraded_cluster_and_lost_node_refuse_unsafe_changes(cluster: Cluster) 
         client.admin.members()
         cluster.nodes[lost].kill()
         # Immediately, before the leader notices the failure by itself.
-        with raises_error(reasons.membership_change_refused):
+        with pytest.raises(errors.MembershipChangeRefused):
             client.admin.remove_node(other, force=True)
     answer = nodes(cluster, "remove", str(other), "--yes", "--force")
-    refused(answer, reasons.membership_change_refused, f"are not responding: {lost}")
+    refused(answer, errors.MembershipChangeRefused, f"are not responding: {lost}")
     assert members(cluster) == before
     # Its directory is lost: it has forgotten for whom it voted, and must not come back under its id.
     kept = cluster.data(lost).rename(cluster.directory / "kept")
     at = arguments.index("--cluster-name")
     cluster.nodes[lost].arguments = [*arguments[:at], *arguments[at + 4 :], "--join", cluster.members[other]]
     cluster.nodes[lost].start()
-    assert cluster.wait_until_lost(lost) is reasons.directory_lost
+    assert cluster.wait_until_lost(lost) is errors.DirectoryLost
     assert f"quiesce nodes replace {lost}" in cluster.nodes[lost].tail()
     assert cluster.nodes[lost].stop() == 0
     shutil.rmtree(cluster.data(lost))
@@ -111,10 +110,8 @@ def test_degraded_cluster_and_lost_node_refuse_unsafe_changes(cluster: Cluster) 
 def test_a_running_node_that_the_cluster_needs_is_removed_only_by_force(cluster: Cluster) -> None:
     before = members(cluster)
     for node in (cluster.followers()[0], cluster.leader()):
-        refused(nodes(cluster, "remove", str(node)), reasons.confirmation_required, "tolerate 0 failures")
-        refused(
-            nodes(cluster, "remove", str(node), "--yes"), reasons.membership_change_refused, f"node {node} is running"
-        )
+        refused(nodes(cluster, "remove", str(node)), errors.ConfirmationRequired, "tolerate 0 failures")
+        refused(nodes(cluster, "remove", str(node), "--yes"), errors.MembershipChangeRefused, f"node {node} is running")
     assert members(cluster) == before
 
 
@@ -129,7 +126,7 @@ def test_node_removed_while_offline_exits_without_disrupting_leader(cluster: Clu
         term = client.admin.status(leader).term
         for _ in range(2):
             daemon.start()
-            assert daemon.wait_for_failure() is reasons.node_removed
+            assert daemon.wait_for_failure() is errors.NodeRemoved
             assert json.loads((cluster.data(gone) / "identity.json").read_text())["removed"] is True
         # The removed node's vote requests changed neither the leader nor the term.
         assert (client.admin.members().leader_id, client.admin.status(leader).term) == (leader, term)

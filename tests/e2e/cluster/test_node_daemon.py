@@ -11,24 +11,25 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import async_until
-from quiesce import reasons
 from quiesce.errors import (
     BatchTooLarge,
     ClusterDegraded,
     LeaseInUse,
     LeaseLost,
+    NoCheckpoint,
+    NotAwaitingRestore,
     NotLeader,
     OutOfService,
+    RecordTooLarge,
     UnknownDatabase,
+    UnknownNode,
     WrongCluster,
-    is_error,
 )
 from quiesce.internal.v1 import checkpoints_pb2
 from quiesce.rpc import open_channel
 from quiesce.v1 import databases_pb2, node_pb2, records_pb2
 from quiesce_core.repository import open_repository
 from tests.support.e2e.raw import collected, leader_of, raw_nodes, read_to_end, refusal, typed, wait_until_all_serve
-from tests.support.errors import raises_error
 
 SERVING = node_pb2.SERVING_STATE_SERVING
 DRAINED = node_pb2.SERVING_STATE_DRAINED
@@ -106,11 +107,11 @@ async def test_invalid_requests_get_typed_errors(nodes):
         await get(leader, "nowhere", [])
     with pytest.raises(WrongCluster):
         await get(leader, "edge", [], **{"quiesce-cluster-id": "another"})
-    with raises_error(reasons.record_too_large):
+    with pytest.raises(RecordTooLarge):
         await put(leader, "edge", bytes(9 << 20))
     with pytest.raises(BatchTooLarge):
         await put(leader, "edge", *[b"x"] * 10_001)
-    with raises_error(reasons.not_awaiting_restore):
+    with pytest.raises(NotAwaitingRestore):
         await collected(leader.restore.Restore(node_pb2.RestoreNodeRequest(), timeout=10))
 
 
@@ -138,7 +139,7 @@ async def test_drained_node_redirects_reads_and_catches_up(nodes):
 
     other_id = next(node_id for node_id in nodes if node_id not in (leader_id, out_id))
     assert isinstance(await refusal(leader.node.AcquireLease(drain(other_id), timeout=10)), LeaseInUse)
-    assert is_error(await refusal(leader.node.AcquireLease(drain(9), timeout=10)), reasons.unknown_node)
+    assert isinstance(await refusal(leader.node.AcquireLease(drain(9), timeout=10)), UnknownNode)
     assert isinstance(await refusal(out.node.AcquireLease(drain(other_id), timeout=10)), NotLeader)
 
     renewed = await typed(
@@ -171,7 +172,7 @@ async def test_snapshot_uses_only_checkpoint_of_lease(nodes, cluster):
     request = checkpoints_pb2.TakeSnapshotRequest(
         epoch=lease.epoch, snapshot_id="s-1", repository=str(cluster.repository)
     )
-    with raises_error(reasons.no_checkpoint):
+    with pytest.raises(NoCheckpoint):
         await collected(out.checkpoints.TakeSnapshot(request, timeout=30))
     log_position = await typed(
         leader.checkpoints.Checkpoint(checkpoints_pb2.CheckpointRequest(epoch=lease.epoch), timeout=10)

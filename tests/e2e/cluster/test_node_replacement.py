@@ -13,8 +13,7 @@ import pytest
 from dev.harness.cli import Answer, quiesce, refused
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
-from quiesce import reasons
-from quiesce.errors import DamagedStore, QuiesceError
+from quiesce.errors import DamagedLog, DamagedStore, DirectoryLost, MembershipChangeRefused, QuiesceError
 from quiesce_core.base.failpoints import ENVIRONMENT
 from tests.support.e2e.people import advanced, check_all, contents, hammer, make_database
 
@@ -42,18 +41,18 @@ def read_files(directory: Path) -> dict[Path, bytes]:
 def test_lost_disk_is_replaced_twice_under_writes(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster, cluster.client() as client:
         make_database(client, 100)
-        refused(run_replace(cluster, 3), reasons.membership_change_refused, "node 3 is still running")
+        refused(run_replace(cluster, 3), MembershipChangeRefused, "node 3 is still running")
         writers = hammer(client, 1)
         for node_id in (3, 1003):
             cluster.nodes[3].kill()
             shutil.rmtree(cluster.data(3))
             cluster.nodes[3].start()
-            assert cluster.wait_until_lost(3) is reasons.directory_lost
+            assert cluster.wait_until_lost(3) is DirectoryLost
             addresses = ("--cluster", cluster.addresses, "--coordinator", cluster.coordinator_address)
             advice = f"quiesce nodes replace {node_id}"
             until(lambda: advice in quiesce("status", *addresses).output, 60, advice)  # noqa: B023
             if node_id != 3:
-                refused(run_replace(cluster, 3), reasons.membership_change_refused, advice)
+                refused(run_replace(cluster, 3), MembershipChangeRefused, advice)
             for _ in range(2):
                 assert replace_and_list_voters(cluster, node_id) == [1, 2, node_id + 1000]
         cluster.nodes[1].kill()
@@ -116,7 +115,7 @@ def test_all_initial_members_are_replaced_in_turn(tmp_path: Path) -> None:
         cluster.nodes[2].stop()
         shutil.rmtree(cluster.data(2) / "raft")
         cluster.nodes[2].start()
-        assert cluster.wait_until_lost(2) is reasons.damaged_log
+        assert cluster.wait_until_lost(2) is DamagedLog
         assert replace_and_list_voters(cluster, 2) == [3, 1001, 1002]
 
         # The last node moves to a new host, after an operator has removed it.
@@ -124,7 +123,7 @@ def test_all_initial_members_are_replaced_in_turn(tmp_path: Path) -> None:
         moved.stop()
         shutil.rmtree(cluster.data(3))
         client.admin.remove_node(3)
-        refused(run_replace(cluster, 3), reasons.membership_change_refused, "--address")
+        refused(run_replace(cluster, 3), MembershipChangeRefused, "--address")
         address = cluster.assign_address(4)
         moved.arguments = [argument.replace(cluster.members[3], address) for argument in moved.arguments]
         cluster.members[3] = address

@@ -11,8 +11,14 @@ import pytest
 from dev.harness.cluster import free_ports
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
-from quiesce import reasons
-from quiesce.errors import InvalidConfiguration
+from quiesce.errors import (
+    AddressInUse,
+    DamagedLog,
+    DirectoryInUse,
+    DirectoryNotEmpty,
+    InvalidConfiguration,
+    PeersUnreachable,
+)
 
 
 class Starter:
@@ -51,7 +57,7 @@ def test_a_port_in_use_is_found_before_anything_is_written(start):
         taken.bind(("127.0.0.1", start.port))
         taken.listen()
         daemon = start()
-        assert daemon.wait_for_failure() is reasons.address_in_use
+        assert daemon.wait_for_failure() is AddressInUse
     assert f"Cannot listen on 127.0.0.1:{start.port}" in daemon.tail()
     assert not start.data.exists()
 
@@ -76,14 +82,14 @@ def test_variable_of_a_removed_setting_is_reported_but_does_not_stop_the_node(st
     monkeypatch.setenv("QUIESCE_NODE_ELECTION_TICKS", "80")
     monkeypatch.setenv("QUIESCE_NODE_REQUIRE_LEADER_WITHIN", "1ms")
     daemon = start()
-    assert daemon.wait_for_failure() is reasons.peers_unreachable
+    assert daemon.wait_for_failure() is PeersUnreachable
     assert "QUIESCE_NODE_ELECTION_TICKS" in daemon.log.read_text()
     assert "QUIESCE_NODE_REQUIRE_LEADER_WITHIN" not in daemon.log.read_text()
 
 
 def test_node_exits_when_peers_are_unreachable(start):
     daemon = start("--require-leader-within=1s")
-    assert daemon.wait_for_failure() is reasons.peers_unreachable
+    assert daemon.wait_for_failure() is PeersUnreachable
     assert "Start the other nodes" in daemon.tail()
     assert "Traceback" not in daemon.log.read_text()
 
@@ -92,7 +98,7 @@ def test_data_directory_is_locked_and_keeps_its_identity(start, tmp_path):
     first = start()
     until(lambda: "listening" in first.tail(), 20, "the first daemon listens")
     second = start(f"--listen=127.0.0.1:{free_ports(3)[2]}")
-    assert second.wait_for_failure() is reasons.directory_in_use
+    assert second.wait_for_failure() is DirectoryInUse
     assert str(start.data) in second.tail()
     assert first.stop() == 0
 
@@ -109,7 +115,7 @@ def test_foreign_directory_is_not_modified(start):
     start.data.mkdir()
     (start.data / "photo.jpg").write_bytes(b"x")
     daemon = start()
-    assert daemon.wait_for_failure() is reasons.directory_not_empty
+    assert daemon.wait_for_failure() is DirectoryNotEmpty
     assert sorted(entry.name for entry in start.data.iterdir()) == ["photo.jpg"]
 
 
@@ -137,5 +143,5 @@ def test_damaged_log_is_reported(start):
     content[20] ^= 0xFF
     log.write_bytes(content)
     daemon = start(alone=True)
-    assert daemon.wait_for_failure() is reasons.damaged_log
+    assert daemon.wait_for_failure() is DamagedLog
     assert str(log) in daemon.tail()

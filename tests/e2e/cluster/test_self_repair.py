@@ -13,8 +13,8 @@ from dev.harness.cluster import Cluster, RunningCluster, set_variables
 from dev.harness.s3_proxy import running_proxy
 from dev.harness.s3_server import LOCKED_BUCKET
 from dev.harness.waiting import until
-from quiesce import RID, Client, reasons
-from quiesce.errors import QuiesceError
+from quiesce import RID, Client
+from quiesce.errors import NodeRepairing, QuiesceError
 from quiesce.records import create, update
 from quiesce.v1.conditions_pb2 import HealthReport
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING
@@ -59,7 +59,7 @@ def wait_for_step(cluster: Cluster, client: Client, node: int, step: str) -> Non
         try:
             client.admin.status(cluster.members[node], timeout=2)
         except QuiesceError as error:
-            return error.kind is reasons.node_repairing and step in error.fields["step"]
+            return type(error) is NodeRepairing and step in error.fields["step"]
         return False
 
     until(is_at_step, 200, step)

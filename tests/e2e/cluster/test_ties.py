@@ -14,8 +14,8 @@ from dev.harness.cli import Answer, quiesce
 from dev.harness.cluster import Cluster, free_ports
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
-from quiesce import RID, Client, reasons
-from quiesce.errors import MembershipChangeRefused
+from quiesce import RID, Client
+from quiesce.errors import MembershipChangeRefused, NotTied, ReplicaDiverged
 from quiesce.records import create
 from quiesce.v1.conditions_pb2 import HealthReport
 from quiesce_coordinator.health.conditions import ConditionKind
@@ -99,7 +99,7 @@ def assert_node_is_correct(client: Client, node: int, expected: object) -> None:
 
 def test_lost_node_is_replaced_only_after_the_tie_is_resolved(cluster: Cluster, client: Client) -> None:
     expected = contents(client)
-    assert run_nodes_command(cluster, "resolve-tie", "1").failure is reasons.not_tied
+    assert run_nodes_command(cluster, "resolve-tie", "1").failure is NotTied
     database_id = client.raw.get_definition(DATABASE).id
     cluster.nodes[3].stop()
     shutil.rmtree(cluster.data(3))
@@ -107,7 +107,7 @@ def test_lost_node_is_replaced_only_after_the_tie_is_resolved(cluster: Cluster, 
     wait_for_tie(cluster, client, 1, [2])
     client.admin.transfer_leadership(1)
 
-    assert run_nodes_command(cluster, "replace", "3").failure is reasons.membership_change_refused
+    assert run_nodes_command(cluster, "replace", "3").failure is MembershipChangeRefused
     with pytest.raises(MembershipChangeRefused, match="resolve-tie"):
         client.admin.add_node(4, "127.0.0.1:1")
     assert [member.node_id for member in client.admin.members().members] == [1, 2, 3]
@@ -231,7 +231,7 @@ def test_copy_of_a_wrong_leader_outvotes_nobody(cluster: Cluster, client: Client
     cluster.wait_until_serving()
 
     answer, _ = backup(cluster)
-    assert answer.failure is reasons.replica_diverged, answer.error
+    assert answer.failure is ReplicaDiverged, answer.error
     assert not client.admin.status(2).diverged_nodes
     assert not DataDirectory(cluster.data(2)).damage_marker.exists()
 

@@ -13,7 +13,7 @@ import pytest
 from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
-from quiesce import reasons
+from quiesce.errors import DataDirectoryTooOld
 from quiesce_node.levels import LEVEL
 from tests.compat.upgrade import builds
 from tests.compat.upgrade.record_data_directory import NAMES, get_archive_path
@@ -86,10 +86,10 @@ def test_older_data_directory_is_refused_unchanged_and_moves_by_snapshot(version
     (old / "lock").unlink()
     before = read_tree(old)
     cluster.nodes[1].start()
-    assert cluster.nodes[1].wait_for_failure() is reasons.data_directory_too_old
+    assert cluster.nodes[1].wait_for_failure() is DataDirectoryTooOld
     for arguments in (["nodes", "check"], ["nodes", "salvage", "--dry-run"], ["nodes", "salvage", "--data", str(new)]):
         answer = quiesce(*arguments, str(old))
-        assert answer.code == reasons.data_directory_too_old.exit_code, answer.error
+        assert answer.code == DataDirectoryTooOld.exit_code, answer.error
     assert read_tree(old) == before
 
     # The older version has run `quiesce backup` when the directory was recorded.
@@ -114,5 +114,5 @@ def test_up_refuses_the_directory_of_an_older_version(tmp_path: Path) -> None:
     layout = '{"cluster_id":"shop","members":{"1":"127.0.0.1:7101"},"coordinator":"127.0.0.1:7100","repository":"r"}'
     (tmp_path / "cluster.json").write_text(layout)
     before = read_tree(tmp_path)
-    assert quiesce("up", f"--data={tmp_path}").code == reasons.data_directory_too_old.exit_code
+    assert quiesce("up", f"--data={tmp_path}").code == DataDirectoryTooOld.exit_code
     assert read_tree(tmp_path) == before

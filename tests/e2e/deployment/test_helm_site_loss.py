@@ -14,13 +14,11 @@ import pytest
 
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
-from quiesce import reasons
-from quiesce.errors import NotAuthenticated
+from quiesce.errors import NotAuthenticated, ReadOnlyCluster, RepositoryKeyRequired
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from tests.support.e2e.helm_site import HelmSite, Pod
 from tests.support.e2e.production import NAME, POLICY, has_copy_window, open_empty_site, turn_on_in_production
 from tests.support.e2e.site_data import probe, read_databases, write_and_back_up, write_person
-from tests.support.errors import raises_error
 from tests.support.kubernetes import RESTORE_JOB
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -132,7 +130,7 @@ def test_empty_volumes_wait_for_restore_without_recovery_values(site: HelmSite) 
     # Without the key, a node cannot know whether there are snapshots.
     site.create_pods(NAME, "--set", "keySecret=missing")
     site.node_pods[0].daemon.start()
-    assert site.node_pods[0].daemon.wait_for_failure() is reasons.repository_key_required
+    assert site.node_pods[0].daemon.wait_for_failure() is RepositoryKeyRequired
 
     site.deploy(NAME)
     wait_until_nodes_await_restore(site)
@@ -151,7 +149,7 @@ def test_chart_creates_a_standby(site: HelmSite) -> None:
     run_job(site)
     site.wait_for_coordinator()
     with site.connect_application() as client:
-        with raises_error(reasons.read_only_cluster):
+        with pytest.raises(ReadOnlyCluster):
             write_person(client, 100)
         site.run("standby", "promote", "--force", "--yes")
         assert run_job(site).endswith("Nothing was changed.")

@@ -18,12 +18,12 @@ import pytest
 from dev.harness.cluster import free_ports
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
-from quiesce import Client, reasons
+from quiesce import Client
 from quiesce.client import Coordinator
+from quiesce.errors import DirectoryLost, MembershipChangeRefused, NodeRemoved
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED
 from tests.support.e2e.backup import SLOW
 from tests.support.e2e.people import contents, make_database
-from tests.support.errors import raises_error
 from tests.support.kubernetes import (
     COORDINATORS,
     MANIFESTS,
@@ -156,7 +156,7 @@ def pods(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pods]:
 def test_a_pod_that_lost_its_volume_gets_a_new_node(pods: Pods) -> None:
     volume, old, new = (pods.directory / name for name in ("quiesce-2", "old", "new"))
     with pods.client() as client:
-        with raises_error(reasons.membership_change_refused, match="node 3 is still running"):
+        with pytest.raises(MembershipChangeRefused, match="node 3 is still running"):
             client.admin.add_node(0, pods.nodes[3])
         pods.running["quiesce-2"].kill()
         volume.rename(old)
@@ -171,7 +171,7 @@ def test_a_pod_that_lost_its_volume_gets_a_new_node(pods: Pods) -> None:
     pods.running["quiesce-2"].kill()
     volume.rename(new)
     old.rename(volume)
-    assert pods.start_node(3).wait_for_failure() is reasons.node_removed
+    assert pods.start_node(3).wait_for_failure() is NodeRemoved
     shutil.rmtree(volume)
     new.rename(volume)
     pods.start_node(3)
@@ -237,7 +237,7 @@ def test_survivor_of_a_lost_majority_is_salvaged(pods: Pods) -> None:
     until(lambda: "waiting for all initial members" in early_pod.tail(), 30, "the empty pod waits")
     pods.start_node(survivor)
     pods.wait_until_ready(survivor)
-    assert early_pod.wait_for_failure() is reasons.directory_lost
+    assert early_pod.wait_for_failure() is DirectoryLost
     for node in lost_nodes:
         pods.start_node(node)
     pods.wait_until_ready(*FIRST)

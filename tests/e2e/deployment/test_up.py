@@ -17,9 +17,10 @@ from dev.harness.cli import quiesce, user_environment
 from dev.harness.cluster import free_port_range, without_test_certificate
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
-from quiesce import Client, reasons
+from quiesce import Client
 from quiesce.client.admin import to_status_protos
 from quiesce.contexts import ClusterContext, Contexts
+from quiesce.errors import DirectoryInUse
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_cli.context_file import write_contexts
 from quiesce_core.server.certificates import create_authority
@@ -68,7 +69,7 @@ def test_cluster_starts_and_stops_with_up_command(tmp_path: Path, up: Daemon) ->
     members = list(first["members"].values())
 
     second = subprocess.run([sys.executable, "-m", "quiesce_cli", *up.arguments], capture_output=True, check=False)
-    assert second.returncode == reasons.directory_in_use.exit_code
+    assert second.returncode == DirectoryInUse.exit_code
 
     with Client(members, timeout=20) as client:
         client.create_database("kept")

@@ -14,8 +14,7 @@ import pytest
 from dev.harness.cli import quiesce, user_environment
 from dev.harness.cluster import Cluster
 from dev.harness.paths import EXAMPLES, ROOT, WORLD
-from quiesce import reasons
-from quiesce.errors import FileUnusable, UnknownClass
+from quiesce.errors import FileUnusable, InvalidOption, UnknownClass
 from quiesce_core.orientdb import survey_export
 
 GUIDE = ROOT / "docs" / "guide" / "orientdb.md"
@@ -109,7 +108,7 @@ def test_export_targets_older_engine_version(cluster: Cluster, tmp_path: Path) -
 
 
 def test_unknown_class_or_section_is_rejected(cluster: Cluster, tmp_path: Path) -> None:
-    for error, options in ((UnknownClass, ["--include-class", "Dgo"]), (reasons.invalid_option, ["--only", "record"])):
+    for error, options in ((UnknownClass, ["--include-class", "Dgo"]), (InvalidOption, ["--only", "record"])):
         answer = quiesce("export", "petshop", str(tmp_path / "x"), *options, "--cluster", cluster.addresses)
         assert answer.failure is error
     assert list(tmp_path.iterdir()) == []

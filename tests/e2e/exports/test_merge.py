@@ -12,8 +12,8 @@ from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
 from dev.harness.paths import WORLD
 from dev.harness.waiting import until
-from quiesce import Client, reasons
-from quiesce.errors import DuplicateKey, InvalidDocument
+from quiesce import Client
+from quiesce.errors import DatabaseNotImporting, DuplicateKey, DuplicateKeyInExport, InvalidDocument, UnfinishedImport
 from quiesce.records import create
 from quiesce.records.decoding import decode_document
 from quiesce.records.types import RID, Document
@@ -74,7 +74,7 @@ def test_graph_merges_into_database_with_conflicting_ids(cluster: Cluster, graph
         before = contents(client)
         answer = merged(cluster, path)
         error = json.loads(answer.error.splitlines()[-1])
-        assert (answer.failure, error["fields"]["count"]) == (reasons.duplicate_key_in_export, "10510"), answer.error
+        assert (answer.failure, error["fields"]["count"]) == (DuplicateKeyInExport, "10510"), answer.error
         named = [line["shared_key"] for line in map(json.loads, answer.output.splitlines()) if "shared_key" in line]
         assert len(named) == 1_000
         assert all(one["in_database"] and RID(one["rid"]) in before for one in named)
@@ -95,13 +95,13 @@ def test_a_merge_that_is_killed_is_undone_by_one_command(cluster: Cluster, tmp_p
         running.kill()
         # The unfinished records are hidden, and another merge is refused.
         assert contents(client) == before
-        assert merged(cluster, WORLD, "--include-class=Country").failure is reasons.unfinished_import
+        assert merged(cluster, WORLD, "--include-class=Country").failure is UnfinishedImport
         left = ("databases", "discard-import", DATABASE, "--yes", "--cluster", cluster.addresses)
         assert quiesce(*left).code == 0
         after = client.raw.get_definition(DATABASE)
         assert (list(after.clusters), list(after.classes)) == (list(definition.clusters), list(definition.classes))
         assert contents(client) == before
-        assert quiesce(*left).failure is reasons.database_not_importing
+        assert quiesce(*left).failure is DatabaseNotImporting
         client.drop_database(DATABASE)
 
 
@@ -113,7 +113,7 @@ def test_records_without_a_schema_enter_their_class_and_its_indexes(
     path = tmp_path / "records.json"
     records = [{"@type": "d", "@rid": f"#11:{number}", "@class": "Person", "number": number} for number in (1, 2)]
     path.write_text(json.dumps({"records": records}))
-    assert merged(cluster, path).failure is reasons.duplicate_key_in_export
+    assert merged(cluster, path).failure is DuplicateKeyInExport
     assert merged(cluster, path, "--on-error=skip", "--skipped", str(tmp_path / "skipped.jsonl")).code == 0
     assert sorted(row["number"] for row in database.query("SELECT FROM Person")) == [1, 2]
     with pytest.raises(DuplicateKey):

@@ -17,12 +17,19 @@ from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.daemon import Daemon
 from dev.harness.paths import WORLD
 from dev.harness.waiting import until
-from quiesce import models, reasons
+from quiesce import models
 from quiesce.client import AsyncCoordinator
-from quiesce.errors import ErrorKind, Unavailable, UnknownDatabase
+from quiesce.errors import (
+    DuplicateKeyInExport,
+    MalformedExport,
+    QuiesceError,
+    SpoolFull,
+    Unavailable,
+    UnfinishedImport,
+    UnknownDatabase,
+)
 from quiesce.v1.orientdb_files_pb2 import ImportResponse
 from quiesce_core.orientdb import survey_export
-from tests.support.errors import raises_error
 
 LIMIT = 40 << 20
 
@@ -92,24 +99,24 @@ def test_import_and_export_without_shared_file_system(cluster: Cluster, tmp_path
 @pytest.mark.parametrize(
     "error",
     [
-        reasons.malformed_export,
-        pytest.param(reasons.duplicate_key_in_export, marks=pytest.mark.long),
-        reasons.spool_full,
+        MalformedExport,
+        pytest.param(DuplicateKeyInExport, marks=pytest.mark.long),
+        SpoolFull,
     ],
 )
-def test_transfer_errors_reach_caller_unchanged(cluster: Cluster, tmp_path: Path, error: ErrorKind) -> None:
+def test_transfer_errors_reach_caller_unchanged(cluster: Cluster, tmp_path: Path, error: type[QuiesceError]) -> None:
     path = tmp_path / "bad.json.gz"
     text = gzip.decompress(WORLD.read_bytes())
-    if error is reasons.malformed_export:
+    if error is MalformedExport:
         at = text.index(b"{", 1_000_000)
         path.write_bytes(gzip.compress(text[:at] + b"?" + text[at + 1 :], 1))
-    elif error is reasons.duplicate_key_in_export:
+    elif error is DuplicateKeyInExport:
         path.write_bytes(gzip.compress(text.replace(b'"iso":"AF"', b'"iso":"AD"'), 1))
     else:
         path.write_bytes(bytes(LIMIT + 1))
     answer = imported(cluster, path, "bad", "--include-class=Country")
     assert answer.failure is error, answer.error
-    if error is not reasons.spool_full:
+    if error is not SpoolFull:
         assert str(path) in answer.error
     until(lambda: not spooled(cluster), 60, "the spool is empty")
     assert "bad" not in names(cluster)
@@ -188,7 +195,7 @@ def test_concurrent_transfers_are_limited(cluster: Cluster) -> None:
         async with AsyncCoordinator(cluster.coordinator_address) as coordinator:
             # An import of this file takes seconds, so both still run when the third one arrives.
             imports = [await start_import(coordinator, WORLD, f"many{number}", lambda _: True) for number in range(2)]
-            with raises_error(reasons.spool_full):
+            with pytest.raises(SpoolFull):
                 await coordinator.orientdb_files.import_file(WORLD, "many2")
             for task in imports:
                 await cancel(task)
@@ -211,7 +218,7 @@ def test_next_import_discards_leftovers_of_killed_coordinator(cluster: Cluster, 
     answer = imported(cluster, WORLD, "half", "--include-class=Country")
     while reason(answer) == Unavailable.reason and time.monotonic() < deadline:
         answer = imported(cluster, WORLD, "half", "--include-class=Country")
-    assert answer.failure is reasons.unfinished_import, answer.error
+    assert answer.failure is UnfinishedImport, answer.error
     answer = imported(cluster, WORLD, "half", "--include-class=Country", "--discard-unfinished")
     assert answer.code == 0, answer.error
     assert records(cluster, "half") == 252

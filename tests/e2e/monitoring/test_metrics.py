@@ -11,9 +11,8 @@ import pytest
 from dev.harness.cli import quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
 from dev.harness.waiting import until
-from quiesce import reasons
 from quiesce.client import Coordinator
-from quiesce.errors import InvalidConfiguration
+from quiesce.errors import AddressInUse, InvalidConfiguration
 from quiesce_coordinator.health.metrics import build_metrics
 from quiesce_coordinator.health.state import HealthState
 from tests.support.e2e.metrics import dashboard_queries, exported, rule_expressions, scrape, unknown_names, value
@@ -94,5 +93,5 @@ def test_invalid_or_used_metrics_address_is_refused(tmp_path: Path) -> None:
         answer = quiesce(
             *("coordinator", "--listen", listen, "--cluster", cluster.addresses, "--metrics", cluster.addresses)
         )
-        assert answer.failure is reasons.address_in_use
+        assert answer.failure is AddressInUse
         assert cluster.addresses in answer.error

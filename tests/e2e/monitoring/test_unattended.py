@@ -12,9 +12,9 @@ import pytest
 from dev.harness.cli import refused
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
-from quiesce import reasons
 from quiesce.addresses import format_members, to_client_address
 from quiesce.client import AsyncClient
+from quiesce.errors import ClusterAwaitsRestore
 from quiesce.v1 import jobs_pb2
 from quiesce_coordinator.health.state import HealthState, fetch_node_state
 from tests.support.e2e.backup import PEOPLE, SLOW, Backup
@@ -69,7 +69,7 @@ def test_status_says_that_the_nodes_await_a_restore(production: Production) -> N
     for command in ("status", "doctor"):
         until(lambda: "quiesce restore --at end" in production.try_run(command).output, 30, command)  # noqa: B023
     for command in ("policies", "jobs", "backup", "databases"):
-        refused(production.try_run(command), reasons.cluster_awaits_restore)
+        refused(production.try_run(command), ClusterAwaitsRestore)
     production.run("restore", "latest")
     production.run("policies", "update", POLICY, "--resume")
 

@@ -9,7 +9,8 @@ import pytest
 
 from dev.harness.cli import refused
 from dev.harness.waiting import until
-from quiesce import Client, reasons
+from quiesce import Client
+from quiesce.errors import OutsideRecoveryWindow, UndoConflict
 from quiesce.records.changes import format_statement_id
 from quiesce.text import clock_ms, format_exact_time
 from tests.support.e2e.people import contents
@@ -48,9 +49,7 @@ def test_time_between_two_writes_restores_exactly(site: Production, application:
 
     site.run("recover", "--at", good_time, "--database", database, "--as", "past", "--yes")
     assert contents(application, "past") == good_records
-    refused(
-        site.try_run("snapshots", "diff", "--at", "1 day ago", "--database", database), reasons.outside_recovery_window
-    )
+    refused(site.try_run("snapshots", "diff", "--at", "1 day ago", "--database", database), OutsideRecoveryWindow)
 
 
 @pytest.mark.promise("P20")
@@ -61,7 +60,7 @@ def test_undo_keeps_later_writes_and_names_conflicts(site: Production, applicati
     handle.command("UPDATE Person SET name = 'corrected' WHERE number = 0")
     handle.command("UPDATE Person SET visits = 0")
     undo = ("undo", format_statement_id(mistake), "--yes")
-    refused(site.try_run(*undo), reasons.undo_conflict, "`name`")
+    refused(site.try_run(*undo), UndoConflict, "`name`")
 
     visits = [0] * len(names)
     with ThreadPoolExecutor(1) as threads:

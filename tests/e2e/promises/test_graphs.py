@@ -14,12 +14,11 @@ import pytest
 
 from dev.harness.standby import wait_for_standby
 from dev.harness.waiting import until
-from quiesce import reasons
+from quiesce.errors import ReadOnlyCluster
 from tests.robustness.graphs.scenario import run_scenario
 from tests.support.e2e.production import POLICY, Production, wait_for_site_archive
 from tests.support.e2e.second_site import open_second_site
 from tests.support.e2e.site_data import create_token, read_databases, write_person
-from tests.support.errors import raises_error
 
 
 @pytest.mark.timeout(900)
@@ -43,7 +42,7 @@ def check_failover(production: Production, standby: Production) -> None:
     assert "in repository offsite" in standby.run("status")
     with standby.connect_application() as client:
         assert read_databases(client) == expected
-        with raises_error(reasons.read_only_cluster):
+        with pytest.raises(ReadOnlyCluster):
             write_person(client, 101)
         primary_id = production.read_status()["cluster_id"]
         assert primary_id in standby.try_run("users", "tokens", "revoke", "--user", "late").error

@@ -14,7 +14,7 @@ from dev.harness.cli import refused
 from dev.harness.cluster import open_blocking_channel
 from dev.harness.paths import EXAMPLES
 from dev.harness.waiting import until
-from quiesce import Client, create, errors, reasons
+from quiesce import Client, create, errors
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.v1.records_pb2 import OpenViewRequest, Operation, WriteRequest
 from quiesce_coordinator.health.conditions import ConditionKind
@@ -42,7 +42,7 @@ def test_bad_input_is_named_and_leaves_nothing_behind(site: Production, applicat
     assert contents(application, database) == before
 
     (site.operator / "cut.json.gz").write_bytes((EXAMPLES / "all-types-3.2.34.json.gz").read_bytes()[:-200])
-    refused(site.try_run("import", "cut.json.gz", "--database", "cut"), reasons.truncated_export, "cut.json.gz")
+    refused(site.try_run("import", "cut.json.gz", "--database", "cut"), errors.TruncatedExport, "cut.json.gz")
     application.create_database("cut")
 
 

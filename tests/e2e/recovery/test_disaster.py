@@ -18,8 +18,8 @@ from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
 from dev.harness.daemon import Daemon
 from dev.harness.paths import ROOT
 from dev.harness.waiting import until
-from quiesce import Client, reasons
-from quiesce.errors import FileUnusable, WrongCluster
+from quiesce import Client
+from quiesce.errors import ClusterAlive, DirectoryInUse, DirectoryNotEmpty, FileUnusable, LogRolledBack, WrongCluster
 from quiesce.internal.v1.peer_pb2 import LogEntry
 from quiesce_node.data_directory import read_identity
 from quiesce_node.offline.salvage import Survivor, read_survivor
@@ -87,7 +87,7 @@ def test_salvage_recovers_from_loss_of_majority_under_load(tmp_path: Path, daemo
         old = cluster.data(survivor)
         address = cluster.members[survivor]
         refused = quiesce("nodes", "salvage", str(old), "--data", str(new), "--yes")
-        assert refused.failure is reasons.directory_in_use, refused
+        assert refused.failure is DirectoryInUse, refused
         for lost in (burnt, kept):
             cluster.nodes[lost].kill()
         shutil.rmtree(cluster.data(burnt))
@@ -143,7 +143,7 @@ def test_salvage_survives_kill_and_rejects_live_cluster(tmp_path: Path, daemons:
         old = cluster.data(away)
         new = tmp_path / "new"
         refused = quiesce("nodes", "salvage", str(old), "--data", str(new), "--yes")
-        assert refused.failure is reasons.cluster_alive, refused
+        assert refused.failure is ClusterAlive, refused
         assert not new.exists()
     command = [sys.executable, "-m", "quiesce_cli", "nodes", "salvage", str(old), "--data", str(new), "--yes"]
     for pause_s in (0.6, 0.8, 1.0, 1.2):
@@ -156,7 +156,7 @@ def test_salvage_survives_kill_and_rejects_live_cluster(tmp_path: Path, daemons:
         done = quiesce(*command[3:])
         assert done.code == 0, done.error
     again = quiesce(*command[3:])
-    assert again.failure is reasons.directory_not_empty, again
+    assert again.failure is DirectoryNotEmpty, again
     node(daemons, new, away, cluster.members[away])
     with Client(cluster.members[away], timeout=30) as client:
         assert people_of(client) == set(range(200))
@@ -186,14 +186,14 @@ def test_rolled_back_directory_is_detected_and_excluded(tmp_path: Path) -> None:
         shutil.rmtree(data)
         shutil.move(tmp_path / "copy", data)
         put_back.start()
-        assert cluster.wait_until_lost(follower) is reasons.log_rolled_back, put_back.tail()
+        assert cluster.wait_until_lost(follower) is LogRolledBack, put_back.tail()
         put_back.stop()
         # The node stays excluded even after the leader restarts and forgets those acknowledgements.
         cluster.nodes[leader].kill()
         cluster.nodes[leader].start()
         client.create_database("after")
         put_back.start()
-        assert cluster.wait_until_lost(follower) is reasons.log_rolled_back
+        assert cluster.wait_until_lost(follower) is LogRolledBack
         assert f"quiesce nodes replace {follower}" in put_back.tail()
         answer = quiesce("nodes", "replace", str(follower), "--yes", "--cluster", cluster.addresses)
         assert answer.code == 0, answer.error

@@ -12,13 +12,12 @@ import pytest
 from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
-from quiesce import create, reasons
+from quiesce import create
 from quiesce.client import Coordinator
-from quiesce.errors import WrongCluster
+from quiesce.errors import LineageConflict, PartOfOtherDatabase, SeveralClusters, WrongCluster
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from tests.support.e2e.production import DAILY
-from tests.support.errors import raises_error
 
 
 def run(cluster: Cluster, *arguments: str) -> str:
@@ -69,7 +68,7 @@ def restart_refusing_coordinator(cluster: Cluster, refusals: int) -> None:
 def check_no_part_is_recovered(cluster: Cluster, snapshot_id: str) -> None:
     with (
         Coordinator(cluster.coordinator_address) as coordinator,
-        raises_error(reasons.part_of_other_database, match="rolled back"),
+        pytest.raises(PartOfOtherDatabase, match="rolled back"),
     ):
         coordinator.recoveries.run(snapshot_id, "lost", classes=["V"], dry_run=True).wait()
 
@@ -89,14 +88,14 @@ def test_an_empty_cluster_with_the_same_name_backs_up_only_after_a_confirmation(
         cluster.start()
         with pytest.raises(WrongCluster):
             old_client.raw.list_databases()
-        with raises_error(reasons.lineage_conflict, match=old) as refusal:
+        with pytest.raises(LineageConflict, match=old) as refusal:
             back_up(cluster)
         [remedy] = re.findall(r"`quiesce (snapshots accept-loss .*?)`", refusal.value.message())
         run(cluster, *shlex.split(remedy), "--yes")
         new = back_up(cluster)
     repository = open_repository(cluster.repository)
     assert repository.list_snapshot_ids() == {old, new}
-    with raises_error(reasons.several_clusters):
+    with pytest.raises(SeveralClusters):
         find_snapshot(repository, "latest")
 
 
@@ -190,7 +189,7 @@ def test_rolled_back_cluster_is_rejected_even_after_its_log_grows(tmp_path: Path
         cluster.start()
         for number in range(40):
             write(cluster, f"later{number}")
-        with raises_error(reasons.lineage_conflict, match=abandoned):
+        with pytest.raises(LineageConflict, match=abandoned):
             back_up(cluster)
         check_no_part_is_recovered(cluster, abandoned)
         run(cluster, "snapshots", "accept-loss", "--yes")

@@ -21,9 +21,16 @@ from dev.harness.daemon import Daemon
 from dev.harness.s3_proxy import Fault, Proxy, running_proxy
 from dev.harness.s3_server import S3Server
 from dev.harness.waiting import until
-from quiesce import Client, reasons
+from quiesce import Client
 from quiesce import create as create_document
-from quiesce.errors import DamagedObject
+from quiesce.errors import (
+    DamagedObject,
+    NodeNotPrepared,
+    RestoreDiffers,
+    RestoreIncomplete,
+    RestoreNodeUnreachable,
+    RestoreRunning,
+)
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
@@ -249,11 +256,11 @@ def test_killed_node_finishes_later_and_keeps_the_writes_of_the_others(source: S
         with start_command(tmp_path, *restore) as command:
             with source.hold_packs(cluster.directory, 0) as is_holding:
                 assert is_holding.wait(60)
-                refused(run(*restore), reasons.restore_running)
+                refused(run(*restore), RestoreRunning)
                 cluster.nodes[2].kill()
             # The node's service manager starts it again.
             cluster.nodes[2].start()
-            assert command.wait_for_failure() is reasons.restore_incomplete
+            assert command.wait_for_failure() is RestoreIncomplete
             assert "Nodes 1, 3 have finished. That is a quorum, so the new cluster is serving" in command.tail()
         restored_count = source.record_count
         with cluster.client() as client:
@@ -270,10 +277,10 @@ def test_killed_node_finishes_later_and_keeps_the_writes_of_the_others(source: S
         assert f"quiesce restore s1 --at {source.replica.end.position}" in status
 
         source.archive_records(10)
-        refused(run("restore", "s1", *options), reasons.restore_differs)
-        refused(run(*restore, "--without-database=people"), reasons.restore_differs)
+        refused(run("restore", "s1", *options), RestoreDiffers)
+        refused(run(*restore, "--without-database=people"), RestoreDiffers)
         cluster.nodes[2].kill()
-        refused(run(*restore, "--wait=1s"), reasons.restore_node_unreachable, cluster.members[2])
+        refused(run(*restore, "--wait=1s"), RestoreNodeUnreachable, cluster.members[2])
         # An operator starts the node, and repeats the command without waiting for it.
         with start_command(tmp_path, *restore) as command:
             until(lambda: "Waiting for" in command.tail(), 60, "the command waits for the node")
@@ -292,7 +299,7 @@ def test_killed_node_finishes_later_and_keeps_the_writes_of_the_others(source: S
         cluster.nodes[1].arguments = cluster.nodes[1].arguments[:-2]
         cluster.nodes[1].start()
         wait_until_waiting(cluster, 1)
-        refused(run(*restore), reasons.node_not_prepared)
+        refused(run(*restore), NodeNotPrepared)
 
 
 @pytest.mark.timeout(300)

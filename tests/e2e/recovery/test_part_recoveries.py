@@ -12,8 +12,15 @@ import pytest
 
 from dev.harness.cli import refused
 from dev.harness.waiting import until
-from quiesce import RID, Client, create, reasons
-from quiesce.errors import NotAllowed, QuiesceError
+from quiesce import RID, Client, create
+from quiesce.errors import (
+    ConfirmationRequired,
+    DrillFailed,
+    NotAllowed,
+    PartOfOtherDatabase,
+    QuiesceError,
+    RecordsConflict,
+)
 from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Operation, Put
 from quiesce_core.base import failpoints
 from tests.support.e2e.people import LONG_PAUSE_S, advanced, check_all, contents, hammer, person
@@ -86,9 +93,7 @@ def test_partial_recovery_succeeds_under_concurrent_writes(production: Productio
         site.back_up()
         site.run(*RECOVER, "--as", "copy", "--yes")
         assert contents(client, "copy") == contents(client, DATABASE)
-        refused(
-            site.try_run(*RECOVER, "--as", "copy", "--class", "Person", "--yes"), reasons.part_of_other_database, "--as"
-        )
+        refused(site.try_run(*RECOVER, "--as", "copy", "--class", "Person", "--yes"), PartOfOtherDatabase, "--as")
 
 
 def check_deleted_vertex(site: Production, client: Client, hub: RID, cities: list[RID]) -> None:
@@ -96,7 +101,7 @@ def check_deleted_vertex(site: Production, client: Client, hub: RID, cities: lis
     old_hub = database.get([hub])[hub]
     old_roads = read_documents(client, "Road")
     database.command(f"DELETE VERTEX {hub}")
-    refused(site.try_run(*RECOVER, "--record", str(hub)), reasons.confirmation_required, "2,001 records")
+    refused(site.try_run(*RECOVER, "--record", str(hub)), ConfirmationRequired, "2,001 records")
     assert site.run(*RECOVER, "--record", str(hub), "--dry-run").count("\nrelink ") == EDGES
     with keep_adding_edges(client, cities[0], cities[1]) as newer_edges:
         result = site.run_json(*RECOVER, "--record", str(hub).removeprefix("#"), "--yes")
@@ -116,7 +121,7 @@ def check_wrong_update(site: Production, client: Client) -> None:
     database.command("UPDATE Person SET name = 'secret'")
     part = ("--class", "Person")
     overwrite = ("--on-conflict", "overwrite", "--yes")
-    refused(site.try_run(*RECOVER, *part, "--yes"), reasons.records_conflict, "20 records")
+    refused(site.try_run(*RECOVER, *part, "--yes"), RecordsConflict, "20 records")
     assert 'name: "secret" -> "Person 3"' in site.try_run(*RECOVER, *part, "--dry-run").output
     site.run(*RECOVER, *part, "--where", "number < 5", *overwrite)
     assert sum(document == old[rid] for rid, document in read_documents(client, "Person").items()) == 5
@@ -189,11 +194,11 @@ def test_drills_check_the_assertions_of_their_policy(production: Production) -> 
         client.database(DATABASE).command("DELETE FROM Person")
     site.restart()
     snapshot_id = site.back_up()
-    refused(site.try_run("drill", "--policy", POLICY, **operator), reasons.drill_failed, "it is false")
+    refused(site.try_run("drill", "--policy", POLICY, **operator), DrillFailed, "it is false")
     until(lambda: "ALARM" in site.run("policies"), 30, "the policy raises its alarm")
     assert "Verified: never" in " ".join(site.run("snapshots", "show", snapshot_id).split())
 
     queries = ("name.asInteger() + name.charAt(name) > 0 FROM Person", "name FROM Person", "true FROM V")
     answer = site.try_run("drill", *(f"--assert=people:SELECT {query}" for query in queries))
-    refused(answer, reasons.drill_failed, "3 of 3 assertions")
+    refused(answer, DrillFailed, "3 of 3 assertions")
     assert "Person 0" not in answer.error + site.run("jobs", "list", "--kind=drill", "--output", "json", **operator)

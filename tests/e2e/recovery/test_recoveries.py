@@ -19,17 +19,28 @@ from dev.harness.cli import quiesce, refused
 from dev.harness.cluster import Cluster
 from dev.harness.paths import ROOT
 from dev.harness.waiting import until
-from quiesce import RID, Client, create, reasons, update
+from quiesce import RID, Client, create, update
 from quiesce.client import Coordinator
 from quiesce.client.blocking.coordinator import Recoveries
-from quiesce.errors import InvalidRequest, NotAllowed, StaleVersion, WrongCluster
+from quiesce.errors import (
+    ConfirmationRequired,
+    DamagedSnapshotFile,
+    DatabaseNotInSnapshot,
+    InvalidRequest,
+    NotAllowed,
+    RecoveryTargetExists,
+    SnapshotFileLocked,
+    StaleVersion,
+    UnknownJob,
+    UploadGone,
+    WrongCluster,
+)
 from quiesce.internal.v1.database_recovery_pb2 import PublishRecoveredRequest
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.people import DATABASE, LONG_PAUSE_S, advanced, check_all, contents, hammer, person
 from tests.support.e2e.production import NAME, Production, turn_on_in_production
-from tests.support.errors import raises_error
 
 
 @contextlib.contextmanager
@@ -59,10 +70,10 @@ def test_database_recovery_succeeds_under_concurrent_writes(production: Producti
         orders = client.database("orders")
         newest = orders.write([create(person(100), class_name="Person")])[0].rid
         client.drop_database("orders")
-        refused(site.try_run("recover", "latest", "--database", "orders"), reasons.confirmation_required, snapshot_id)
+        refused(site.try_run("recover", "latest", "--database", "orders"), ConfirmationRequired, snapshot_id)
         refused(
             site.try_run("recover", "latest", "--database", "none", "--yes"),
-            reasons.database_not_in_snapshot,
+            DatabaseNotInSnapshot,
             snapshot_id,
         )
         assert "20 records" in site.run("recover", "latest", "--database", "orders", "--dry-run")
@@ -75,7 +86,7 @@ def test_database_recovery_succeeds_under_concurrent_writes(production: Producti
         assert following.position == newest.position + 1
         refused(
             site.try_run("recover", "latest", "--database", "orders", "--yes"),
-            reasons.recovery_target_exists,
+            RecoveryTargetExists,
             "--replace",
         )
 
@@ -117,7 +128,7 @@ def check_rights(site: Production, client: Client, foreign_job_id: str) -> None:
             recoveries.run("latest", "people", where="name = 'Ada'", dry_run=True).wait()
         with pytest.raises(InvalidRequest, match="whole"):
             recoveries.run("latest", "people", classes=["Person"], replace=True).wait()
-        with raises_error(reasons.unknown_job):
+        with pytest.raises(UnknownJob):
             recoveries.cancel(foreign_job_id)
         job = recoveries.run("latest", "people", target_database="copy").wait().proto
         assert (job.state, job.user) == (JOB_STATE_SUCCEEDED, "olga")
@@ -247,9 +258,7 @@ def test_console_saves_a_file_and_restores_it(cluster: Cluster, people: Client, 
     console = ("console", *addresses, "--database", DATABASE, "--passphrase-file", str(passphrase))
     saved = quiesce(*console, "--yes", "-c", f"BACKUP DATABASE {file}; DELETE FROM Person")
     assert saved.code == 0, saved.error
-    refused(
-        quiesce(*console, "-c", f"RESTORE DATABASE {file}; LIST CLASSES"), reasons.confirmation_required, "replaces"
-    )
+    refused(quiesce(*console, "-c", f"RESTORE DATABASE {file}; LIST CLASSES"), ConfirmationRequired, "replaces")
     restored = quiesce(*console, "--yes", "-c", f"RESTORE DATABASE {file}; CHECK DATABASE")
     assert restored.code == 0, restored.error
     assert read_bodies(people, DATABASE) == original
@@ -259,14 +268,14 @@ def test_console_saves_a_file_and_restores_it(cluster: Cluster, people: Client, 
     names = [database.name for database in people.raw.list_databases(all=True)]
     cut.write_bytes(file.read_bytes()[:100_000])
     with Coordinator(cluster.coordinator_address) as coordinator:
-        for path, error in ((file, reasons.snapshot_file_locked), (cut, reasons.damaged_snapshot_file)):
+        for path, error in ((file, SnapshotFileLocked), (cut, DamagedSnapshotFile)):
             responses = coordinator.recoveries.upload(path, passphrase=passphrase.read_text().upper())
             upload_id = next(response.upload_id for response in responses if response.upload_id)
             with pytest.raises(WrongCluster):
                 coordinator.recoveries.run("", DATABASE, upload_id=upload_id, expected_cluster_id="another").wait()
-            with raises_error(error, match=path.name):
+            with pytest.raises(error, match=path.name):
                 coordinator.recoveries.run("", DATABASE, upload_id=upload_id, replace=True).wait()
             assert list(responses) == []
-            with raises_error(reasons.upload_gone):
+            with pytest.raises(UploadGone):
                 coordinator.recoveries.run("", DATABASE, upload_id=upload_id, dry_run=True).wait()
     assert [database.name for database in people.raw.list_databases(all=True)] == names

@@ -14,8 +14,8 @@ import pytest
 from dev.harness.cli import quiesce, refused
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
-from quiesce import Client, create, reasons
-from quiesce.errors import NotAllowed
+from quiesce import Client, create
+from quiesce.errors import NotAllowed, StagingSharesAuthority, UnknownTokenId
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.snapshots.targets import find_snapshot
@@ -73,7 +73,7 @@ def test_a_revocation_ends_one_token_and_a_restore_undoes_it(
     assert {token["description"]: token["id"] for token in listed}["leaked"] == hash_token(leaked)[:16]
     revoke = ("users", "tokens", "revoke", hash_token(leaked), f"--cluster={address}")
     assert run_json(*revoke)["user"] == "web"
-    refused(quiesce(*revoke), reasons.unknown_token_id)
+    refused(quiesce(*revoke), UnknownTokenId)
     assert [is_accepted(address, authority, token) for token in (kept, leaked)] == [True, False]
     with source.cluster.client() as client:
         later = client.users.create_token("web").token
@@ -87,7 +87,7 @@ def test_a_revocation_ends_one_token_and_a_restore_undoes_it(
     with Cluster(tmp_path, size=2, await_restore=True, coordinator_options=options) as restored:
         restored.wait_until_awaiting_restore()
         restore = build_restore_arguments(restored)
-        refused(quiesce(*restore, "--staging"), reasons.staging_shares_authority)
+        refused(quiesce(*restore, "--staging"), StagingSharesAuthority)
         assert run_json(*restore, "--dry-run")["tokens"] == 2
         result = run_json(*restore)
         assert (result["users"], result["tokens"], len(result["warnings"])) == (2, 2, 1)

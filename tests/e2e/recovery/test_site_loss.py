@@ -13,8 +13,16 @@ from dev.harness.cli import refused
 from dev.harness.daemon import Daemon
 from dev.harness.s3_server import LOCKED_BUCKET
 from dev.harness.waiting import until
-from quiesce import Client, reasons
-from quiesce.errors import NotAuthenticated, QuiesceError, Unavailable, UnknownSnapshot
+from quiesce import Client
+from quiesce.errors import (
+    DirectoryLost,
+    NotAuthenticated,
+    NotAwaitingRestore,
+    QuiesceError,
+    Unavailable,
+    UnknownRepository,
+    UnknownSnapshot,
+)
 from tests.support.e2e.production import DAILY, NAME, POLICY, Production, open_empty_site
 from tests.support.e2e.site_data import probe, read_databases, write_and_back_up, write_person
 
@@ -49,7 +57,7 @@ def check_recovered_cluster(production: Production, *host_numbers: int) -> None:
 @pytest.mark.timeout(400)
 def test_nodes_without_data_wait_for_restore_and_keep_users(production: Production) -> None:
     expected = write_and_back_up(production, 100)
-    refused(production.try_run("restore", "latest"), reasons.not_awaiting_restore)
+    refused(production.try_run("restore", "latest"), NotAwaitingRestore)
     plan = production.run_json("snapshots", "forget", "--policy", POLICY, "--dry-run")["snapshots"]
     assert [row["decision"]["repository"] for row in plan] == ["default", "offsite"]
     assert production.run_json("jobs", "show", "latest")["snapshot_id"] == plan[0]["decision"]["snapshot_id"]
@@ -59,7 +67,7 @@ def test_nodes_without_data_wait_for_restore_and_keep_users(production: Producti
     shutil.rmtree(first.data)
     first.daemons["node"].arguments += ["--metrics", f"{first.address}:9101"]
     first.daemons["node"].start()
-    assert production.wait_until_lost(1) is reasons.directory_lost
+    assert production.wait_until_lost(1) is DirectoryLost
 
     for host in others:
         host.daemons["node"].kill()
@@ -150,7 +158,7 @@ def test_staging_shares_data_but_no_credentials(production: Production) -> None:
             read_databases(client)
 
     # Its policy cannot reach the repositories of production.
-    refused(production.try_run("policies", "update", POLICY, "--resume"), reasons.unknown_repository, "offsite")
+    refused(production.try_run("policies", "update", POLICY, "--resume"), UnknownRepository, "offsite")
     production.run("policies", "update", POLICY, "--no-copies")
     production.run("policies", "update", POLICY, "--resume")
     production.run("backup", "--policy", POLICY)

@@ -14,9 +14,19 @@ import pytest
 from dev.harness.cli import quiesce, refused
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
-from quiesce import RID, Client, reasons
+from quiesce import RID, Client
 from quiesce.client import Coordinator
-from quiesce.errors import ErrorKind, InvalidStatement, NotAllowed, NotAuthenticated, StatementNotSupported, UnfitValue
+from quiesce.errors import (
+    InvalidStatement,
+    NotAllowed,
+    NotAuthenticated,
+    PassphraseRequired,
+    QuiesceError,
+    SnapshotDeleted,
+    StatementNotSupported,
+    UnfitValue,
+    UnknownRepository,
+)
 from quiesce.records import Row
 from quiesce.sql.point_queries import query_point_database
 from quiesce.sql.rows import SqlRow
@@ -29,7 +39,6 @@ from tests.compat.interop.sql_pair import create_engine_records
 from tests.compat.interop.sql_rows import format_row
 from tests.support.e2e.people import write_people
 from tests.support.e2e.production import Production
-from tests.support.errors import raises_error
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 QUERY_COUNT = int(os.environ.get("QUERIES") or 500)
@@ -47,11 +56,11 @@ def fill_generated_database(client: Client, seed: int) -> list[RID]:
     )
 
 
-def run_or_refuse(query: Callable[[str], Iterable[SqlRow | Row]], text: str) -> list[str] | ErrorKind:
+def run_or_refuse(query: Callable[[str], Iterable[SqlRow | Row]], text: str) -> list[str] | type[QuiesceError]:
     try:
         return list(map(format_row, query(text)))
     except (InvalidStatement, StatementNotSupported, UnfitValue) as error:
-        return error.kind
+        return type(error)
 
 
 def test_generated_queries_give_the_rows_of_a_restored_cluster(tmp_path: Path) -> None:
@@ -127,7 +136,7 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
     assert site.try_run("snapshots", "diff", "latest", "--database", "orders", **analyst).code == 0
 
     save = ("snapshots", "save", first_id, "orders.snapshot")
-    refused(site.try_run(*save, **analyst), reasons.passphrase_required, "--plain")
+    refused(site.try_run(*save, **analyst), PassphraseRequired, "--plain")
     refused(site.try_run(*save, "--plain", "--database", "people", **analyst), NotAllowed, "people")
     refused(site.try_run(*save, "--plain", QUIESCE_TOKEN=tokens["night"]), NotAllowed, "read")
     assert "Databases: orders. 20,000 records" in site.run(*save, "--plain", **analyst)
@@ -139,7 +148,7 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
 
     with Coordinator(addresses, ca=site.application_ca, token=tokens["analyst"]) as coordinator:
         assert [list(snapshot.databases) for snapshot in coordinator.snapshot_records.list()] == [["orders"]] * 2
-        with raises_error(reasons.unknown_repository):
+        with pytest.raises(UnknownRepository):
             coordinator.snapshot_records.open("latest", "orders", repository=site.s3.address("foreign"))
         orders = coordinator.snapshot_records.open(first_id, "orders")
         for position in range(30):
@@ -165,7 +174,7 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
         site.wait_for_coordinator()
 
         site.run("snapshots", "delete", first_id, "--yes")
-        with raises_error(reasons.snapshot_deleted):
+        with pytest.raises(SnapshotDeleted):
             list(orders.query("SELECT FROM #6:30"))
         orders = coordinator.snapshot_records.open("latest", "orders")
         site.run("users", "tokens", "revoke", "--user", "analyst")

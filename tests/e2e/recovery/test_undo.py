@@ -11,8 +11,17 @@ import pytest
 
 from dev.harness.cli import refused
 from dev.harness.waiting import until
-from quiesce import Client, create, reasons
-from quiesce.errors import InvalidRequest, NotAllowed
+from quiesce import Client, create
+from quiesce.errors import (
+    ChangeLogOff,
+    ConfirmationRequired,
+    InvalidRequest,
+    NotAllowed,
+    SchemaChangeNotUndone,
+    UndoConflict,
+    UndoInSelection,
+    UnknownStatement,
+)
 from quiesce_core.base import failpoints
 from tests.support.e2e.people import LONG_PAUSE_S, advanced, check_all, contents, hammer, person
 from tests.support.e2e.production import Production, turn_on_in_production
@@ -40,8 +49,8 @@ def test_history_and_undo_respect_rights_and_are_audited(production: Production)
 @pytest.mark.promise("P20", fault="the coordinator is killed between two steps")
 def test_history_and_undo_succeed_under_concurrent_writes(production: Production) -> None:
     site = production
-    refused(site.try_run(*HISTORY), reasons.change_log_off, "--continuous")
-    refused(site.try_run("undo", "1" * 16, "--yes"), reasons.change_log_off, "--continuous")
+    refused(site.try_run(*HISTORY), ChangeLogOff, "--continuous")
+    refused(site.try_run("undo", "1" * 16, "--yes"), ChangeLogOff, "--continuous")
     turn_on_in_production(site)
     with site.connect_application() as client:
         writers = hammer(client, 1, LONG_PAUSE_S)
@@ -84,13 +93,13 @@ def check_wrong_update(site: Production, client: Client) -> None:
     assert '"secret" -> "corrected"' in site.run(*HISTORY, "--record", str(second))
     for token in (operator, stranger):
         refused(site.try_run(*HISTORY, **token), NotAllowed, "read")
-    refused(site.try_run("undo", wrong["id"], "--dry-run", **stranger), reasons.unknown_statement)
+    refused(site.try_run("undo", wrong["id"], "--dry-run", **stranger), UnknownStatement)
     refused(site.try_run("backup", **stranger), NotAllowed, "in all databases")
     refused(site.try_run("undo", wrong["id"], "--yes", QUIESCE_TOKEN=site.application_token), NotAllowed, "restore")
-    refused(site.try_run("undo", wrong["id"], "--yes"), reasons.undo_conflict, str(second), "`name`")
-    refused(site.try_run("undo", wrong["id"], "--yes", "--detach"), reasons.undo_conflict)
+    refused(site.try_run("undo", wrong["id"], "--yes"), UndoConflict, str(second), "`name`")
+    refused(site.try_run("undo", wrong["id"], "--yes", "--detach"), UndoConflict)
     undo = ("undo", wrong["id"], "--on-conflict", "skip")
-    refused(site.try_run(*undo), reasons.confirmation_required, "1,199 reverted")
+    refused(site.try_run(*undo), ConfirmationRequired, "1,199 reverted")
 
     # An operator can undo, but learns nothing about the values.
     answer = site.try_run(*undo, "--yes", **operator)
@@ -127,7 +136,7 @@ def check_repeated_undo_by_time(site: Production, client: Client) -> None:
     wrong = find_last_statement(site)
     undo = ("undo", "--user", wrong["user"], "--database", DATABASE, "--yes", "--since")
     site.run(*undo, f"@{wrong['first_ms'] / 1000:.3f}")
-    refused(site.try_run(*undo, f"@{(wrong['last_ms'] + 10) / 1000:.3f}"), reasons.undo_in_selection, wrong["id"])
+    refused(site.try_run(*undo, f"@{(wrong['last_ms'] + 10) / 1000:.3f}"), UndoInSelection, wrong["id"])
     # An application must not be able to hide its writes from such a selection.
     with pytest.raises(NotAllowed, match="restore"):
         client.raw.write(DATABASE, [create(person(-1), class_name="Person")], undoes=[1])
@@ -169,7 +178,7 @@ def check_dropped_class(site: Production, client: Client) -> None:
     old = read_documents(client, "Person")
     client.database(DATABASE).drop_class("Person")
     answer = site.try_run("undo", find_last_statement(site, "--class", "Person")["id"], "--yes")
-    refused(answer, reasons.schema_change_not_undone)
+    refused(answer, SchemaChangeNotUndone)
     [command] = re.findall(r"`quiesce (recover [^`]*)`", answer.error)
     site.run(*shlex.split(command), "--yes")
     assert read_documents(client, "Person") == old

@@ -15,14 +15,13 @@ import pytest
 from dev.harness.cli import quiesce, refused
 from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
 from dev.harness.paths import WORLD
-from quiesce import Client, errors, reasons
-from quiesce.errors import ErrorKind
+from quiesce import Client, errors
+from quiesce.errors import AddressInUse, MalformedExport, QuiesceError, RecordTooLarge, TruncatedExport, UnknownNode
 from quiesce.limits import RECORD_BYTES
 from quiesce.records import create, update
 from quiesce.v1 import records_pb2, records_pb2_grpc
 from tests.support.e2e.people import DATABASE, contents, make_database, person
 from tests.support.e2e.raw import blocking_channel
-from tests.support.errors import raises_error
 
 
 @pytest.fixture(scope="module")
@@ -60,8 +59,8 @@ def test_unknown_class_is_rejected(client: Client) -> None:
 
 
 def test_unknown_node_is_rejected(cluster: Cluster) -> None:
-    refused(quiesce("backup", "--node", "9", "--coordinator", cluster.coordinator_address), reasons.unknown_node, "9")
-    refused(quiesce("nodes", "drain", "9", "--for", "10s", "--cluster", cluster.addresses), reasons.unknown_node, "9")
+    refused(quiesce("backup", "--node", "9", "--coordinator", cluster.coordinator_address), UnknownNode, "9")
+    refused(quiesce("nodes", "drain", "9", "--for", "10s", "--cluster", cluster.addresses), UnknownNode, "9")
 
 
 def test_unknown_snapshot_is_rejected(cluster: Cluster, tmp_path: Path) -> None:
@@ -89,7 +88,7 @@ def test_a_duplicate_key_refuses_the_whole_batch(client: Client) -> None:
 def test_oversized_record_is_rejected_by_client_and_server(cluster: Cluster, client: Client) -> None:
     before = contents(client)
     large = b'{"@class":"Person","number":900,"text":"' + b"x" * (100 << 20) + b'"}'
-    with raises_error(reasons.record_too_large, match=str(RECORD_BYTES)):
+    with pytest.raises(RecordTooLarge, match=str(RECORD_BYTES)):
         client.database(DATABASE).write([create(large, class_name="Person")])
     # The server also rejects the request if the caller bypasses the client library.
     request = records_pb2.WriteRequest(database=DATABASE, operations=[create(large, class_name="Person")])
@@ -111,7 +110,7 @@ def test_oversized_record_is_rejected_by_client_and_server(cluster: Cluster, cli
 def test_a_damaged_export_leaves_nothing_behind(cluster: Cluster, client: Client, tmp_path: Path, damage: str) -> None:
     file = tmp_path / "world.json.gz"
     text = gzip.decompress(WORLD.read_bytes())
-    expected: ErrorKind = reasons.truncated_export
+    expected: type[QuiesceError] = TruncatedExport
     if damage == "cut in the compressed stream":
         file.write_bytes(WORLD.read_bytes()[: 1 << 20])
     elif damage == "cut in the text":
@@ -119,7 +118,7 @@ def test_a_damaged_export_leaves_nothing_behind(cluster: Cluster, client: Client
     elif damage == "not JSON":
         middle = text.index(b'"@rid"', len(text) // 4)
         file.write_bytes(gzip.compress(text[:middle] + b"}}]" + text[middle:], 1))
-        expected = reasons.malformed_export
+        expected = MalformedExport
     else:
         expected = errors.FileUnusable
     answer = quiesce("import", str(file), "--database", "broken", "--cluster", cluster.addresses)
@@ -177,10 +176,10 @@ def test_daemons_report_port_in_use(tmp_path: Path) -> None:
             "--members",
             f"1={address}",
         )
-        refused(quiesce("node", "--listen", address, *arguments), reasons.address_in_use, address)
+        refused(quiesce("node", "--listen", address, *arguments), AddressInUse, address)
         refused(
             quiesce("coordinator", "--listen", address, "--cluster", address, "--repository", str(tmp_path / "r")),
-            reasons.address_in_use,
+            AddressInUse,
             address,
         )
 

@@ -12,14 +12,13 @@ import pytest
 
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
-from quiesce import create, reasons
-from quiesce.errors import RepositoryMissing
+from quiesce import create
+from quiesce.errors import NodeRefusesRepository, RepositoryChanged, RepositoryMissing, RepositoryNotEncrypted
 from quiesce_cli.terminal.main import run
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
-from tests.support.errors import raises_error
 
 
 @pytest.mark.promise("P14", fault="the repository loses its encryption")
@@ -62,7 +61,7 @@ def test_a_cluster_keeps_its_encryption_through_attack_loss_and_restart(
         with pytest.raises(RepositoryMissing) as lost:
             back_up()
         shutil.copytree(plain, cluster.repository)
-        with raises_error(reasons.repository_not_encrypted):
+        with pytest.raises(RepositoryNotEncrypted):
             back_up()
         until(lambda: is_diagnosed("error +repositories +Repository default cannot be used"))
 
@@ -70,10 +69,10 @@ def test_a_cluster_keeps_its_encryption_through_attack_loss_and_restart(
         with monkeypatch.context() as patch:
             patch.delenv(KEY_FILE_VARIABLE)
             restart_coordinator()
-        with raises_error(reasons.repository_changed):
+        with pytest.raises(RepositoryChanged):
             back_up()
         assert run(["repository", "accept", "default", "--yes"]) == 0
-        with raises_error(reasons.node_refuses_repository, match=PLAIN_VARIABLE):
+        with pytest.raises(NodeRefusesRepository, match=PLAIN_VARIABLE):
             back_up()
         assert [path.name for path in cluster.repository.iterdir()] == ["format.json"]
 

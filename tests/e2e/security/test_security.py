@@ -16,8 +16,8 @@ from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
 from dev.harness.protocol import list_methods
 from dev.harness.waiting import until
-from quiesce import Client, create, reasons
-from quiesce.errors import DuplicateKey, NotAllowed, NotAuthenticated, QuiesceError
+from quiesce import Client, create
+from quiesce.errors import DuplicateKey, LogInFailed, NotAllowed, NotAuthenticated, QuiesceError, TooManyLogIns
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC
 from quiesce.v1.audit_pb2 import AuditEntry
@@ -25,7 +25,6 @@ from quiesce_core.server.access import get_required_right
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.support.e2e.people import contents, make_database
 from tests.support.e2e.users import channel_to, refusal
-from tests.support.errors import raises_error
 
 PASSWORD = "correct horse"
 OF_COORDINATOR = (
@@ -143,14 +142,14 @@ def test_password_guessing_is_throttled(cluster: Cluster) -> None:
         cluster.client(timeout_s=3) as guesser,
     ):
         client.users.create("mallory", password=PASSWORD)
-        with raises_error(reasons.log_in_failed):
+        with pytest.raises(LogInFailed):
             client.users.log_in("mallory", "a guess")
 
         def is_throttled() -> bool:
             # The client repeats an attempt that came too early, until its time is over.
             with pytest.raises(QuiesceError) as refusal:
                 guesser.users.log_in("mallory", "a guess")
-            return refusal.value.kind is reasons.too_many_log_ins
+            return type(refusal.value) is TooManyLogIns
 
         until(is_throttled, 90, "the guesses are throttled")
 

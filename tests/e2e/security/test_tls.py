@@ -16,9 +16,9 @@ import pytest
 
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
-from quiesce import Client, create, reasons
+from quiesce import Client, create
 from quiesce.addresses import INTERNAL_PORT_OFFSET
-from quiesce.errors import QuiesceError
+from quiesce.errors import QuiesceError, WrongCertificate
 from quiesce.rpc import tls
 from quiesce_cli.terminal.main import run
 from quiesce_core.base.durable_files import write_durably
@@ -92,7 +92,7 @@ def test_a_node_with_the_certificate_of_another_authority_or_node_is_refused(clu
     node.kill()
     node.arguments[option] = str(tmp_path / "node-2")
     node.start()
-    assert node.wait_for_failure() is reasons.wrong_certificate
+    assert node.wait_for_failure() is WrongCertificate
     node.arguments[option] = right
     node.start()
     cluster.wait_until_serving()

@@ -16,11 +16,10 @@ from dev.harness.archiving import CONTINUOUS_POLICY, wait_until_restorable
 from dev.harness.cluster import Cluster
 from dev.harness.standby import read_newest_status, seed_standby, wait_for_standby
 from dev.harness.waiting import until
-from quiesce import Client, create, reasons
-from quiesce.errors import ClusterReplaced, OutcomeUnknown
+from quiesce import Client, create
+from quiesce.errors import ClusterReplaced, OutcomeUnknown, ReadOnlyCluster
 from tests.support.e2e.people import DATABASE, contents
 from tests.support.e2e.shop import Shop
-from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.promise("P21")
 
@@ -150,7 +149,7 @@ def test_timeout_during_a_demotion_does_not_block_the_client(primary: Cluster) -
         Shop(primary).run("standby", "demote", "--allow-undeclared", "--yes")
         with suspend_node(primary), pytest.raises(OutcomeUnknown):
             write_number(client, 2, timeout_s=1)
-        with raises_error(reasons.read_only_cluster):
+        with pytest.raises(ReadOnlyCluster):
             write_number(client, 3)
         Shop(primary).run("standby", "demote", "--cancel")
         write_number(client, 4)

@@ -13,7 +13,8 @@ from dev.harness.archiving import CONTINUOUS_POLICY, wait_until_restorable
 from dev.harness.cli import refused
 from dev.harness.cluster import Cluster
 from dev.harness.standby import open_standby, read_newest_status, wait_for_standby
-from quiesce import AsyncCoordinator, reasons
+from quiesce import AsyncCoordinator
+from quiesce.errors import PromotionNotArchived, UndoConflict, UnknownStatement
 from quiesce.records.changes import format_statement_id
 from quiesce_cli.web.history import fetch_history
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
@@ -79,14 +80,14 @@ def test_history_and_undo_continue_across_two_promotions(primary: Cluster, stand
     for history in (read_history(standby), read_history(standby, *direct)):
         assert list_ids(history) == [wrong_name, wrong_city]
         assert "--resume" in history["warnings"][0]
-    refused(Shop(standby).try_run("undo", lost, "--yes"), reasons.unknown_statement)
+    refused(Shop(standby).try_run("undo", lost, "--yes"), UnknownStatement)
     first_undo = undo(standby, wrong_city)
 
     # These writes are before the new primary's archive and first snapshot. Together they leave no trace in the record.
     early_ids = [set_field(standby, f"name = '{name}'") for name in ("early", "wrong")]
-    refused(Shop(standby).try_run("undo", wrong_name, "--yes"), reasons.promotion_not_archived)
+    refused(Shop(standby).try_run("undo", wrong_name, "--yes"), PromotionNotArchived)
     Shop(standby).run("policies", "update", CONTINUOUS_POLICY, "--resume")
-    refused(Shop(standby).try_run("undo", wrong_name, "--yes"), reasons.undo_conflict, early_ids[1])
+    refused(Shop(standby).try_run("undo", wrong_name, "--yes"), UndoConflict, early_ids[1])
     wait_until_restorable(standby)
 
     with open_standby(tmp_path / "back", str(primary.repository), size=1) as back:

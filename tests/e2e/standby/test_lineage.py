@@ -11,7 +11,7 @@ from dev.harness.archiving import CONTINUOUS_POLICY, read_report, wait_for_repor
 from dev.harness.cluster import Cluster
 from dev.harness.standby import open_standby, read_newest_status
 from dev.harness.waiting import until
-from quiesce import reasons
+from quiesce.errors import OutsideRecoveryWindow, SeveralClusters
 from quiesce.records.recovery_target import parse_target
 from quiesce.text import clock_ms, format_exact_time
 from quiesce_core.repository import open_repository
@@ -42,7 +42,7 @@ def extend_archive(shop: Shop, time: str) -> None:
 
 def check_refused(shop: Shop, old_id: str, *words: str) -> None:
     answer = shop.try_run(*words)
-    assert answer.code == reasons.outside_recovery_window.exit_code, answer
+    assert answer.code == OutsideRecoveryWindow.exit_code, answer
     assert f"id:{old_id}" in answer.error
 
 
@@ -147,5 +147,5 @@ def test_restore_source_is_ambiguous_after_trial_restore_of_idle_cluster(tmp_pat
         until(has_noticed_trial, 60, "production has recorded the trial")
     for source in (["latest"], ["--at", "end"]):
         answer = production.restore(*source)
-        assert answer.code == reasons.several_clusters.exit_code, answer
+        assert answer.code == SeveralClusters.exit_code, answer
         assert all(cluster_id in answer.error for cluster_id in ids)

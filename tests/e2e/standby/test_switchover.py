@@ -7,7 +7,7 @@ import os
 import sys
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -18,8 +18,7 @@ from dev.harness.s3_proxy import running_proxy
 from dev.harness.s3_server import running_s3
 from dev.harness.standby import open_standby, read_newest_status, wait_for_standby
 from dev.harness.waiting import until
-from quiesce import reasons
-from quiesce.errors import NotAuthenticated, is_error, suppress_errors
+from quiesce.errors import NotAuthenticated, ReadOnlyCluster
 from quiesce.records import create
 from quiesce.records.changes import WatchToken
 from quiesce_coordinator.health.conditions import ConditionKind as Kind
@@ -38,7 +37,7 @@ _FAILPOINTS = ("standby.role.before", "standby.role.after")
 
 
 def accepts_writes(cluster: Cluster) -> bool:
-    with cluster.client() as client, suppress_errors(reasons.read_only_cluster):
+    with cluster.client() as client, suppress(ReadOnlyCluster):
         client.database(DATABASE).write(
             [create({"number": -(uuid.uuid4().int % 2**30), "name": ""}, class_name="Person")]
         )
@@ -97,7 +96,7 @@ def switch_under_load(old: Cluster, new: Cluster, first_number: int) -> list[Wri
                 writer.end()
         with new.client() as new_client:
             assert contents(new_client) == contents(client, stale=True)
-    assert all(is_error(error, reasons.read_only_cluster) for writer in writers for error in writer.failures)
+    assert all(isinstance(error, ReadOnlyCluster) for writer in writers for error in writer.failures)
     assert (accepts_writes(old), accepts_writes(new)) == (False, True)
     return writers
 

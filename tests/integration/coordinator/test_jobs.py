@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -11,8 +12,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import errors, reasons
-from quiesce.errors import suppress_errors
+from quiesce import errors
+from quiesce.errors import RecoveryInterrupted, RequestIdReused, UnknownJob
 from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_MONITOR, ROLE_OPERATOR
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
 from quiesce.v1.drill_job_pb2 import Assertion
@@ -32,7 +33,6 @@ from quiesce_core.server.shares import AdmissionController
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.drills import FakeTemporaryCluster, put_snapshot
 from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, new_repository
-from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.extended
 
@@ -56,7 +56,7 @@ class Site:
     async def run_recovery(self, _job: Job, _document: object, stop: asyncio.Future[str]) -> AsyncIterator[JobProgress]:
         await async_until(lambda: stop.done() or self.gate.is_set())
         if stop.done():
-            raise reasons.recovery_interrupted(detail="killed")
+            raise RecoveryInterrupted(detail="killed")
         yield JobProgress(job=Job(state=JOB_STATE_SUCCEEDED))
 
     async def start_coordinator(self, **options: Any) -> LeadingJobs:
@@ -100,7 +100,7 @@ async def test_next_coordinator_takes_over(tmp_path: Path, kind: str, end: str) 
         await getattr(old, end)()
     new = await site.start_coordinator(name="two")
     assert await new.jobs.start(build_job(kind)) == job_id
-    with raises_error(reasons.request_id_reused):
+    with pytest.raises(RequestIdReused):
         await new.jobs.start(build_job(kind, repository="other"))
     if runner := old.jobs.find_runner(job_id):
         runner.cancel("it must neither end the job nor take it back")
@@ -136,12 +136,12 @@ async def test_each_kind_has_its_rights(
     if kind in ("recovery", "undo") and databases == ["other"]:
         assert not listed
         for call in (service.Get(request, None), anext(service.Watch(request, None))):
-            with raises_error(reasons.unknown_job):
+            with pytest.raises(UnknownJob):
                 await call
     else:
         for job in (listed[0], await service.Get(request, None), (await anext(service.Watch(request, None))).job):
             assert ("secret" in str(job), job.request_digest) == (False, b"")
-    with suppress_errors(errors.NotAllowed, reasons.unknown_job, errors.InvalidRequest):
+    with contextlib.suppress(errors.NotAllowed, UnknownJob, errors.InvalidRequest):
         caller.authorize_request(request, get_required_right("/quiesce.v1.Jobs/Cancel"))
         assert (await service.Cancel(request, None)).state == JOB_STATE_CANCELLED
     assert (await jobs.find_job(request.job_id)).cancelling == (kind in cancels)
@@ -154,7 +154,7 @@ async def test_backup_role_cannot_cancel_the_backups_of_others(tmp_path: Path, r
     job.user = requester
     request = JobRequest(job_id=await jobs.start(job))
     CALLER.set(Caller.from_user(User(name="cron", roles=[ROLE_BACKUP])))
-    with raises_error(errors.NotAllowed):
+    with pytest.raises(errors.NotAllowed):
         await JobsService(jobs).Cancel(request, None)
     CALLER.set(Caller.from_user(User(name="olga", roles=[ROLE_OPERATOR])))
     cancelled = await JobsService(jobs).Cancel(request, None)

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from quiesce import errors, reasons
+from quiesce import errors
 from quiesce.internal.v1.change_log_pb2 import SystemState
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
 from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_STATE_SUCCEEDED, Job
@@ -32,7 +32,6 @@ from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import Services
 from tests.support.coordinator.parts import LeadingJobs, make_context, new_repository
 from tests.support.coordinator.retention import HOUR, START, Coordinator
-from tests.support.errors import raises_error
 
 VIRTUAL_TIME = True
 NOTES = define_json_class("Note", str, lambda _: "only")
@@ -111,7 +110,7 @@ async def test_differing_class_blocks_neither_other_classes_nor_a_majority() -> 
     assert await store.load_single() == "text"
     cluster.disconnect(3)
     assert await PolicyStore(cluster.async_client).load_policies() == []
-    with raises_error(reasons.no_majority_agrees):
+    with pytest.raises(errors.NoMajorityAgrees):
         await store.load_single()
 
 
@@ -168,7 +167,7 @@ async def take_over_job(cluster: InProcessCluster, _repository: str) -> None:
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        (accept_another_repository, reasons.repository_changed.reason),
+        (accept_another_repository, errors.RepositoryChanged.reason),
         (record_divergence, errors.ArchiveDiverged.reason),
         (take_over_job, ""),
     ],
@@ -212,7 +211,7 @@ async def test_change_by_another_coordinator_stops_a_deletion(tmp_path: Path, ch
     context = make_context(cluster, repositories, lambda: coordinator.time_ms)
     pruner = Pruner(context, change_after_the_first_read, HOUR, check_is_leader)
     retention, _collection = pruner.plan(await context.policies.load_policies(), LineageDecisions())
-    expected_error = {"protection": reasons.repository_changed, "leader": errors.CoordinatorNotLeader}.get(change)
-    with raises_error(expected_error) if expected_error else contextlib.nullcontext():
+    expected_error = {"protection": errors.RepositoryChanged, "leader": errors.CoordinatorNotLeader}.get(change)
+    with pytest.raises(expected_error) if expected_error else contextlib.nullcontext():
         await retention.run()
     assert coordinator.snapshot_ids() == (["s1"] if change == "nothing" else ["s0", "s1"])

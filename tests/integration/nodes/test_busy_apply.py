@@ -12,8 +12,8 @@ import grpc.aio
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import AsyncClient, create, reasons
-from quiesce.errors import BatchTooLarge, DeadlineExceeded
+from quiesce import AsyncClient, create
+from quiesce.errors import BatchTooLarge, DeadlineExceeded, SequenceReused
 from quiesce.records import expect
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1.records_pb2 import OpenSessionRequest, WriteRequest, WriteResponse
@@ -22,7 +22,6 @@ from quiesce_core.schema import write_budget
 from quiesce_node.raft import Consensus
 from quiesce_node.serving import readiness
 from quiesce_node.state import ReplicatedState, user_work
-from tests.support.errors import raises_error
 from tests.support.nodes.whole_node import run_node
 
 
@@ -110,6 +109,6 @@ async def test_retries_of_a_large_write_do_not_enter_the_log(
         outcome = await last_attempt
         assert len(outcome.written) == 1
         assert await write("x") == outcome
-        with raises_error(reasons.sequence_reused):
+        with pytest.raises(SequenceReused):
             await write("y")
         assert propose_writes.call_count == 1

@@ -18,8 +18,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest.mock import patch
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError, is_error
+from quiesce.errors import QuiesceError, SeveralClusters
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import parse_target
 from quiesce.text import format_exact_time
@@ -369,7 +368,7 @@ class _Checker:
             targets[format_exact_time(time_ms)] = next(bases) if is_promised else None
         for text, base_id in targets.items():
             error = self.compare(text, source_cluster=selector)
-            if is_error(error, reasons.several_clusters) and has_sibling and base_id:
+            if isinstance(error, SeveralClusters) and has_sibling and base_id:
                 error = self.compare(text, snapshot_id=base_id, source_cluster=selector)
             assert not (is_checked and base_id and error), f"{text} is called restorable, but: {error}"
         self.compare("end")

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from dev.harness.cluster import Cluster
-from quiesce import reasons
+from quiesce.errors import NodeRemoved
 from tests.robustness.chaos.network import Network
 
 PORT = 7100
@@ -79,7 +79,7 @@ class Nodes:
         self._leaving.add(node)
         daemon = self.daemons[node]
         deadline = asyncio.get_running_loop().time() + timeout_s
-        while daemon.running or daemon.exit_code != reasons.node_removed.exit_code:
+        while daemon.running or daemon.exit_code != NodeRemoved.exit_code:
             # The node may have been down when it was removed.
             if not daemon.running:
                 daemon.start()
@@ -142,4 +142,4 @@ class Nodes:
         ]
 
     def _left(self, node: int) -> bool:
-        return node in self._leaving and self.daemons[node].exit_code == reasons.node_removed.exit_code
+        return node in self._leaving and self.daemons[node].exit_code == NodeRemoved.exit_code

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import TypeVar
 
-from quiesce.client.calls import is_outcome_ambiguous
+from quiesce.client.retries import is_outcome_ambiguous
 from quiesce.errors import NotApplied, OutcomeUnknown, QuiesceError
 
 T = TypeVar("T")

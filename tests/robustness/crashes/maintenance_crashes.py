@@ -5,9 +5,8 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from quiesce import reasons
 from quiesce.client import Coordinator
-from quiesce.errors import QuiesceError, is_error
+from quiesce.errors import PolicyExists, QuiesceError
 from quiesce_core.repository import open_repository
 from tests.robustness.crashes.harness import CrashHarness
 from tests.support.e2e.people import DATABASE
@@ -63,7 +62,7 @@ class MaintenanceCrashes:
             try:
                 coordinator.policies.create(POLICY, cron="0 0 1 1 *", keep_last=KEPT)
             except QuiesceError as error:
-                if not is_error(error, reasons.policy_exists):
+                if not isinstance(error, PolicyExists):
                     raise
                 return
 

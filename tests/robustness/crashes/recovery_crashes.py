@@ -10,10 +10,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from quiesce import RID, Client, reasons
+from quiesce import RID, Client
 from quiesce.client import Coordinator
 from quiesce.client.blocking.coordinator import Recoveries
-from quiesce.errors import CoordinatorNotLeader, QuiesceError, Scope
+from quiesce.errors import CoordinatorNotLeader, QuiesceError, RecoveryUnfinished, Scope
 from quiesce.limits import BATCH_OPERATIONS
 from quiesce.records import create, delete
 from quiesce.rpc.conversion import to_protos
@@ -125,9 +125,7 @@ class RecoveryCrashes:
         if job.state == JOB_STATE_SUCCEEDED:
             if victim in (CHILD_DIES, CANCELLED):
                 raise InvariantViolated(f"an interrupted recovery looks finished: {job}")
-        elif (
-            victim in (COORDINATOR_DIES, COORDINATOR_REPLACED) or job.error.reason != reasons.recovery_unfinished.reason
-        ):
+        elif victim in (COORDINATOR_DIES, COORDINATOR_REPLACED) or job.error.reason != RecoveryUnfinished.reason:
             raise InvariantViolated(f"the job has ended wrongly: {job}")
         else:
             self._field.restart(self._field.cluster.coordinator)

@@ -22,9 +22,9 @@ from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster, set_variables
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import PATIENCE, async_until, until
-from quiesce import AsyncClient, reasons
+from quiesce import AsyncClient
 from quiesce.client.connections import ConnectionPool
-from quiesce.errors import QuiesceError
+from quiesce.errors import AwaitingReplacement, DamagedLog, LogRolledBack, NodesDiverged, QuiesceError
 from quiesce.records.changes import ChangePosition
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.text import clock_ms
@@ -60,7 +60,7 @@ _TIMEOUT_S = 15
 _ABSENCE_TIMEOUT_S = 60
 _POLL_S = 0.1
 _DAMAGE_ATTEMPTS = 10
-_LOST_LOG_ERRORS = (reasons.damaged_log, reasons.log_rolled_back)
+_LOST_LOG_ERRORS = (DamagedLog, LogRolledBack)
 
 
 class Outcome(StrEnum):
@@ -439,7 +439,7 @@ class Scenario:
     def _run_command(self, *arguments: str) -> None:
         answer = quiesce(*arguments)
         # A backup that meets the damaged node publishes its snapshot, and then names the node.
-        assert answer.code == 0 or answer.failure is reasons.nodes_diverged, answer.error
+        assert answer.code == 0 or answer.failure is NodesDiverged, answer.error
         self._log(f"quiesce {arguments[0]} has succeeded")
 
     def _log(self, text: str) -> None:
@@ -450,7 +450,7 @@ class Scenario:
 def _reports_lost_log(error: QuiesceError) -> bool:
     """Return whether the error comes from a node that waits for its replacement because of its Raft log."""
     causes = [kind.name for kind in _LOST_LOG_ERRORS]
-    return error.kind is reasons.awaiting_replacement and error.fields["cause"] in causes
+    return type(error) is AwaitingReplacement and error.fields["cause"] in causes
 
 
 @contextlib.contextmanager

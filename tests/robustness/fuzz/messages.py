@@ -12,8 +12,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
 from dev.harness.reference_segments import decode_segment, encode_page
-from quiesce import reasons
-from quiesce.errors import InvalidRequest, suppress_errors
+from quiesce.errors import InvalidRequest, RequestTooLarge
 from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Record, ScanResponse, WriteRequest
 from quiesce_core import _native
 from quiesce_core.server import admission
@@ -28,7 +27,7 @@ _PAGE = 3
 def _admit_write(data: bytes, max_elements: int) -> WriteRequest | None:
     with (
         mock.patch.object(admission, "REQUEST_ELEMENTS", max_elements),
-        suppress_errors(InvalidRequest, reasons.request_too_large),
+        suppress(InvalidRequest, RequestTooLarge),
     ):
         return _parse_write(data)
     return None

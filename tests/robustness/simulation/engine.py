@@ -11,8 +11,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore
+from quiesce.errors import DamagedStore, DirectoryInUse
 from quiesce_node.store.engine import FAMILIES, META, Cursor, Engine
 from quiesce_node.store.keys import APPLIED, APPLIED_VALUE
 from tests.robustness.simulation.disk import OpaqueDirectory, SimulatedDisk
@@ -167,7 +166,7 @@ class SimulatedEngine(Engine):
         if not isinstance(image, StoreImage) or image.damaged:
             raise DamagedStore(path=directory, detail="files of it are missing")
         if image.opened:
-            raise reasons.directory_in_use(path=directory, lock=directory / "LOCK")
+            raise DirectoryInUse(path=directory, lock=directory / "LOCK")
         image.opened = True
         self.image = image
         self._sequence = 0

@@ -21,9 +21,9 @@ from dev.harness.archiving import turn_on
 from dev.harness.cli import Answer, quiesce, user_environment
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
-from quiesce import Client, reasons
+from quiesce import Client
 from quiesce.client import Coordinator
-from quiesce.errors import QuiesceError
+from quiesce.errors import QuiesceError, RecoveryUnfinished, build_error_from_reason
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.sql.parsing.parser import parse_script
@@ -147,7 +147,7 @@ class InProcess:
         try:
             return self._run_engine(command, dry_run=False)
         except Killed:
-            return Outcome(reasons.recovery_unfinished(job_id="1", detail="it was killed"))
+            return Outcome(RecoveryUnfinished(job_id="1", detail="it was killed"))
 
     def _run_engine(self, command: Undo | Recover, *, dry_run: bool) -> Outcome:
         site = self._site
@@ -294,7 +294,7 @@ class RealProcesses:
         if not answer.code:
             return Outcome.from_json(json.loads(answer.output.splitlines()[-1]), changes, None)
         assert answer.failure, answer
-        return Outcome.from_json({}, changes, reasons.build_error_from_reason(lines[-1]["reason"], lines[-1]["fields"]))
+        return Outcome.from_json({}, changes, build_error_from_reason(lines[-1]["reason"], lines[-1]["fields"]))
 
 
 Backend = InProcess | RealProcesses

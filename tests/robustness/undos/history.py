@@ -8,8 +8,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from random import Random
 
-from quiesce import reasons
-from quiesce.errors import FailedAfterChange, is_error
+from quiesce.errors import (
+    AtomicWriteContended,
+    FailedAfterChange,
+    RecordsConflict,
+    RecoveryContended,
+    RecoveryUnfinished,
+    UndoConflict,
+)
 from quiesce.records import RID, LinkBag, Record, update
 from tests.robustness.undos.backends import OPERATOR, USERS, Backend, Killed, Outcome
 from tests.robustness.undos.model import (
@@ -257,7 +263,7 @@ class Execution:
             self._accept_writes()
             history.steps.append(f"  -> {outcome}")
             history.counts[outcome.error.name if outcome.error else "atomic" if outcome.atomic else "steps"] += 1
-            if not is_error(outcome.error, reasons.recovery_unfinished):
+            if not isinstance(outcome.error, RecoveryUnfinished):
                 break
             assert "Nothing was changed" not in str(outcome.error), "the error contradicts itself"
             self._begin_run()
@@ -369,11 +375,11 @@ class Execution:
             assert "Nothing was changed" not in str(error), "the error contradicts itself"
         else:
             assert not self._write_count, "the error denies its writes"
-            if is_error(error, reasons.recovery_contended, reasons.atomic_write_contended):
+            if isinstance(error, RecoveryContended | AtomicWriteContended):
                 assert self._busy_ids, "a few writes have defeated it"
-                assert not (is_error(error, reasons.atomic_write_contended) and self._command.allow_steps)
+                assert not (isinstance(error, AtomicWriteContended) and self._command.allow_steps)
             else:
-                assert is_error(error, reasons.records_conflict, reasons.undo_conflict), error
+                assert isinstance(error, RecordsConflict | UndoConflict), error
                 assert may_fail, "it fails without a conflict"
 
     def _list_all_ends(self, key: Key) -> set[RID]:

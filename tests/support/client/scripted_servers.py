@@ -15,9 +15,8 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import NotLeader, QuiesceError, WrongCluster
+from quiesce.errors import NodeOverloaded, NotLeader, QuiesceError, WrongCluster, build_error_from_reason
 from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.v1 import databases_pb2, databases_pb2_grpc, node_pb2, node_pb2_grpc, records_pb2, records_pb2_grpc
 from quiesce_core.schema.compiled_schema import CompiledSchema
@@ -74,7 +73,7 @@ class ScriptedServers:
     def apply(self, command: Command) -> Outcome:
         [(_, outcome)] = self._state.apply([entries.entry(self._state.applied[0] + 1, command)])
         if outcome.HasField("failure"):
-            raise reasons.build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))
+            raise build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))
         return outcome
 
     def write(self, request: records_pb2.WriteRequest) -> records_pb2.WriteResponse:
@@ -265,7 +264,7 @@ class _Records(_Services, records_pb2_grpc.RecordsServicer):
     async def OpenView(self, request: records_pb2.OpenViewRequest, context: Any) -> AsyncIterator[Any]:  # noqa: N802
         await self._node.enter("OpenView", context)
         if self._node.views == self._node.max_views:
-            raise reasons.node_overloaded(node_id=self._node.node_id, detail="busy", retry_ms=10)
+            raise NodeOverloaded(node_id=self._node.node_id, detail="busy", retry_ms=10)
         database = self._node.cluster.schema.definition
         self._node.views += 1
         try:

@@ -11,9 +11,9 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
-from quiesce import errors, reasons
+from quiesce import errors
 from quiesce.client.coordinator.jobs import is_unfinished
-from quiesce.errors import ErrorKind
+from quiesce.errors import NoCheckpoint, QuiesceError, SnapshotWorkerFailed
 from quiesce.internal.v1.change_log_pb2 import SystemState
 from quiesce.internal.v1.checkpoints_pb2 import ContentIdProgress, GetClientLatencyResponse, SnapshotProgress
 from quiesce.records import RID
@@ -35,14 +35,14 @@ from tests.support.virtual_time import JumpingLoop
 TIMEOUTS = JobTimeouts(lease_ms=3_000, stall_ms=5_000)
 NODES = (1, 2, 3)
 # The first three leave open whether the call has had its effect.
-ERRORS: tuple[ErrorKind, ...] = (
+ERRORS: tuple[type[QuiesceError], ...] = (
     errors.Unavailable,
     errors.DeadlineExceeded,
     errors.QuiesceError,
     errors.LeaseLost,
     errors.NoLeader,
-    reasons.snapshot_worker_failed,
-    reasons.no_checkpoint,
+    SnapshotWorkerFailed,
+    NoCheckpoint,
     errors.RepositoryFull,
 )
 MANIFEST = SimpleNamespace(

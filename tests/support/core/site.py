@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -13,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from quiesce import Client, reasons
-from quiesce.errors import suppress_errors
+from quiesce import Client
+from quiesce.errors import CheckFailed
 from quiesce.records import RID, RawRecord
 from quiesce.sql.execution import run_command
 from quiesce.sql.parsing.parser import parse_statement
@@ -147,7 +148,7 @@ class Site(SqlDatabase):
         output: Any = SimpleNamespace(
             print_message=lambda _, problem="": problems.add(problem), print_result=lambda *_: None
         )
-        with suppress_errors(reasons.check_failed):
+        with contextlib.suppress(CheckFailed):
             check_database(session, output)
         return problems - {""}
 

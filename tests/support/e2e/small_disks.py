@@ -15,8 +15,8 @@ import pytest
 
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import SMALL_BALLAST, Daemon
-from quiesce import Client, reasons
-from quiesce.errors import DeadlineExceeded, NoLeader, OutcomeUnknown, QuiesceError, is_error
+from quiesce import Client
+from quiesce.errors import DeadlineExceeded, DiskFull, EarlierWriteOpen, NoLeader, OutcomeUnknown, QuiesceError
 from quiesce.records import RID, create_blob
 from quiesce.v1.databases_pb2 import RecordCluster, SchemaChange
 from quiesce.v1.node_pb2 import DiskSpace
@@ -95,9 +95,9 @@ def write_blobs(client: Client, database: str, total_bytes: int, *, batch_size: 
         try:
             written = client.database(database).write([create_blob(blob, cluster=BLOB_CLUSTER) for blob in blobs])
         except QuiesceError as error:
-            if is_error(error, reasons.disk_full):
+            if isinstance(error, DiskFull):
                 break
-            if not is_error(error, DeadlineExceeded, reasons.earlier_write_open, OutcomeUnknown, NoLeader):
+            if not isinstance(error, DeadlineExceeded | EarlierWriteOpen | OutcomeUnknown | NoLeader):
                 raise
             assert time.monotonic() - answered_s < _MAX_SILENCE_S, "the cluster neither accepts nor refuses writes"
             continue

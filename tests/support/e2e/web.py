@@ -17,7 +17,7 @@ from dev.harness.cli import quiesce
 from dev.harness.daemon import Daemon
 from dev.harness.paths import program
 from dev.harness.waiting import PATIENCE, until
-from quiesce import reasons
+from quiesce.errors import UserExists
 from tests.support.e2e.production import Production
 
 SQL = "/command/shop/sql"
@@ -133,7 +133,7 @@ def create_user(site: Production, name: str, *options: str) -> None:
     def try_create() -> bool:
         arguments = ("users", "create", name, *options, "--password-file", "-")
         answer = quiesce(*arguments, script=PASSWORD, environment=site.environment, timeout_s=120)
-        return answer.code == 0 or answer.failure is reasons.user_exists
+        return answer.code == 0 or answer.failure is UserExists
 
     until(try_create, 180, "the user exists", every_s=3)
 

@@ -9,8 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from quiesce import reasons
-from quiesce.errors import NotApplied
+from quiesce.errors import NotApplied, build_error_from_reason
 from quiesce.internal.v1 import checkpoints_pb2, peer_pb2
 from quiesce.v1 import databases_pb2 as db
 from quiesce.v1 import node_pb2, records_pb2
@@ -217,7 +216,7 @@ class Replica:
         reason = outcome.failure.reason
         fields = dict(outcome.failure.fields)
         if commands[-1].WhichOneof("command") in CLIENT_COMMANDS and reason not in ABOUT_EARLIER_COPIES:
-            assert isinstance(reasons.build_error_from_reason(reason, fields), NotApplied)
+            assert isinstance(build_error_from_reason(reason, fields), NotApplied)
         return reason, fields
 
     def read_bodies(self, cluster: int, database: str = "people") -> list[bytes]:

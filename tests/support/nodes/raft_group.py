@@ -11,9 +11,8 @@ from collections.abc import Awaitable, Callable, Collection, Container, Sequence
 from pathlib import Path
 
 from dev.harness.waiting import async_until
-from quiesce import reasons
 from quiesce.addresses import to_internal_address
-from quiesce.errors import NoLeader, NotLeader, QuiesceError, is_error
+from quiesce.errors import MembershipChanging, NoLeader, NotLeader, QuiesceError
 from quiesce.internal.v1.peer_pb2 import (
     Command,
     Failure,
@@ -298,7 +297,7 @@ class RaftGroup:
             try:
                 return await ask((await self.leader()).consensus)
             except QuiesceError as error:
-                if not is_error(error, NotLeader, NoLeader, reasons.membership_changing):
+                if not isinstance(error, NotLeader | NoLeader | MembershipChanging):
                     raise
                 return None
 

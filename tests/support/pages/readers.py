@@ -32,8 +32,7 @@ from dev.harness.daemon import SMALL_BALLAST, Daemon
 from dev.harness.paths import ROOT
 from dev.harness.s3_server import running_s3
 from dev.harness.waiting import until
-from quiesce import reasons
-from quiesce.errors import ExitCode
+from quiesce.errors import ExitCode, NodeRemoved
 from quiesce_core.base.paths import is_bucket_address, parse_repository_address, strip_profile
 from tests.support.e2e.production import Host, Production, has_copy_window, open_empty_site, turn_on_in_production
 from tests.support.pages.output import record
@@ -269,7 +268,7 @@ class Reader:
             os.kill(daemon.pid, signal.SIGINT)
         codes = {daemon.wait(60) for daemon in running}
         assert not self.problems, "\n".join(self.problems)
-        assert codes <= {0, 130, reasons.node_removed.exit_code}
+        assert codes <= {0, 130, NodeRemoved.exit_code}
 
     def kill(self) -> None:
         for daemon in self._background:

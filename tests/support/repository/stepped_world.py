@@ -10,8 +10,15 @@ from collections.abc import Callable
 import msgspec
 
 from dev.harness.reference_segments import PAGE_POSITIONS
-from quiesce import reasons
-from quiesce.errors import DamagedObject, ErrorKind, QuiesceError, UnknownSnapshot, is_error, suppress_errors
+from quiesce.errors import (
+    DamagedObject,
+    LastSnapshot,
+    QuiesceError,
+    SnapshotBeingRemoved,
+    SnapshotObjectGone,
+    SnapshotPinned,
+    UnknownSnapshot,
+)
 from quiesce.v1.databases_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, markers, open_repository
@@ -135,7 +142,7 @@ class World:
         """Whatever may go is removed and listed, and a day and an hour go by."""
         for snapshot_id in sorted(self.seen):
             self.asked_to_go.add(snapshot_id)
-            with suppress_errors(reasons.snapshot_pinned, reasons.last_snapshot):
+            with contextlib.suppress(SnapshotPinned, LastSnapshot):
                 remove_snapshot(self.repository, snapshot_id, keep_policy_snapshot(self.repository), now_ms=self.now)
         collect_garbage(self.repository, self.now)
         self.time_goes_by(25)
@@ -166,7 +173,7 @@ class World:
                 policy = POLICIES[which % len(POLICIES)]
                 publish_snapshot(repository, msgspec.structs.replace(draft, policy=policy), self.now)
             except QuiesceError as error:
-                if not is_error(error, reasons.snapshot_object_gone):
+                if not isinstance(error, SnapshotObjectGone):
                     raise
                 assert self.now - started >= WRITER_TTL_MS, "a writer that was not late could not publish"
 
@@ -187,9 +194,9 @@ class World:
         self.start(
             f"remover of {snapshot_id}",
             work,
-            reasons.snapshot_pinned,
-            reasons.last_snapshot,
-            reasons.snapshot_being_removed,
+            SnapshotPinned,
+            LastSnapshot,
+            SnapshotBeingRemoved,
         )
 
     def pin(self, which: int) -> None:
@@ -201,7 +208,7 @@ class World:
             pin_snapshot(repository, snapshot_id, "audit", owner="me", now_ms=self.now)
             self.pinned.add(snapshot_id)
 
-        self.start(f"pin of {snapshot_id}", work, reasons.snapshot_being_removed, UnknownSnapshot)
+        self.start(f"pin of {snapshot_id}", work, SnapshotBeingRemoved, UnknownSnapshot)
 
     def unpin(self, which: int) -> None:
         snapshot_id = self.pick(which)
@@ -227,7 +234,7 @@ class World:
 
         self.numbers += 1
         reader = f"reader {self.numbers} of {snapshot_id}"
-        self.start(reader, work, reasons.snapshot_being_removed, UnknownSnapshot)
+        self.start(reader, work, SnapshotBeingRemoved, UnknownSnapshot)
 
     def go_on(self, actor: Actor, operations: int) -> None:
         while operations and not actor.done:
@@ -244,9 +251,9 @@ class World:
     def at_work(self, name: str) -> bool:
         return any(actor.name == name for actor, _ in self.actors)
 
-    def start(self, name: str, work: Callable[[Repository], object], *errors: ErrorKind) -> None:
+    def start(self, name: str, work: Callable[[Repository], object], *errors: type[QuiesceError]) -> None:
         def run(repository: Repository) -> None:
-            with suppress_errors(*errors):
+            with contextlib.suppress(*errors):
                 work(repository)
 
         self.actors.append((Actor(name, self.repository, run), self.now))

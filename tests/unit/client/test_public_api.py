@@ -12,7 +12,7 @@ import pytest
 import quiesce
 from dev.harness.paths import ROOT
 from quiesce.client.blocking import cluster, coordinator
-from quiesce.reasons import list_error_kinds
+from quiesce.errors import list_error_classes
 
 EXPORTED = [getattr(quiesce, name) for name in quiesce.__all__]
 BLOCKING_CLASSES = [
@@ -55,7 +55,7 @@ def test_docstrings_have_arguments_result_errors_and_an_example() -> None:
 
 
 def test_errors_and_docstrings_do_not_refer_to_files_that_a_wheel_lacks() -> None:
-    texts = [kind.template for kind in list_error_kinds()]
+    texts = [kind.template for kind in list_error_classes()]
     values = [getattr(quiesce.records, name) for name in quiesce.records.__all__]
     models = [cls for _, cls in inspect.getmembers(quiesce.models, inspect.isclass)]
     texts += [public.__doc__ or "" for public in [quiesce, *EXPORTED, *CLASSES, *FUNCTIONS.values(), *values, *models]]

@@ -5,9 +5,8 @@ from pathlib import Path
 import pytest
 
 from dev.harness.paths import ROOT
-from quiesce import reasons
 from quiesce.addresses import format_members, parse_members
-from quiesce.errors import DamagedStore, InvalidConfiguration
+from quiesce.errors import DamagedStore, DataDirectoryTooOld, DirectoryInUse, DirectoryNotEmpty, InvalidConfiguration
 from quiesce.internal.v1.peer_pb2 import Membership
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce_core.daemon.configuration import read_toml
@@ -21,7 +20,6 @@ from quiesce_node.membership.addresses import (
     resolve_initial_members,
 )
 from quiesce_node.raft.options import ConsensusOptions
-from tests.support.errors import raises_error
 from tests.support.sampling import sample
 
 MINIMAL = {"node_id": 2, "data": "d", "members": "1=a:1,2=b:2,3=c:3", "cluster_name": "x"}
@@ -120,7 +118,7 @@ def test_identity_round_trip(tmp_path):
 def test_identity_of_the_first_format_is_too_old(tmp_path):
     old = {"format": 1, "node_id": 1, "cluster_id": "x", "members": {"1": "a:1", "2": "b:2"}}
     (tmp_path / IDENTITY_FILE).write_text(json.dumps(old))
-    with raises_error(reasons.data_directory_too_old):
+    with pytest.raises(DataDirectoryTooOld):
         read_identity(tmp_path)
 
 
@@ -163,7 +161,7 @@ def test_directory_lock_is_exclusive(tmp_path):
     first = DataDirectory(tmp_path / "d")
     second = DataDirectory(tmp_path / "d")
     first.lock()
-    with raises_error(reasons.directory_in_use):
+    with pytest.raises(DirectoryInUse):
         second.lock()
     first.unlock()
     second.lock()
@@ -180,7 +178,7 @@ def test_interrupted_bootstrap_restarts_and_keeps_foreign_files(tmp_path):
     assert not data.raft.exists()
     data.finish_initialization()
     (data.path / "photo.jpg").touch()
-    with raises_error(reasons.directory_not_empty):
+    with pytest.raises(DirectoryNotEmpty):
         data.begin_initialization()
     assert (data.path / "photo.jpg").exists()
 

@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.paths import ROOT
-from quiesce import reasons
-from quiesce.errors import NotLeader
+from quiesce.errors import LevelTooLow, NodeBelowLevel, NotLeader, UpgradeRequired
 from quiesce.internal.v1.peer_pb2 import AdvanceClock, Command, Outcome
 from quiesce.v1.node_pb2 import ClusterLevel, HoldLevelRequest, ReleaseLeaseRequest
 from quiesce_node import levels
@@ -16,7 +15,6 @@ from quiesce_node.levels import compute_next_level
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META
-from tests.support.errors import raises_error
 from tests.support.nodes.entries import Replica, command, tick
 
 # The commands of the first level. Never add one: newer commands need a level in nodes/quiesce_node/levels.py.
@@ -85,15 +83,15 @@ def test_a_node_below_the_level_does_not_start_and_installs_nothing(
     newer.state.create_checkpoint(tmp_path / "copy")
     newer.state.close()
     monkeypatch.setattr(levels, "LEVEL", 4)
-    with raises_error(reasons.node_below_level, match=r"is 5, but .* up to 4\..*Install version 0\.5\.0"):
+    with pytest.raises(NodeBelowLevel, match=r"is 5, but .* up to 4\..*Install version 0\.5\.0"):
         Replica(newer.directory, 1)
-    with raises_error(reasons.node_below_level):
+    with pytest.raises(NodeBelowLevel):
         older.state.install_checkpoint(tmp_path / "copy")
     assert older.state.applied == (1, 1)
     # The entry that raises the level stops an older node, too.
     monkeypatch.setattr(levels, "LEVEL", 4)
     late = Replica(tmp_path / "late", 3)
-    with raises_error(reasons.upgrade_required):
+    with pytest.raises(UpgradeRequired):
         late(Command(raise_level=ClusterLevel(level=5), level=5))
 
 
@@ -123,7 +121,7 @@ async def test_command_above_cluster_level_is_not_proposed() -> None:
     log = FakeConsensus()
     level = ClusterLevel(level=1)
     proposals = Proposer(log, Clock(), lambda: level)  # type: ignore[arg-type]
-    with raises_error(reasons.level_too_low, match="requires cluster level .* 2, but the cluster is at level 1"):
+    with pytest.raises(LevelTooLow, match=r"requires cluster level .* 2, but the cluster is at level 1"):
         await proposals.propose(timeout_s=1, release_lease=ReleaseLeaseRequest(), level=2)
     assert not log.proposed
     await proposals.propose(timeout_s=1, advance_clock=AdvanceClock())

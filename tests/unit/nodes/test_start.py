@@ -6,15 +6,13 @@ from pathlib import Path
 import pytest
 import structlog
 
-from quiesce import reasons
-from quiesce.errors import DiskFailed, InvalidConfiguration
+from quiesce.errors import DirectoryNotEmpty, DiskFailed, InvalidConfiguration, LogRolledBack, NodeRemoved
 from quiesce_core.daemon.process import LogRateLimit
 from quiesce_node.config import parse_node_config
 from quiesce_node.data_directory import DataDirectory, read_identity
 from quiesce_node.membership.bootstrap import confirm_identity, create_initial_member
 from quiesce_node.raft import disk
 from quiesce_node.raft.startup import recover_log
-from tests.support.errors import raises_error
 
 MEMBERS = "1=a:1,2=b:2,3=c:3"
 
@@ -35,7 +33,7 @@ def test_new_node_writes_log_with_voters_and_identity(data):
     identity = create_initial_member(config(data), data)
     assert read_identity(data.path) == identity
     assert sorted(recover_log(data.raft).log.state.voters) == [1, 2, 3]
-    with raises_error(reasons.directory_not_empty):
+    with pytest.raises(DirectoryNotEmpty):
         create_initial_member(config(data), data)
 
 
@@ -96,7 +94,7 @@ def test_identity_check_ignores_configured_members(data):
 
 def test_a_removed_node_stays_removed(data):
     found = replace(create_initial_member(config(data), data), removed=True)
-    with raises_error(reasons.node_removed, match="Node 2 was removed"):
+    with pytest.raises(NodeRemoved, match="Node 2 was removed"):
         confirm_identity(config(data), data, found)
 
 
@@ -127,7 +125,7 @@ def test_repeated_log_line_is_suppressed_and_counted():
     assert not say("same")
 
 
-FOUND = reasons.log_rolled_back(node_id=3, last=7, acknowledged=19, leader_id=1)
+FOUND = LogRolledBack(node_id=3, last=7, acknowledged=19, leader_id=1)
 
 
 @pytest.fixture
@@ -142,7 +140,7 @@ def test_rollback_marker_is_detected_at_every_start(tmp_path: Path, ended: list[
     disk.mark_rollback_and_exit(tmp_path, FOUND)
     assert ended == [FOUND]
     for _ in range(2):
-        with raises_error(reasons.log_rolled_back) as again:
+        with pytest.raises(LogRolledBack) as again:
             disk.check_not_rolled_back(tmp_path)
         assert str(again.value) == str(FOUND)
 
@@ -150,7 +148,7 @@ def test_rollback_marker_is_detected_at_every_start(tmp_path: Path, ended: list[
 def test_damaged_rollback_marker_still_prevents_start(tmp_path: Path, ended: list[BaseException]) -> None:
     disk.mark_rollback_and_exit(tmp_path, FOUND)
     (tmp_path / "rolled-back").write_bytes(b"{")
-    with raises_error(reasons.log_rolled_back):
+    with pytest.raises(LogRolledBack):
         disk.check_not_rolled_back(tmp_path)
 
 

@@ -10,9 +10,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from quiesce import reasons
 from quiesce.client.raw import unpack_records
-from quiesce.errors import InvalidDocument
+from quiesce.errors import CheckFailed, InvalidDocument
 from quiesce.records import RID, Document, RawRecord, RecordKind
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import fetch_records
@@ -89,7 +88,7 @@ def check_database(session: ConsoleSession, output: Output) -> None:
     checked = f"{format_amount(state.record_count, 'records')}, {format_amount(state.link_count, 'links')}"
     output.print_result(json_form, f"Database `{session.database_name}` is {verdict}: {checked}.")
     if state.problem_count:
-        raise reasons.check_failed(database=session.database_name, problems=state.problem_count)
+        raise CheckFailed(database=session.database_name, problems=state.problem_count)
 
 
 def _check_links(session: ConsoleSession, schema: Schema, state: _CheckState) -> None:

@@ -17,9 +17,16 @@ from typing import Any, TypeVar, assert_never, cast
 
 import click
 
-from quiesce import reasons
 from quiesce.client import Client
-from quiesce.errors import InvalidRequest, QuiesceError, StatementNotSupported, UnfitValue, UnknownRecord
+from quiesce.errors import (
+    InvalidRequest,
+    InvalidTransaction,
+    QuiesceError,
+    StatementNotSupported,
+    UnfitValue,
+    UnknownRecord,
+    UnreadableScript,
+)
 from quiesce.records.schema import Schema
 from quiesce.rpc.conversion import stream_protos
 from quiesce.sql.execution import StatementResult
@@ -485,9 +492,7 @@ def _check_allowed_in_transaction(statement: Statement) -> None:
     if isinstance(statement, SchemaStatement):
         raise build_schema_statement_error()
     if isinstance(statement, Connect | Disconnect | CreateDatabase | DropDatabase | UtilityStatement):
-        raise reasons.invalid_transaction(
-            detail="this command cannot run inside a transaction. COMMIT or ROLLBACK first"
-        )
+        raise InvalidTransaction(detail="this command cannot run inside a transaction. COMMIT or ROLLBACK first")
 
 
 def run_schema_statement(statement: SchemaStatement, session: ConsoleSession, output: Output) -> None:
@@ -707,12 +712,12 @@ def read_script(path: Path | None) -> str:
             with path.open("rb") as file:
                 content = file.read(MAX_SCRIPT_BYTES + 1)
         if len(content) > MAX_SCRIPT_BYTES:
-            raise reasons.unreadable_script(path=name, detail=f"it is larger than {MAX_SCRIPT_BYTES >> 20} MiB")
+            raise UnreadableScript(path=name, detail=f"it is larger than {MAX_SCRIPT_BYTES >> 20} MiB")
         return content.decode()
     except OSError as error:
-        raise reasons.unreadable_script(path=name, detail=error.strerror or error) from None
+        raise UnreadableScript(path=name, detail=error.strerror or error) from None
     except UnicodeDecodeError as error:
-        raise reasons.unreadable_script(path=name, detail=f"byte {error.start} is not valid UTF-8") from None
+        raise UnreadableScript(path=name, detail=f"byte {error.start} is not valid UTF-8") from None
 
 
 def run_script(script: str, session: ConsoleSession, output: Output) -> None:

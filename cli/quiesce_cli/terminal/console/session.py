@@ -10,9 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
-from quiesce import reasons
 from quiesce.client import Client
-from quiesce.errors import StatementNotSupported
+from quiesce.errors import NoDatabaseChosen, SnapshotReadOnly, StatementNotSupported
 from quiesce.records.changes import ChangePosition
 from quiesce.records.point_database import PointDatabase
 from quiesce.records.schema import Schema
@@ -88,7 +87,7 @@ class ConsoleSession:
             NoDatabaseChosen: no database is open.
         """
         if self.database is None:
-            raise reasons.no_database_chosen()
+            raise NoDatabaseChosen
         return self.database
 
     @property
@@ -170,7 +169,7 @@ class SnapshotSession(ConsoleSession):
 
     def _get_point_database(self) -> PointDatabase:
         if self.database is None:
-            raise reasons.no_database_chosen()
+            raise NoDatabaseChosen
         return self.opened.database
 
     @property
@@ -185,7 +184,7 @@ class SnapshotSession(ConsoleSession):
         check_read_only(statement, name)
         match statement:
             case CreateDatabase() | DropDatabase() | UtilityStatement(verb="IMPORT" | "RESTORE"):
-                raise reasons.snapshot_read_only(database=name)
+                raise SnapshotReadOnly(database=name)
             case UtilityStatement(subject=subject) if subject != "RECORD":
                 raise _build_needs_cluster_error()
             case Connect(address) if address.cluster:

@@ -23,9 +23,8 @@ from itertools import chain
 from pathlib import Path
 from statistics import median
 
-from quiesce import reasons
 from quiesce.addresses import is_loopback, is_same_or_successor, split_address, to_client_address, to_internal_address
-from quiesce.errors import FileUnusable, InvalidConfiguration, NotAuthenticated, QuiesceError, is_error
+from quiesce.errors import AddressInUse, FileUnusable, InvalidConfiguration, NotAuthenticated, QuiesceError
 from quiesce.limits import CONNECTIONS, RESERVED_FILES
 from quiesce.rpc.tls import DNS_NAME, read_file
 from quiesce.text import clock_ms, format_duration, format_size, format_time
@@ -158,7 +157,7 @@ def check_ports(daemon: HostedDaemon) -> Iterator[Problem]:
         try:
             check_address_free(address)
         except QuiesceError as error:
-            if not is_error(error, reasons.address_in_use):
+            if not isinstance(error, AddressInUse):
                 raise
             if not daemon.node_id and is_service_reachable(address, "quiesce.v1.Backups"):
                 # The coordinator itself is listening on this port.

@@ -71,7 +71,7 @@ def choose_passphrase(passphrase_file: Path | None, *, plain: bool, source_encry
     Raises:
         PassphraseRequired: the repository is encrypted, but the user provided neither a passphrase nor `--plain`.
     """
-    from quiesce import reasons
+    from quiesce.errors import PassphraseRequired
 
     if passphrase_file is not None:
         if plain:
@@ -80,10 +80,10 @@ def choose_passphrase(passphrase_file: Path | None, *, plain: bool, source_encry
     if plain or not source_encrypted:
         return ""
     if not can_prompt_password():
-        raise reasons.passphrase_required()
+        raise PassphraseRequired
     passphrase = Output.prompt_password("New passphrase for the file", confirm=True).strip()
     if not passphrase:
-        raise reasons.passphrase_required()
+        raise PassphraseRequired
     return passphrase
 
 

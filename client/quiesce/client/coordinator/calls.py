@@ -16,9 +16,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 
-from quiesce import reasons
-from quiesce.client.calls import LOST_ATTEMPT, is_outcome_ambiguous
+from quiesce.client.calls import LOST_ATTEMPT
 from quiesce.client.connections import ConnectionPool
+from quiesce.client.retries import is_outcome_ambiguous
 from quiesce.errors import (
     CoordinatorNotLeader,
     DeadlineExceeded,
@@ -28,8 +28,8 @@ from quiesce.errors import (
     QuiesceError,
     RepositoryUnreachable,
     ServerOverloaded,
+    SnapshotReadTimeout,
     Unavailable,
-    is_error,
     wrap_errors_after_change,
 )
 from quiesce.limits import WINDOW_BYTES
@@ -122,7 +122,7 @@ class CoordinatorDispatcher:
 
                 # The next two errors are safe to retry. A call that already made an unrepeatable change never fails
                 # with RepositoryUnreachable. A snapshot read continues after its timeout, so the retry gets its result.
-                awaits_repository = is_error(error, RepositoryUnreachable, reasons.snapshot_read_timeout)
+                awaits_repository = isinstance(error, RepositoryUnreachable | SnapshotReadTimeout)
                 if awaits_repository and await repository_outage.wait_before_retry(error):
                     failover_deadline_s = None
                     continue

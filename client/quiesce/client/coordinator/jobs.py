@@ -9,10 +9,11 @@ import time
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator
 
-from quiesce import models, reasons
-from quiesce.client.calls import fetch_pages, is_unanswered
+from quiesce import models
+from quiesce.client.calls import fetch_pages
 from quiesce.client.coordinator.calls import COORDINATOR_LOST, FAILOVER_S, ServiceClient
-from quiesce.errors import InvalidRequest, QuiesceError, wrap_errors_after_change
+from quiesce.client.retries import is_unanswered
+from quiesce.errors import InvalidRequest, JobStillRunning, QuiesceError, wrap_errors_after_change
 from quiesce.records import arguments
 from quiesce.records.arguments import Duration
 from quiesce.rpc import methods_pb2 as rpc
@@ -75,7 +76,7 @@ class AsyncJobHandle:
                     if update.job is not None:
                         job = update.job.proto
         except TimeoutError:
-            raise reasons.job_still_running(job_id=self.id, seconds=f"{timeout_s:g}") from None
+            raise JobStillRunning(job_id=self.id, seconds=f"{timeout_s:g}") from None
         return models.Job.from_proto(job)
 
     async def watch(self) -> AsyncIterator[models.JobProgress]:

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from quiesce import models, reasons
+from quiesce import models
 from quiesce.client.coordinator.calls import ServiceClient
-from quiesce.errors import FileUnusable, QuiesceError
+from quiesce.errors import FileUnusable, ImportExportFailed, QuiesceError
 from quiesce.records import arguments
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1.orientdb_files_pb2 import ImportHeader, ImportSettings
@@ -121,5 +121,5 @@ def _replace_on_success(path: Path) -> Iterator[BinaryIO]:
 
 def _parse_report(report: bytes) -> dict[str, Any]:
     if not report:
-        raise reasons.import_export_failed(detail="the coordinator did not send a report")
+        raise ImportExportFailed(detail="the coordinator did not send a report")
     return dict(json.loads(report))

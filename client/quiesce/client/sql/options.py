@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from quiesce.client.calls import MIN_ATTEMPT_S
+from quiesce.client.retries import MIN_ATTEMPT_S
 from quiesce.errors import StatementTimeout
 from quiesce.records import arguments
 

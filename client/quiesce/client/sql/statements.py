@@ -20,13 +20,20 @@ from dataclasses import is_dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from quiesce import reasons
-from quiesce.client.calls import CallDispatcher, RetryState, is_outcome_ambiguous
+from quiesce.client.calls import CallDispatcher
 from quiesce.client.connections import Connection, Request, Response
 from quiesce.client.results import WriteResult
+from quiesce.client.retries import RetryState, is_outcome_ambiguous
 from quiesce.client.sql.options import DEFAULT_OPTIONS, StatementOptions
 from quiesce.client.sql.single_reads import KnownDefinition, SingleRead, ViewNeeded, may_need_one_read
-from quiesce.errors import ClusterReplaced, QuiesceError, ServerOverloaded, StatementTimeout, is_error
+from quiesce.errors import (
+    ClusterReplaced,
+    DatabaseReplaced,
+    QuiesceError,
+    ServerOverloaded,
+    StatementTimeout,
+    ViewClosed,
+)
 from quiesce.indexing import KeyInterval
 from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
 from quiesce.records import RID, RawRecord, arguments, encode_key
@@ -344,7 +351,7 @@ class ClientDatabase:
                 raise error
             self._cluster_id = node_view.cluster_id
             if self._database_id not in (0, node_view.database.id):
-                raise reasons.database_replaced(database=self._name)
+                raise DatabaseReplaced(database=self._name)
             self._database_id = node_view.database.id
             yield ClientView(Schema(node_view.database), node_view, self._loop)
         finally:
@@ -622,9 +629,9 @@ class NodeView:
         """Return the error to raise for a failed read. If the view was lost, store the cause in `end_error`."""
         # Raise StatementTimeout if the statement's own deadline stopped the read, because the node is not at fault.
         self._options.check_remaining_s()
-        view_ended = is_error(error, reasons.view_closed) or error.retryable or is_outcome_ambiguous(error)
+        view_ended = isinstance(error, ViewClosed) or error.retryable or is_outcome_ambiguous(error)
         try:
-            if is_error(error, reasons.view_closed):
+            if isinstance(error, ViewClosed):
                 # The OpenView stream has ended too, and reading it raises the cause.
                 await anext(self._open_stream, None)
             self._calls.handle_failed_attempt(attempts, self._address, error, final=True)

@@ -15,7 +15,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any, Self, TypeVar, cast
 
-from quiesce import reasons
 from quiesce.client.results import WrittenRecord
 from quiesce.client.sql.statements import (
     ClientDatabase,
@@ -26,7 +25,7 @@ from quiesce.client.sql.statements import (
     split_parameters,
 )
 from quiesce.client.writes import check_batch
-from quiesce.errors import DuplicateKey, InvalidRequest, NotApplied, TransactionAborted
+from quiesce.errors import DuplicateKey, InvalidRequest, InvalidTransaction, NotApplied, TransactionAborted
 from quiesce.records import RID, CommandResult, Record, Row, arguments
 from quiesce.records.arguments import SqlParameters
 from quiesce.sql.execution import StatementResult, WriteStatement
@@ -245,7 +244,7 @@ class Transaction:
 
     def _get_open_session(self) -> ScriptSession:
         if not self._session.in_transaction:
-            raise reasons.invalid_transaction(detail="the transaction is not open. Use it only inside its `with` block")
+            raise InvalidTransaction(detail="the transaction is not open. Use it only inside its `with` block")
         return self._session
 
     def _commit(self) -> None:
@@ -426,7 +425,7 @@ class AsyncTransaction:
 
     async def _run_in_thread(self, function: Callable[[], Result]) -> Result:
         if self._closed:
-            raise reasons.invalid_transaction(
+            raise InvalidTransaction(
                 detail="the transaction has ended, because its `async with` block exited or a call was cancelled"
             )
         try:

@@ -6,8 +6,7 @@ import re
 from collections.abc import Callable
 from functools import lru_cache
 
-from quiesce import reasons
-from quiesce.errors import UnfitValue
+from quiesce.errors import CoreDistributionMissing, UnfitValue
 from quiesce.limits import PATTERN_STEPS
 from quiesce.records.types import is_string
 from quiesce.unicode import format_short_repr, to_lower_case
@@ -119,7 +118,7 @@ class RegexMatcher:
             # This is the only import from a higher layer: the regex engine is native code, and not in the client wheel.
             from quiesce_core.schema.patterns import build_pattern
         except ModuleNotFoundError:
-            raise reasons.core_distribution_missing() from None
+            raise CoreDistributionMissing from None
         result, steps = build_pattern(regex, _MAX_AUTOMATON_BYTES, self._remaining_steps)
         if steps > self._remaining_steps and self._tests:
             result = f"together with {len(self._tests):,} others in this query, it takes too long to compile"

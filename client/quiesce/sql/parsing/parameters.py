@@ -10,7 +10,7 @@ from datetime import date, datetime
 from decimal import Decimal
 from typing import Any
 
-from quiesce import reasons
+from quiesce.errors import WrongParameters
 from quiesce.records import Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet
 from quiesce.records.normalization import NAIVE_TIME_REMEDY, normalize_value
 from quiesce.sql.expressions.conversion import is_collection
@@ -38,7 +38,7 @@ class Parameters:
             WrongParameters: no value was supplied, or its type cannot be stored in a record.
         """
         if name not in self._named:
-            raise reasons.wrong_parameters(detail=f"`:{name}` has no value")
+            raise WrongParameters(detail=f"`:{name}` has no value")
         self._used.add(name)
         return _to_literal(f":{name}", self._named[name])
 
@@ -50,7 +50,7 @@ class Parameters:
         """
         self._positional_count += 1
         if self._positional_count > len(self._values):
-            raise reasons.wrong_parameters(detail=f"`?` number {self._positional_count} has no value")
+            raise WrongParameters(detail=f"`?` number {self._positional_count} has no value")
         return _to_literal("?", self._values[self._positional_count - 1])
 
     def check_all_used(self) -> None:
@@ -61,9 +61,9 @@ class Parameters:
         """
         unused = [f"`:{name}`" for name in self._named if name not in self._used]
         if unused:
-            raise reasons.wrong_parameters(detail=f"the statement does not contain {', '.join(unused)}")
+            raise WrongParameters(detail=f"the statement does not contain {', '.join(unused)}")
         if self._positional_count < len(self._values):
-            raise reasons.wrong_parameters(
+            raise WrongParameters(
                 detail=f"{len(self._values)} values were given for {self._positional_count} `?` placeholders"
             )
 
@@ -80,9 +80,9 @@ def _normalize_value(parameter: str, value: Any) -> Any:
     """Validate a parameter value recursively, and return a copy in which records are replaced by their ids."""
     value = normalize_value(value)
     if isinstance(value, datetime) and value.tzinfo is None:
-        raise reasons.wrong_parameters(detail=f"`{parameter}` is a datetime without a time zone; {NAIVE_TIME_REMEDY}")
+        raise WrongParameters(detail=f"`{parameter}` is a datetime without a time zone; {NAIVE_TIME_REMEDY}")
     if isinstance(value, int) and abs(value) >= _INTEGER_BOUND:
-        raise reasons.wrong_parameters(detail=f"`{parameter}` has more than 4,000 digits, which is too large to store")
+        raise WrongParameters(detail=f"`{parameter}` has more than 4,000 digits, which is too large to store")
     if value is None or isinstance(value, _SCALAR_TYPES):
         return value
 
@@ -94,6 +94,4 @@ def _normalize_value(parameter: str, value: Any) -> Any:
     if is_collection(value):
         builtin_type = set if isinstance(value, set | frozenset) else list
         return (field_type or builtin_type)(_normalize_value(parameter, item) for item in value)
-    raise reasons.wrong_parameters(
-        detail=f"`{parameter}` is of type {type(value).__name__}, which cannot be stored in a record"
-    )
+    raise WrongParameters(detail=f"`{parameter}` is of type {type(value).__name__}, which cannot be stored in a record")

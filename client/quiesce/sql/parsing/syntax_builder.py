@@ -11,8 +11,7 @@ from typing import Any, TypeVar, cast
 
 from lark import ParseTree, Token
 
-from quiesce import reasons
-from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
+from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue, WrongParameters
 from quiesce.records import RID, Long
 from quiesce.records.types import MAX_CLUSTER_ID, is_string
 from quiesce.sql import syntax
@@ -167,7 +166,7 @@ def _parse_row_count(number: Token | syntax.Expression) -> int:
     if isinstance(number, Token):
         return min(int(_parse_integer(number)), _MAX_ROW_COUNT)
     if not isinstance(number, syntax.Literal) or type(number.value) is not int:
-        raise reasons.wrong_parameters(detail="the values for SKIP and LIMIT must be integers")
+        raise WrongParameters(detail="the values for SKIP and LIMIT must be integers")
     return min(number.value, _MAX_ROW_COUNT)
 
 
@@ -316,7 +315,7 @@ class SyntaxBuilder:
         if len(values) == 1 and is_string(values[0]):
             return syntax.ClassTarget(values[0])
         if not all(isinstance(rid, RID) for rid in values):
-            raise reasons.wrong_parameters(
+            raise WrongParameters(
                 detail="the target of a statement must be a record, a list of records, or a class name"
             )
         return syntax.RecordTarget(tuple(values))

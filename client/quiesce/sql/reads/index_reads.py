@@ -11,8 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import TypeAlias
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError, ReadTooLarge, is_error
+from quiesce.errors import IndexNotBuilt, QuiesceError, ReadTooLarge
 from quiesce.indexing import AFTER_PREFIX, KeyField, KeyInterval, decode_key, encode_key
 from quiesce.limits import INDEX_CANDIDATES
 from quiesce.records import RID, RawRecord
@@ -136,7 +135,7 @@ class ClassReader:
                     raise _IndexUnsuitable
                 yield page
         except QuiesceError as error:
-            if not is_error(error, ReadTooLarge, reasons.index_not_built):
+            if not isinstance(error, ReadTooLarge | IndexNotBuilt):
                 raise
             raise _IndexUnsuitable from None
 

@@ -10,8 +10,7 @@ from __future__ import annotations
 from collections.abc import Container
 from dataclasses import replace
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest
+from quiesce.errors import InvalidRequest, StatementTooLarge
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
 from quiesce.sql.rows import ComputedRow
 from quiesce.sql.syntax import (
@@ -36,7 +35,7 @@ def check_query_steps(select: Select) -> None:
     """Raise StatementTooLarge if a query that uses LET, UNWIND or `$parent` has too many steps."""
     selects = (node for node in walk_syntax_tree(select) if isinstance(node, Select))
     if sum(1 + len(part.lets) + len(part.unwind) for part in selects) > MAX_QUERY_STEPS:
-        raise reasons.statement_too_large(
+        raise StatementTooLarge(
             limit=MAX_QUERY_STEPS, unit="steps", purpose="LET, UNWIND and subqueries", remedy="split it into a script"
         )
 

@@ -9,8 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
-from quiesce import reasons
-from quiesce.errors import StatementNotSupported
+from quiesce.errors import IndexNotInSnapshot, StatementNotSupported
 from quiesce.indexing import check_usable
 from quiesce.records import RID
 from quiesce.records.schema import Schema
@@ -325,7 +324,7 @@ def _choose_source(target: Target, where: Expression | None, schema: Schema) -> 
             index = schema.get_index(name)
             if not schema.has_index_entries:
                 # The query runs on a backup snapshot, which stores only the definitions of indexes.
-                raise reasons.index_not_in_snapshot(index=index.name)
+                raise IndexNotInSnapshot(index=index.name)
             check_usable(index)
             return ReadIndex(index.name)
         case QueryTarget(select):

@@ -15,8 +15,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, TypeAlias, TypeVar
 
-from quiesce import reasons
-from quiesce.errors import StatementNotSupported
+from quiesce.errors import StatementNotSupported, StatementTooLarge
 from quiesce.records import RID, Document, Long, RawRecord
 from quiesce.sql.database_access import DatabaseView, ScannedRecord, decode_index_key
 from quiesce.sql.expressions.aggregates import AggregateExtractor, RowGroup, group_rows
@@ -99,14 +98,14 @@ class MemoryLimits:
             StatementTooLarge: a limit is exceeded.
         """
         if row_count > self.rows:
-            raise reasons.statement_too_large(
+            raise StatementTooLarge(
                 limit=f"{self.rows:,}",
                 unit="rows",
                 purpose=self.purpose,
                 remedy="add a LIMIT or a narrower WHERE",
             )
         if size_bytes > self.body_bytes:
-            raise reasons.statement_too_large(
+            raise StatementTooLarge(
                 limit=self.body_bytes >> 20,
                 unit="MiB of records",
                 purpose=self.purpose,

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from quiesce import reasons
+from quiesce.errors import InvalidEdge
 from quiesce.records import RID, Document, LinkBag, LinkList, LinkSet, encode_document
 from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import is_generated_temporary_id
@@ -112,7 +112,7 @@ def check_ends_kept(record: RecordRow, updated: Document, schema: Schema) -> Non
     """Raise InvalidEdge if an UPDATE removes an edge's `out` or `in`, because the node would silently keep it."""
     for direction in get_ends(record.document):
         if direction not in updated and is_edge(record.rid, schema):
-            raise reasons.invalid_edge(direction=direction, class_name=record.class_name, detail="it cannot be removed")
+            raise InvalidEdge(direction=direction, class_name=record.class_name, detail="it cannot be removed")
 
 
 def plan_detachment(links_by_vertex: Mapping[RID, Sequence[RID]], view: DatabaseView) -> list[RecordWrite]:

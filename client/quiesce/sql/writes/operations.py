@@ -9,8 +9,15 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-from quiesce import indexing, reasons
-from quiesce.errors import InvalidRequest, StaleVersion, UnknownRecord
+from quiesce import indexing
+from quiesce.errors import (
+    InvalidRequest,
+    InvalidTransaction,
+    NotAnEdgeClass,
+    StaleVersion,
+    UnknownRecord,
+    UnknownVertexKey,
+)
 from quiesce.records import RID, Document, RecordKind, decode_document, encode_document
 from quiesce.records.temporary_ids import allocate_temporary_id, replace_temporary_ids
 from quiesce.sql.database_access import DatabaseView
@@ -141,7 +148,7 @@ class OperationPlan:
         write = RecordWrite(rid, 0, create.body, unsafe=create.unsafe)
         keys = {direction: key for direction, key in (("out", create.out_key), ("in", create.in_key)) if key.index_name}
         if (keys or create.is_edge) and not is_edge(rid, self._schema):
-            raise reasons.not_an_edge_class(class_name=create.class_name)
+            raise NotAnEdgeClass(class_name=create.class_name)
         if keys:
             self._keyed_edges.append((write, keys))
         else:
@@ -188,7 +195,7 @@ def _find_vertices(view: DatabaseView, index_name: str, keys: Sequence[bytes]) -
     vertices = {}
     for key, entry in zip(keys, entries, strict=True):
         if entry not in rids_by_entry:
-            raise reasons.unknown_vertex_key(key=key.decode()[:100], index=index_name)
+            raise UnknownVertexKey(key=key.decode()[:100], index=index_name)
         vertices[key] = rids_by_entry[entry]
     return vertices
 
@@ -205,4 +212,4 @@ def _find_target(operation: Operation) -> RID | None:
 
 
 def _build_unsupported_error(action: str) -> Exception:
-    return reasons.invalid_transaction(detail=f"a transaction cannot {action}. Use `Database.write` instead")
+    return InvalidTransaction(detail=f"a transaction cannot {action}. Use `Database.write` instead")

@@ -18,8 +18,17 @@ from typing import Any
 
 import msgspec
 
-from quiesce import indexing, reasons
-from quiesce.errors import BatchTooLarge, InvalidDocument, InvalidRequest, UnknownRecord
+from quiesce import indexing
+from quiesce.errors import (
+    BatchTooLarge,
+    EdgeFieldChanged,
+    InvalidDocument,
+    InvalidEdge,
+    InvalidRequest,
+    InvalidTransaction,
+    UnknownRecord,
+    VertexHasEdges,
+)
 from quiesce.limits import BATCH_BYTES
 from quiesce.records import RID, Document, LinkBag, RawRecord, RecordKind, encode_document
 from quiesce.records.types import EDGE_FIELD_PREFIXES
@@ -208,7 +217,7 @@ class WriteStager:
             if previous and previous.unsafe != write.unsafe:
                 # The commit sends one operation per edge, so it cannot be both safe and unsafe. The earlier mode wins.
                 if new_ends != get_ends(old_fields):
-                    raise reasons.invalid_transaction(
+                    raise InvalidTransaction(
                         detail=f"the ends of edge {write.rid} cannot change if only some of its writes are `unsafe`"
                     )
                 staged = replace(staged, unsafe=previous.unsafe)
@@ -224,10 +233,10 @@ class WriteStager:
             if old_fields and end == old_fields.get(direction):
                 continue
             if not isinstance(end, RID):
-                raise reasons.invalid_edge(direction=direction, class_name=edge.class_name, detail="it is not a link")
+                raise InvalidEdge(direction=direction, class_name=edge.class_name, detail="it is not a link")
             if not is_vertex(end, self._schema):
                 detail = f"{end} is not a vertex"
-                raise reasons.invalid_edge(direction=direction, class_name=edge.class_name, detail=detail)
+                raise InvalidEdge(direction=direction, class_name=edge.class_name, detail=detail)
 
     def _move_links(self, edge: StagedRecord, old_ends: Mapping[str, RID]) -> None:
         """Move an edge's links from the vertices in `old_ends` to the vertices in its `linked_ends`.
@@ -319,7 +328,7 @@ class WriteStager:
             value = _parse_links(vertex.get(name, stored.get(name)))
             given_links = list_other_links(value) if can_hold_edges(value) else []
             if given_links != list_other_links(stored.get(name)):
-                raise reasons.edge_field_changed(field=name, where="a new vertex" if rid.position < 0 else rid)
+                raise EdgeFieldChanged(field=name, where="a new vertex" if rid.position < 0 else rid)
             if stored.get(name) or name not in vertex:
                 vertex[name] = stored[name]
 
@@ -333,7 +342,7 @@ class WriteStager:
             edge_fields = select_protected_fields(vertex, self._schema)
             blocking_fields = [name for name, value in edge_fields.items() if list_field_links(value)]
         if blocking_fields:
-            raise reasons.vertex_has_edges(rid=write.rid, field=blocking_fields[0])
+            raise VertexHasEdges(rid=write.rid, field=blocking_fields[0])
         staged = _build_staged_record(write)
         if previous:
             staged = replace(staged, unsafe=previous.unsafe or write.unsafe, unlinked=previous.unlinked)

@@ -33,9 +33,24 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, TypeVar
 
-from quiesce import errors, reasons
+from quiesce import errors
 from quiesce.client.coordinator.jobs import is_unfinished
-from quiesce.errors import ClusterDegraded, DeadlineExceeded, LeaseLost, QuiesceError, is_error, suppress_errors
+from quiesce.errors import (
+    BackupCancelled,
+    BackupFailed,
+    ChecksumMismatch,
+    ClusterDegraded,
+    DeadlineExceeded,
+    LeaseLost,
+    NoCheckpoint,
+    QuiesceError,
+    ReplicaDiverged,
+    RepositoryChanged,
+    RepositoryNotEncrypted,
+    SnapshotExists,
+    SnapshotWorkerFailed,
+    UnknownNode,
+)
 from quiesce.text import clock_ms, format_duration
 from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, PUBLICATION_DONE, PUBLICATION_IN_DOUBT, PUBLICATION_UNSPECIFIED
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
@@ -70,27 +85,27 @@ Result = TypeVar("Result")
 _CLUSTER_ERRORS = (errors.NoLeader, errors.NotLeader, errors.Unavailable, errors.OutcomeUnknown, DeadlineExceeded)
 _CLUSTER_STEPS = (BackupStep.CHECK, BackupStep.LEADERSHIP, BackupStep.ACQUIRE, BackupStep.CHECKPOINT, BackupStep.FENCE)
 # Errors that a node restart can cause.
-_RESTART_ERRORS = (errors.Unavailable, reasons.no_checkpoint)
+_RESTART_ERRORS = (errors.Unavailable, NoCheckpoint)
 # Errors that are blamed on the chosen replica if they occur in the snapshot step.
 _REPLICA_ERRORS = (
     *_RESTART_ERRORS,
     DeadlineExceeded,
-    reasons.snapshot_worker_failed,
+    SnapshotWorkerFailed,
     errors.DiskFailed,
     errors.DamagedStore,
     errors.OutOfService,
-    reasons.replica_diverged,
-    reasons.checksum_mismatch,
+    ReplicaDiverged,
+    ChecksumMismatch,
 )
 # Errors that can result from a suspended coordinator alone, because its calls time out and its lease expires.
 _SUSPENSION_ERRORS = (LeaseLost, DeadlineExceeded, *_RESTART_ERRORS)
 # After these errors the manifest was certainly not written. After any other error it may have been.
 _NOT_PUBLISHED_ERRORS = (
     LeaseLost,
-    reasons.snapshot_exists,
+    SnapshotExists,
     errors.RepositoryFull,
-    reasons.repository_changed,
-    reasons.repository_not_encrypted,
+    RepositoryChanged,
+    RepositoryNotEncrypted,
 )
 # A step may use what the previous step has read from the cluster, if that was at most this long ago.
 RECENT_READ_S = 1.0
@@ -161,21 +176,21 @@ async def _run_attempts(runner: JobRunner, context: BackupContext, writer: JobWr
     while backup.publication != PUBLICATION_DONE:
         if backup.publication == PUBLICATION_IN_DOUBT:
             # The manifest may exist, so another attempt could publish a second snapshot for this job.
-            raise reasons.backup_failed(step=BackupStep.PUBLISH, detail=_NOT_SETTLED)
+            raise BackupFailed(step=BackupStep.PUBLISH, detail=_NOT_SETTLED)
         if backup.failed_attempts >= timeouts.attempts:
             # The previous coordinator recorded the last failed attempt, but died before it could end the job.
             detail = f"all {backup.failed_attempts} attempts failed. See `quiesce jobs show {job.id}`"
-            raise reasons.backup_failed(step=job.step, detail=detail)
+            raise BackupFailed(step=job.step, detail=detail)
         earlier_attempts = job.attempts - 1
         interruptions = earlier_attempts - backup.failed_attempts
         if interruptions > timeouts.takeovers:
             detail = f"it was interrupted {interruptions} times by coordinator failures. Check the coordinator logs"
-            raise reasons.backup_failed(step=job.step, detail=detail)
+            raise BackupFailed(step=job.step, detail=detail)
 
         try:
             await BackupAttempt(runner, context, writer, unreachable_nodes).run()
         except JobCancelled:
-            return build_failure(reasons.backup_cancelled(job_id=job.id), cancelled=True)
+            return build_failure(BackupCancelled(job_id=job.id), cancelled=True)
         except StepFailed as step_failure:
             # If no replica is left to choose, keep the previous attempt's error, because that is the root cause.
             if job_error is None or step_failure.step is not BackupStep.CHOOSE:
@@ -200,7 +215,7 @@ def _record_failed_attempt(job: Job, failed: StepFailed) -> bool:
     if is_replica_fault(step, error):
         backup.failed_nodes[:] = sorted({*backup.failed_nodes, backup.node_id})
         # If the request specifies the node, no other replica can be used, so retry only if it may have just restarted.
-        return not backup.request.node_id or is_error(error, *_RESTART_ERRORS)
+        return not backup.request.node_id or isinstance(error, _RESTART_ERRORS)
     if step in _CLUSTER_STEPS and isinstance(error, (ClusterDegraded, *_CLUSTER_ERRORS)):
         return True
     # LeaseInUse means that another job's lease was granted late. The next attempt releases it before it chooses.
@@ -209,10 +224,10 @@ def _record_failed_attempt(job: Job, failed: StepFailed) -> bool:
 
 def is_replica_fault(step: BackupStep, error: QuiesceError) -> bool:
     """Return whether an error in a step was caused by the replica, rather than by the repository or the request."""
-    if is_error(error, reasons.unknown_node):
+    if isinstance(error, UnknownNode):
         # Once the replica is chosen, this error means that an operator removed it from the cluster.
         return step in (BackupStep.LEADERSHIP, BackupStep.ACQUIRE, BackupStep.SNAPSHOT)
-    return step is BackupStep.SNAPSHOT and is_error(error, *_REPLICA_ERRORS)
+    return step is BackupStep.SNAPSHOT and isinstance(error, _REPLICA_ERRORS)
 
 
 @dataclass(eq=False)
@@ -225,9 +240,9 @@ class StepFailed(Exception):
 
     def build_job_error(self) -> QuiesceError:
         """Return the error to report. Node and cluster errors are wrapped, as they mean little without the step."""
-        if self.error.scope is errors.Scope.COMMAND and self.error.kind is not QuiesceError:
+        if self.error.scope is errors.Scope.COMMAND and type(self.error) is not QuiesceError:
             return self.error
-        return reasons.backup_failed(step=self.step, detail=self.error.message().removesuffix("."))
+        return BackupFailed(step=self.step, detail=self.error.message().removesuffix("."))
 
 
 class BackupAttempt:
@@ -325,7 +340,7 @@ class BackupAttempt:
             is_timeout = round(self._runner.silent_s * 1000) >= timeout_ms
             cause = self._timeout_error if self._timeout_error and is_timeout else error
             self._runner.add_event(cause.message())
-            follows_suspension = self._runner.was_just_suspended and is_error(cause, *_SUSPENSION_ERRORS)
+            follows_suspension = self._runner.was_just_suspended and isinstance(cause, _SUSPENSION_ERRORS)
             if follows_suspension:
                 self._runner.add_event("the coordinator was suspended, so no replica is at fault")
             raise StepFailed(step, cause, follows_suspension) from error
@@ -389,7 +404,7 @@ class BackupAttempt:
         return survey
 
     async def _can_preferred_replica_write(self, survey: ClusterSurvey, criteria: ReplicaCriteria) -> bool:
-        with contextlib.suppress(ClusterDegraded), suppress_errors(reasons.unknown_node):
+        with contextlib.suppress(ClusterDegraded), contextlib.suppress(UnknownNode):
             access = await self._survey_access([choose_replica(survey, criteria).node_id])
             return not access.refused and not access.unreachable
         return False
@@ -635,7 +650,7 @@ class BackupAttempt:
                     self._lease.follow_drain,
                 )
             except QuiesceError as error:
-                if not is_error(error, reasons.checksum_mismatch):
+                if not isinstance(error, ChecksumMismatch):
                     raise
                 # This attempt will fail, but compare the replicas first: that takes the diverged ones out of service,
                 # so that the next attempt chooses a healthy replica.
@@ -701,7 +716,7 @@ class BackupAttempt:
                     self._runner.report_progress,
                 )
         except QuiesceError as error:
-            if is_error(error, *_NOT_PUBLISHED_ERRORS):
+            if isinstance(error, _NOT_PUBLISHED_ERRORS):
                 backup.publication = PUBLICATION_UNSPECIFIED
             raise
         backup.publication = PUBLICATION_DONE

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Sequence
 
-from quiesce import reasons
 from quiesce.client.coordinator.jobs import is_unfinished
-from quiesce.errors import QuiesceError, RepositoryUnusable, WrongCluster, suppress_errors
+from quiesce.errors import (
+    BackupCancelled,
+    PolicyNotResumed,
+    QuiesceError,
+    RepositoryUnusable,
+    UnknownPolicy,
+    WrongCluster,
+)
 from quiesce.text import clock_ms
 from quiesce.v1.backup_job_pb2 import TRIGGER_REQUEST, BackupReport, CreateBackupRequest, Trigger
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY
@@ -88,7 +95,7 @@ class BackupHandler(JobHandler):
         policy = (await self._policies.find_policy(request.policy)).value if request.policy else None
         if policy is not None:
             if policy.is_paused_since_restore:
-                raise reasons.policy_not_resumed(policy=request.policy)
+                raise PolicyNotResumed(policy=request.policy)
             apply_policy(request, policy.spec, repositories)
         await validate_request(request, self._client, repositories)
 
@@ -125,7 +132,7 @@ class BackupHandler(JobHandler):
                     await runner.run_step(BackupStep.CHECK, self._check_again(runner), timeout_s)
                 return await run_backup(runner, self._context)
         except JobCancelled:
-            return build_failure(reasons.backup_cancelled(job_id=job.id), cancelled=True)
+            return build_failure(BackupCancelled(job_id=job.id), cancelled=True)
 
     async def _wait_for_repository(self, runner: JobRunner) -> None:
         """Wait until the job's repository responds, because in its turn the job would delay the backups to others.
@@ -154,7 +161,7 @@ class BackupHandler(JobHandler):
                 await self._check_is_primary()
                 policy = None
                 if request.policy:
-                    with suppress_errors(reasons.unknown_policy):
+                    with contextlib.suppress(UnknownPolicy):
                         policy = (await self._policies.find_policy(request.policy)).value
                 runner.job.backup.retention = describe_retention(request, policy)
                 return

@@ -15,16 +15,17 @@ from statistics import median_low
 
 import structlog
 
-from quiesce import reasons
 from quiesce.client.admin import to_status_protos
 from quiesce.errors import (
+    ChecksumMismatch,
     DamagedStore,
     DeadlineExceeded,
+    NodeCannotWrite,
+    NodeRefusesRepository,
     NoLeader,
     QuiesceError,
     RepositoryUnreachable,
     Scope,
-    is_error,
 )
 from quiesce.internal.v1.checkpoints_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce.limits import LATE_READ_S
@@ -102,7 +103,7 @@ class RepositoryAccess:
             return None
         node_id, error = next(iter(outages.items()))
         detail = error.message().removesuffix(".")
-        return reasons.node_cannot_write(node_id=node_id, repository=error.fields["repository"], detail=detail)
+        return NodeCannotWrite(node_id=node_id, repository=error.fields["repository"], detail=detail)
 
 
 async def survey_repository_access(
@@ -128,9 +129,9 @@ async def survey_repository_access(
     for node, error in zip(node_ids, errors, strict=True):
         if error is None:
             continue
-        if is_error(error, reasons.node_refuses_repository):
+        if isinstance(error, NodeRefusesRepository):
             raise error
-        if is_error(error, reasons.node_cannot_write):
+        if isinstance(error, NodeCannotWrite):
             access.refused[node] = error
         elif isinstance(error, RepositoryUnreachable | DeadlineExceeded):
             access.unreachable[node] = error
@@ -399,7 +400,7 @@ class ReplicaVerification:
             except DamagedStore as error:
                 return ReplicaContentId(node_id, reason=error.message(), damaged=True)
             except QuiesceError as error:
-                if is_error(error, reasons.checksum_mismatch):
+                if isinstance(error, ChecksumMismatch):
                     return ReplicaContentId(node_id, reason=error.message(), mismatched=True)
                 if not error.retryable or loop.time() >= deadline:
                     log.warning("verification of a replica failed", node=node_id, error=error.message())

@@ -15,8 +15,8 @@ import itertools
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 
-from quiesce import reasons
 from quiesce.client.coordinator.jobs import is_unfinished
+from quiesce.errors import BackupQueueFull, BackupRunning
 from quiesce.limits import REQUESTED_BACKUPS, REQUESTED_BACKUPS_PER_USER
 from quiesce.text import clock_ms
 from quiesce.v1.backup_job_pb2 import TRIGGER_REQUEST
@@ -49,15 +49,15 @@ def check_may_wait(job: Job, jobs: Sequence[Job]) -> None:
     unfinished = [other for other in jobs if is_unfinished(other)]
     if unfinished and job.backup.request.fail_if_busy:
         running = (other for other in unfinished if other.state == JOB_STATE_RUNNING)
-        raise reasons.backup_running(job_id=next(running, unfinished[-1]).id)
+        raise BackupRunning(job_id=next(running, unfinished[-1]).id)
     if not is_requested(job):
         return
     users = [other.user for other in unfinished if is_requested(other)]
     if users.count(job.user) >= REQUESTED_BACKUPS_PER_USER:
         owner = f"user `{job.user}`" if job.user else "the cluster"
-        raise reasons.backup_queue_full(owner=owner, limit=REQUESTED_BACKUPS_PER_USER)
+        raise BackupQueueFull(owner=owner, limit=REQUESTED_BACKUPS_PER_USER)
     if len(users) >= REQUESTED_BACKUPS:
-        raise reasons.backup_queue_full(owner="the cluster", limit=REQUESTED_BACKUPS)
+        raise BackupQueueFull(owner="the cluster", limit=REQUESTED_BACKUPS)
 
 
 class BackupQueue:

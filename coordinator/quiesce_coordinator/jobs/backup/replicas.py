@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 
-from quiesce import reasons
-from quiesce.errors import ClusterDegraded, QuiesceError
+from quiesce.errors import ClusterDegraded, QuiesceError, ReplicaDiverged, UnknownNode
 from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.text import format_node_ids
 from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, DRAIN_AUTO, DRAIN_NEVER, Drain
@@ -153,7 +152,7 @@ def rank_candidates(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[Re
     node_ids = {replica.node_id for replica in survey.replicas}
     if criteria.node_id and criteria.node_id not in node_ids:
         known_ids = ", ".join(map(str, sorted(node_ids)))
-        raise reasons.unknown_node(node_id=criteria.node_id, known=known_ids or "none")
+        raise UnknownNode(node_id=criteria.node_id, known=known_ids or "none")
 
     if survey.maintenance_lease is not None:
         return _rank_during_maintenance(survey, criteria, survey.maintenance_lease)
@@ -400,7 +399,7 @@ def compare_replicas(snapshot: ReplicaContentId, others: Sequence[ReplicaContent
     events += [f"node {node} has diverged: {text}" for node, text in sorted(outvoted.items())]
 
     if lost_rounds:
-        refusal = reasons.replica_diverged(node_id=node_id, detail=lost_rounds[0])
+        refusal = ReplicaDiverged(node_id=node_id, detail=lost_rounds[0])
         return ReplicaComparison(refusal=refusal, diverged=diverged, agreeing=(), events=tuple(events))
     if len(content_ids) > 1:
         events.append(f"{format_node_ids(agreeing)} confirm the content id {_shorten_digest(snapshot.content_id)}")

@@ -9,8 +9,7 @@ import contextlib
 import copy
 from collections.abc import AsyncIterator, Callable, Sequence
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError, RepositoryUnreachable
+from quiesce.errors import QuiesceError, RepositoryUnreachable, SnapshotWorkerFailed
 from quiesce.internal.v1.checkpoints_pb2 import (
     ComputeContentIdRequest,
     RecordVerificationRequest,
@@ -127,7 +126,7 @@ async def _follow_upload(
             progress = response
 
     if not draft:
-        raise reasons.snapshot_worker_failed(node_id=node_id, detail="it exited without a result")
+        raise SnapshotWorkerFailed(node_id=node_id, detail="it exited without a result")
     return draft, progress
 
 

@@ -11,8 +11,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError, is_error
+from quiesce.errors import ChangesDoNotFit, QuiesceError
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import RepositoryWait
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
@@ -95,7 +94,7 @@ def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Call
             try:
                 _check_matches_snapshot(open_at(until=until, on_progress=on_progress), snapshot)
             except QuiesceError as error:
-                if not is_error(error, reasons.changes_do_not_fit) or until == target:
+                if not isinstance(error, ChangesDoNotFit) or until == target:
                     raise
             else:
                 return base.snapshot_id
@@ -130,7 +129,7 @@ def _check_matches_snapshot(point: RecoveryPoint, snapshot: Manifest) -> None:
         detail = (
             f"after replaying them, database `{differing[0]}` differs from the next snapshot, {snapshot.snapshot_id}"
         )
-        raise reasons.changes_do_not_fit(snapshot_id=point.snapshot.snapshot_id, detail=detail)
+        raise ChangesDoNotFit(snapshot_id=point.snapshot.snapshot_id, detail=detail)
 
 
 def prove_archive(task: ProofTask, parent: Parent[ProofResult]) -> None:

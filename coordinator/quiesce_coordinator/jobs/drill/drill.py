@@ -18,8 +18,8 @@ from typing import Any, TypeVar
 import msgspec
 import structlog
 
-from quiesce import __version__, reasons
-from quiesce.errors import DamagedObject, QuiesceError, is_error
+from quiesce import __version__
+from quiesce.errors import DamagedObject, DatabaseNotRestored, DrillFailed, IndexNotRestored, QuiesceError
 from quiesce.limits import ASSERTION_S
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
@@ -100,7 +100,7 @@ class SnapshotRejected(Exception):
 
 def build_step_error(job: Job, detail: str) -> QuiesceError:
     """Return an error for the current step of a drill."""
-    return reasons.drill_failed(
+    return DrillFailed(
         drill_id=job.id,
         snapshot_id=job.snapshot_id,
         repository=job.repository,
@@ -170,7 +170,7 @@ class RunningDrill:
                 cluster.restore(address, protection, manifest.snapshot_id, self._report_restore_progress),
             )
         except QuiesceError as error:
-            if not is_error(error, DamagedObject, reasons.database_not_restored, reasons.index_not_restored):
+            if not isinstance(error, DamagedObject | DatabaseNotRestored | IndexNotRestored):
                 raise
             raise SnapshotRejected(error) from error
         self._report.records = restored.records

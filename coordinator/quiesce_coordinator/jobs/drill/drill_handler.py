@@ -7,9 +7,8 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
-from quiesce import reasons
 from quiesce.client.coordinator.jobs import is_unfinished
-from quiesce.errors import QuiesceError
+from quiesce.errors import DrillRunning, QuiesceError
 from quiesce.v1.drill_job_pb2 import DrillReport
 from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.jobs_pb2 import JOB_KIND_DRILL, Job
@@ -88,7 +87,7 @@ class DrillHandler(JobHandler):
     def admit(self, job: Job, jobs: Sequence[Job]) -> None:  # noqa: ARG002
         """Raise DrillRunning if another drill is running."""
         for other in filter(is_unfinished, jobs):
-            raise reasons.drill_running(drill_id=other.id, snapshot_id=other.snapshot_id)
+            raise DrillRunning(drill_id=other.id, snapshot_id=other.snapshot_id)
 
     async def run(self, runner: JobRunner) -> Job:
         """Run the drill from its first step, discarding the report of any interrupted attempt."""

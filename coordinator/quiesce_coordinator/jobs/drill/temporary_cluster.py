@@ -15,8 +15,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from quiesce import reasons
-from quiesce.errors import DeadlineExceeded, Unavailable, suppress_errors
+from quiesce.errors import AddressInUse, DeadlineExceeded, NoSpaceForDrill, Unavailable, build_disk_error
 from quiesce.limits import ASSERTION_S
 from quiesce.text import format_size
 from quiesce.v1.changes_pb2 import ChangePosition
@@ -100,14 +99,14 @@ class TemporaryCluster:
         needed_bytes = manifest.totals.bytes_raw * _STORE_SIZE_FACTOR + _EMPTY_NODE_BYTES + RESERVE_BYTES
         free_bytes = await self._create_directory()
         if free_bytes < needed_bytes:
-            raise reasons.no_space_for_drill(
+            raise NoSpaceForDrill(
                 snapshot_id=manifest.snapshot_id,
                 path=self._scratch.path,
                 needed=format_size(needed_bytes),
                 free=format_size(free_bytes),
             )
         for _ in range(_MAX_PORT_ATTEMPTS - 1):
-            with suppress_errors(reasons.address_in_use):
+            with contextlib.suppress(AddressInUse):
                 return await self._start_node()
         return await self._start_node()
 
@@ -224,7 +223,7 @@ class TemporaryCluster:
         try:
             return await asyncio.to_thread(read_free_bytes, self._directory)
         except OSError as error:
-            raise reasons.build_disk_error("statvfs", self._directory, error) from error
+            raise build_disk_error("statvfs", self._directory, error) from error
 
     async def _start_child(self, program: ChildProgram[Result], task: object, step_s: float | None) -> Child[Result]:
         silence_s = None if step_s is None else step_s * _SILENCE_FACTOR

@@ -10,9 +10,15 @@ import asyncio
 from itertools import chain
 from pathlib import Path
 
-from quiesce import reasons
 from quiesce.client.coordinator.jobs import is_unfinished
-from quiesce.errors import InvalidDocument, JobTakenOver, QuiesceError, UnknownSnapshot
+from quiesce.errors import (
+    InvalidDocument,
+    JobTakenOver,
+    QuiesceError,
+    RecoveryCancelled,
+    RecoveryTooLarge,
+    UnknownSnapshot,
+)
 from quiesce.limits import RECOVERY_MEMORY_BYTES
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
@@ -94,7 +100,7 @@ class _SupervisedAttempt(RecoveryAttempt):
         if job is None or not is_unfinished(job) or job.attempts != self.number:
             raise JobTakenOver(job_id=self.job_id)
         if job.cancelling:
-            raise reasons.recovery_cancelled(job_id=self.job_id)
+            raise RecoveryCancelled(job_id=self.job_id)
         return job.recovery
 
 
@@ -158,7 +164,7 @@ async def run_recovery(task: RecoveryTask, parent: Parent[JobProgress]) -> None:
         report = await _run_engine(task, job, parent)
         result = Job(state=JOB_STATE_SUCCEEDED, recovery=Recovery(report=report))
     except MemoryError:
-        error = reasons.recovery_too_large(limit=f"{format_size(RECOVERY_MEMORY_BYTES)} of memory")
+        error = RecoveryTooLarge(limit=f"{format_size(RECOVERY_MEMORY_BYTES)} of memory")
         result = build_failure(error)
     except QuiesceError as error:
         # With a WHERE condition, any error may quote the condition or a record value that it was evaluated on.

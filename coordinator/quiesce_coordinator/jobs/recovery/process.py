@@ -9,7 +9,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from pathlib import Path
 
-from quiesce import reasons
+from quiesce.errors import PartOfOtherDatabase, RecoveryInterrupted, RecoveryTooLarge, SeveralClusters
 from quiesce.limits import RECOVERY_MEMORY_BYTES, RECOVERY_S
 from quiesce.records import RID
 from quiesce.text import format_duration
@@ -119,7 +119,7 @@ class RecoveryProcesses:
 
         if is_partial and await self._lineage_checker.is_abandoned(manifest, with_changes=request.HasField("at")):
             detail = "the cluster was rolled back to a state before the snapshot"
-            raise reasons.part_of_other_database(database=request.database, detail=detail)
+            raise PartOfOtherDatabase(database=request.database, detail=detail)
         request.snapshot_id = manifest.snapshot_id
 
     async def _choose_latest_of_ancestor(
@@ -143,7 +143,7 @@ class RecoveryProcesses:
                 f"snapshot {restored.snapshot_id} (the last one before this cluster was restored), "
                 f"or snapshot {newest.snapshot_id} (the newest one from the old cluster)"
             )
-            raise reasons.several_clusters(repository=repository.location, clusters=choices)
+            raise SeveralClusters(repository=repository.location, clusters=choices)
         return newest
 
     async def run(self, job: Job, document: RID | None, stop: asyncio.Future[str]) -> AsyncGenerator[JobProgress, None]:
@@ -181,9 +181,9 @@ class RecoveryProcesses:
                     if event.job.state != JOB_STATE_UNSPECIFIED:
                         return
                     if time.monotonic() >= deadline_s:
-                        raise reasons.recovery_too_large(limit=format_duration(RECOVERY_S))
+                        raise RecoveryTooLarge(limit=format_duration(RECOVERY_S))
             except ChildFailed as failure:
-                raise reasons.recovery_interrupted(detail=failure) from failure
+                raise RecoveryInterrupted(detail=failure) from failure
 
     @contextlib.asynccontextmanager
     async def _hold_source(self, job: Job) -> AsyncIterator[RecoverySource]:

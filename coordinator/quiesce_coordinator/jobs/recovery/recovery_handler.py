@@ -16,10 +16,20 @@ from collections.abc import AsyncIterator, Sequence
 
 import structlog
 
-from quiesce import reasons
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
-from quiesce.errors import FailedAfterChange, NotApplied, QuiesceError, Scope, WrongCluster, is_error
+from quiesce.errors import (
+    FailedAfterChange,
+    NotApplied,
+    QuiesceError,
+    RecoveryCancelled,
+    RecoveryInterrupted,
+    RecoveryRefused,
+    RecoveryTooLarge,
+    RecoveryUnfinished,
+    Scope,
+    WrongCluster,
+)
 from quiesce.limits import RECOVERIES
 from quiesce.text import clock_ms
 from quiesce.v1.jobs_pb2 import JOB_KIND_RECOVERY, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, JOB_STATE_UNSPECIFIED, Job
@@ -89,7 +99,7 @@ class RecoveryHandler(JobHandler):
         database = get_target_database(job.recovery.request)
         for other in filter(is_unfinished, jobs):
             if get_target_database(other.recovery.request) == database:
-                raise reasons.recovery_refused(detail=f"{other.id} is already writing to database `{database}`")
+                raise RecoveryRefused(detail=f"{other.id} is already writing to database `{database}`")
         _continue_unfinished_job(job.recovery, jobs)
 
     def hold_resources(self, job: Job, resources: contextlib.ExitStack) -> None:
@@ -156,7 +166,7 @@ class RecoveryHandler(JobHandler):
         job = runner.job
         # The failure to report if takeovers have already used up all attempts.
         detail = f"the coordinator running it stopped {MAX_ATTEMPTS} times"
-        result = build_failure(reasons.recovery_interrupted(detail=detail))
+        result = build_failure(RecoveryInterrupted(detail=detail))
         while True:
             report = await self._fence_and_find_report(runner, last_number=job.attempts - 1)
             if report is not None:
@@ -231,7 +241,7 @@ def _build_success(report: RecoveryReport) -> Job:
 
 
 def _build_refusal(_pool: Pool, detail: str) -> NotApplied:
-    return reasons.recovery_refused(detail=detail)
+    return RecoveryRefused(detail=detail)
 
 
 def _continue_unfinished_job(recovery: Recovery, jobs: Sequence[Job]) -> None:
@@ -248,7 +258,7 @@ def _continue_unfinished_job(recovery: Recovery, jobs: Sequence[Job]) -> None:
             continue
         if job.state == JOB_STATE_SUCCEEDED:
             return
-        if job.error.reason in (reasons.recovery_unfinished.reason, FailedAfterChange.reason):
+        if job.error.reason in (RecoveryUnfinished.reason, FailedAfterChange.reason):
             earlier = job.recovery
             # A different conflict rule asks for a different result, unless the earlier rule was to stop at conflicts.
             if earlier.request.on_conflict in (recovery.request.on_conflict, ON_CONFLICT_UNSPECIFIED, ON_CONFLICT_FAIL):
@@ -263,19 +273,16 @@ def _build_final_failure(job: Job, result: Job) -> Job:
     `result` is the failure of the last attempt.
     """
     error = build_job_error(result)
-    if is_error(error, reasons.recovery_interrupted):
-        detail = error.fields["detail"]
-    else:
-        detail = error.describe_as_cause().rstrip(".")
+    detail = error.fields["detail"] if isinstance(error, RecoveryInterrupted) else error.describe_as_cause().rstrip(".")
 
     may_have_changed_data = job.recovery.writing and not is_whole_database(job.recovery.request)
     if may_have_changed_data:
         # The error accounts for all writes only if this was the first attempt, and it stopped by itself.
-        is_killed = is_error(error, reasons.recovery_interrupted, reasons.recovery_too_large)
+        is_killed = isinstance(error, RecoveryInterrupted | RecoveryTooLarge)
         if is_killed or error.scope is Scope.CLUSTER or job.cancelling or job.attempts > 1:
-            error = reasons.recovery_unfinished(job_id=job.id, detail="it was cancelled" if job.cancelling else detail)
+            error = RecoveryUnfinished(job_id=job.id, detail="it was cancelled" if job.cancelling else detail)
     elif job.cancelling:
-        error = reasons.recovery_cancelled(job_id=job.id)
+        error = RecoveryCancelled(job_id=job.id)
     elif error.scope is Scope.CLUSTER:
-        error = reasons.recovery_interrupted(detail=f"the cluster did not answer ({error.reason})")
+        error = RecoveryInterrupted(detail=f"the cluster did not answer ({error.reason})")
     return build_failure(error, cancelled=job.cancelling, shows_records=result.error.shows_records)

@@ -11,7 +11,7 @@ import secrets
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from quiesce import reasons
+from quiesce.errors import UploadGone
 from quiesce_coordinator.jobs.recovery.model import RecoverySource
 from quiesce_coordinator.jobs.spool import Spool, SpoolDirectory
 
@@ -54,7 +54,7 @@ class SnapshotUploads:
         """Return the location of a file that `user` uploaded. Raises UploadGone."""
         upload = self._uploads.get(upload_id)
         if upload is None or upload.user != user:
-            raise reasons.upload_gone()
+            raise UploadGone
         return upload.source
 
     def hold_for_job(self, upload_id: str) -> Callable[[], None]:

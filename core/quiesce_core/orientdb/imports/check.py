@@ -14,8 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from quiesce import reasons
-from quiesce.errors import DuplicateKey, InvalidDocument
+from quiesce.errors import DuplicateKey, DuplicateKeyInExport, InvalidDocument, UnfitRecordInExport
 from quiesce.indexing import IndexPlan, build_index_entries, decode_key, fill_index_field_defaults, plan_index
 from quiesce.limits import GET_IDS, RECORD_BYTES
 from quiesce.records.schema import Schema
@@ -257,12 +256,12 @@ class ImportFaults:
         """Return the error that fails the import unless bad records are skipped, or None if there are none."""
         if self.invalid_records:
             invalid = self.invalid_records[0]
-            return reasons.unfit_record_in_export(
+            return UnfitRecordInExport(
                 file=file, count=self.invalid_count, rid=invalid.record, byte=invalid.byte, detail=invalid.reason
             )
         if self.conflicts:
             conflict = self.conflicts[0]
-            return reasons.duplicate_key_in_export(
+            return DuplicateKeyInExport(
                 file=file,
                 count=self.conflict_count,
                 index=conflict.index,

@@ -21,16 +21,21 @@ from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from quiesce import reasons
 from quiesce.errors import (
     DatabaseExists,
+    DatabaseImporting,
+    DatabaseNotEmpty,
     DuplicateKey,
+    DuplicateKeyInExport,
     FailedAfterChange,
+    ImportIncomplete,
+    ImportLeftBehind,
     InvalidDocument,
     OutcomeUnknown,
     QuiesceError,
+    RecordTooLarge,
+    UnfinishedImport,
     UnknownDatabase,
-    is_error,
 )
 from quiesce.records.schema import Schema
 from quiesce.text import format_duration
@@ -140,7 +145,7 @@ class _Importer:
         if self.options.replace_empty:
             existing = await self.client.raw.get_definition(self._database)
             if any(cluster.records for cluster in existing.clusters):
-                raise reasons.database_not_empty(database=self._database)
+                raise DatabaseNotEmpty(database=self._database)
 
         for database in await self.client.raw.list_databases(all=True):
             if database.name != self._hidden_name:
@@ -149,7 +154,7 @@ class _Importer:
                 raise DatabaseExists(database=self._hidden_name)
             # `replace_empty` uses a hidden name that users never see, so its leftovers are dropped without asking.
             if not (self.options.discard_unfinished or self.options.replace_empty):
-                raise reasons.unfinished_import(database=self._database)
+                raise UnfinishedImport(database=self._database)
             if not self.options.dry_run:
                 await self.client.drop_database(self._hidden_name)
         return None
@@ -158,11 +163,11 @@ class _Importer:
         """Return the target's definition, after discarding an unfinished merge if the options allow it."""
         target = await self.client.raw.get_definition(self._database)
         if target.state == DatabaseState.DATABASE_STATE_IMPORTING:
-            raise reasons.database_importing(database=self._database)
+            raise DatabaseImporting(database=self._database)
         discards = [SchemaChange(discard_cluster=cluster.name) for cluster in target.clusters if cluster.importing]
         if discards:
             if not self.options.discard_unfinished:
-                raise reasons.unfinished_import(database=self._database)
+                raise UnfinishedImport(database=self._database)
             if not self.options.dry_run:
                 target = await self.client.raw.alter_schema(target.name, discards)
         return target
@@ -223,7 +228,7 @@ class _Importer:
         try:
             return await self._load_and_publish(StagedDatabase(self.client, self._hidden_name, self._database, plan))
         except QuiesceError as error:
-            if is_error(error, DuplicateKey, InvalidDocument, reasons.record_too_large):
+            if isinstance(error, DuplicateKey | InvalidDocument | RecordTooLarge):
                 # The cluster reports only one record, without its offset in the file. The check finds all of them,
                 # and raises a more useful error.
                 await self._check_records(plan, skip=False)
@@ -247,7 +252,7 @@ class _Importer:
             return await self._load_and_publish(StagedMerge(self.client, self._database, merge, clusters))
         except DuplicateKey as error:
             # Either a client wrote the key after the check, or a new index also covers existing records.
-            raise reasons.duplicate_key_in_export(**{**error.fields, "file": self._survey.path, "count": 1}) from error
+            raise DuplicateKeyInExport(**{**error.fields, "file": self._survey.path, "count": 1}) from error
 
     async def _load_and_publish(self, staged: StagedDatabase | StagedMerge) -> ImportReport:
         """Load the records into a hidden staging area, verify the counts and publish. Roll back on any failure."""
@@ -341,7 +346,7 @@ class _Importer:
             detail = error if isinstance(error, QuiesceError) else type(error).__name__
             timeout_detail = f"no response within {format_duration(CLEANUP_TIMEOUT_S)}"
             cleanup = failure if isinstance(failure, QuiesceError) else timeout_detail
-            raise reasons.import_left_behind(database=self._database, detail=detail, cleanup=cleanup) from error
+            raise ImportLeftBehind(database=self._database, detail=detail, cleanup=cleanup) from error
 
     def _build_report(self, converter: RecordConverter, faults: ImportFaults | None = None) -> ImportReport:
         report = build_import_report(self._database, converter, faults or ImportFaults())
@@ -355,4 +360,4 @@ def _check_record_counts(schema: Schema, plan: ImportPlan) -> None:
     for cluster_id, expected in plan.count_expected_records().items():
         if (actual := schema.count_records([cluster_id])) != expected:
             name = schema.clusters[cluster_id].name if cluster_id in schema.clusters else f"#{cluster_id}"
-            raise reasons.import_incomplete(database=schema.name, cluster=name, actual=actual, expected=expected)
+            raise ImportIncomplete(database=schema.name, cluster=name, actual=actual, expected=expected)

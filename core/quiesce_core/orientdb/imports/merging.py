@@ -13,8 +13,7 @@ from functools import cached_property
 
 import msgspec
 
-from quiesce import reasons
-from quiesce.errors import ConstraintViolated, InvalidDocument
+from quiesce.errors import ConstraintViolated, InvalidDocument, MergeConflict
 from quiesce.records.schema import TIME_ZONE_SECTION, Schema
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import (
@@ -136,7 +135,7 @@ class DatabaseMerge:
             detail = "; ".join(conflicts[:MAX_CONFLICTS_SHOWN])
             if len(conflicts) > MAX_CONFLICTS_SHOWN:
                 detail += f" and {len(conflicts) - MAX_CONFLICTS_SHOWN} more"
-            raise reasons.merge_conflict(file=self._survey.path, database=self._target.name, detail=detail)
+            raise MergeConflict(file=self._survey.path, database=self._target.name, detail=detail)
         if harmless_differences:
             self._survey.notes.append(
                 f"kept the database's definitions where the file differs: {', '.join(harmless_differences)}"

@@ -25,8 +25,16 @@ from typing import TypeVar
 
 import msgspec
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, ObjectArchived, QuiesceError, suppress_errors
+from quiesce.errors import (
+    ArchiveAdvanced,
+    ArchiveDamaged,
+    ArchiveGap,
+    ChangesDoNotFit,
+    ChangesNotArchived,
+    DamagedObject,
+    ObjectArchived,
+    QuiesceError,
+)
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms, format_time
 from quiesce.v1.changes_pb2 import Change
@@ -138,7 +146,7 @@ class Archive:
             ArchiveAdvanced: the archive already exists. Continue from `read_end`.
         """
         if self.read_end() is not None:
-            raise reasons.archive_advanced(repository=self.repository.location, number=0)
+            raise ArchiveAdvanced(repository=self.repository.location, number=0)
         number = archive_format.list_group_numbers(self.read_first_group()).start
         self._delete_summaries_from(number)
         origin = ArchiveEnd(number=number - 1, position=position, time_ms=time_ms, written_ms=0, digest="")
@@ -202,7 +210,7 @@ class Archive:
         """Check that `end` is not stale, and clean up if another writer wrote the last file."""
         was_paused = abs(self._clock() - end.written_ms) > _MAX_WRITER_PAUSE_MS
         if was_paused and (self.find_last_number() or 0) > end.number:
-            raise reasons.archive_advanced(repository=self.repository.location, number=end.number + 1)
+            raise ArchiveAdvanced(repository=self.repository.location, number=end.number + 1)
         if self._locked_number != end.number:
             # The previous writer may have crashed before it locked its last file.
             if self.has_file(end.number):
@@ -267,7 +275,7 @@ class Archive:
             **_extract_role_fields(events),
         )
         if not self.put_file(ChangeFile(header, data)):
-            raise reasons.archive_advanced(repository=self.repository.location, number=header.number)
+            raise ArchiveAdvanced(repository=self.repository.location, number=header.number)
         new_end = ArchiveEnd.from_header(header)
         self.record_end(new_end)
         return new_end
@@ -538,7 +546,7 @@ class Archive:
             numbers = self.find_files(ChangePosition(index - 1), ChangePosition(index))
             if not any(self.read_file_header(number).span.find_checkpoint(snapshot) for number in numbers):
                 detail = "the archive does not contain its checkpoint, so the snapshot belongs to another timeline"
-                raise reasons.changes_do_not_fit(snapshot_id=snapshot.snapshot_id, detail=detail)
+                raise ChangesDoNotFit(snapshot_id=snapshot.snapshot_id, detail=detail)
 
     def read_file_header(self, number: int, size: int | None = None) -> ChangeFileHeader:
         """Return the header of a change file, as `read_header` does."""
@@ -554,14 +562,14 @@ class Archive:
         except DamagedObject as damage:
             position = ChangePosition(snapshot.log_position.index)
             # Follow the files from the snapshot up to the first problem.
-            with suppress_errors(DamagedObject, reasons.changes_not_archived, reasons.archive_gap):
+            with contextlib.suppress(DamagedObject, ChangesNotArchived, ArchiveGap):
                 self.check_base(snapshot)
                 first = self.find_files(position, ChangePosition(position.log_index + 1, 0)).start
                 for file in self.read_files(range(first, (self.find_last_number() or 0) + 1)):
                     self.refuse_gap(file.header.span)
                     position = file.header.span.until
             command = format_restore_command(self.repository, snapshot, position)
-            raise reasons.archive_damaged(**damage.fields, position=position, command=command) from damage
+            raise ArchiveDamaged(**damage.fields, position=position, command=command) from damage
 
     def decode_changes(self, file: ChangeFile) -> Iterator[Change]:
         """Yield all changes of a file. Raises DamagedObject."""
@@ -588,7 +596,7 @@ class Archive:
                 raise
         target = f"change file {number}"
         detail = "it was just deleted by retention. Try again"
-        raise reasons.changes_not_archived(repository=self.repository.location, target=target, detail=detail)
+        raise ChangesNotArchived(repository=self.repository.location, target=target, detail=detail)
 
     def check_chain(self, earlier: ChangeFileHeader, later: ChangeFileHeader) -> None:
         """Raise DamagedObject unless `later` directly follows `earlier` in the hash chain."""
@@ -599,7 +607,7 @@ class Archive:
     def refuse_gap(self, span: ArchiveSpan) -> None:
         """Raise ArchiveGap if the span is a gap."""
         if span.gap:
-            raise reasons.archive_gap(
+            raise ArchiveGap(
                 repository=self.repository.location,
                 start=f"{format_time(span.after_ms)} (position {span.after})",
                 end=f"{format_time(span.until_ms)} (position {span.until})",
@@ -756,4 +764,4 @@ class _FileSearch:
         return None
 
     def _build_error(self, target: str, detail: str) -> QuiesceError:
-        return reasons.changes_not_archived(repository=self._archive.repository.location, target=target, detail=detail)
+        return ChangesNotArchived(repository=self._archive.repository.location, target=target, detail=detail)

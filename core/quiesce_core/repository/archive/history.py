@@ -17,7 +17,7 @@ from itertools import groupby
 from shlex import quote
 from typing import NamedTuple
 
-from quiesce import reasons
+from quiesce.errors import AmbiguousStatement
 from quiesce.limits import HISTORY_NAMES
 from quiesce.records.changes import (
     ChangePosition,
@@ -383,9 +383,7 @@ def _get_only_statement(statements: list[ArchivedStatement]) -> ArchivedStatemen
             f"at {format_time(statement.first_ms)} (`--at {statement.first.previous()}`)"
             for statement in statements[:_NAMED_CHOICES]
         )
-        raise reasons.ambiguous_statement(
-            statement=format_statement_id(statements[0].statement_id), choices="; ".join(choices)
-        )
+        raise AmbiguousStatement(statement=format_statement_id(statements[0].statement_id), choices="; ".join(choices))
     return statements[0]
 
 

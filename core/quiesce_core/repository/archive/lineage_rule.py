@@ -13,13 +13,13 @@ The status uses the same rule, so it never offers a time that belongs to a repla
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, QuiesceError, UnknownSnapshot, suppress_errors
+from quiesce.errors import ArchiveGap, ChangesNotArchived, DamagedObject, QuiesceError, SeveralClusters, UnknownSnapshot
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_time
 from quiesce_core.base.cached_attribute import cached_attribute
@@ -139,7 +139,7 @@ class LineageRule:
         timeline = timelines[0]
         archive = timeline.archive
         time_ms = max(timeline.list_times_ms(), default=0)
-        with suppress_errors(DamagedObject, reasons.changes_not_archived, reasons.archive_gap):
+        with contextlib.suppress(DamagedObject, ChangesNotArchived, ArchiveGap):
             if later_numbers := archive.find_files(position, timeline.end):
                 if archive.has_data_changes(position, timeline.end):
                     return None
@@ -360,7 +360,7 @@ class LineageRule:
                 f". A standby may have taken over, but the promotion marker {invalid_markers[0]} is damaged, or the "
                 "snapshots do not confirm it"
             )
-        return reasons.several_clusters(repository=self.window.repository.location, clusters=choices)
+        return SeveralClusters(repository=self.window.repository.location, clusters=choices)
 
     def _describe_choice(self, timeline_id: str, base_id: str) -> str:
         """Describe how to select one timeline (one history of a cluster), for the error about an ambiguous restore.

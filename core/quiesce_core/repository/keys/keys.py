@@ -21,8 +21,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, InvalidRequest, RepositoryUnusable
+from quiesce.errors import DamagedObject, InvalidRequest, RepositoryKeyRequired, RepositoryUnusable
 from quiesce_core.base.paths import Bucket, parse_repository_address
 from quiesce_core.repository.keys.encrypted import ID_BYTES, EncryptedStore, Keyring, MasterKey
 from quiesce_core.repository.keys.key_files import (
@@ -155,7 +154,7 @@ def unlock_keyring(objects: ObjectStore, repository_id: str, key_file: KeyFile) 
         RepositoryKeyRequired: no key opens the repository.
     """
     if key_file.problem:
-        raise reasons.repository_key_required(repository=objects.location, detail=key_file.problem)
+        raise RepositoryKeyRequired(repository=objects.location, detail=key_file.problem)
     slots = read_key_slots(objects)
     keyring = open_key_slots(objects, repository_id, slots, key_file.keys)
 
@@ -175,7 +174,7 @@ def unlock_keyring(objects: ObjectStore, repository_id: str, key_file: KeyFile) 
             f"its key objects in `{KEYS}/` are missing or damaged, so only its recovery kit opens it. To recreate "
             f"them from the kit, run `{format_repair_command(objects.location)}`"
         )
-    raise reasons.repository_key_required(repository=objects.location, detail=detail)
+    raise RepositoryKeyRequired(repository=objects.location, detail=detail)
 
 
 def open_key_slots(

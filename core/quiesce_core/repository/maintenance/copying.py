@@ -15,14 +15,17 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from quiesce import reasons
 from quiesce.errors import (
+    CopyLessProtected,
     DamagedObject,
+    ObjectNotCopied,
     QuiesceError,
     RepositoryMissing,
     RepositoryUnusable,
+    SnapshotBeingRemoved,
+    SnapshotExists,
+    SnapshotObjectGone,
     UnknownSnapshot,
-    is_error,
 )
 from quiesce.text import clock_ms
 from quiesce_core.base import event_log
@@ -45,7 +48,7 @@ from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 _ATTEMPTS = 5
 _PAUSE_S = 1.0
 # Errors from `copy_snapshot` that affect only one snapshot, so the caller can continue with the others.
-SNAPSHOT_ERRORS = (DamagedObject, reasons.snapshot_exists, reasons.object_not_copied)
+SNAPSHOT_ERRORS = (DamagedObject, SnapshotExists, ObjectNotCopied)
 
 
 class _StoredObject(NamedTuple):
@@ -86,7 +89,7 @@ def open_copy_target(
         inherited_protection = expected._replace(lock_days=max(expected.lock_days, lock_days))
         target = opener(address, create=create, expected=inherited_protection)
     if target.protection.lock_days < lock_days:
-        raise reasons.copy_less_protected(
+        raise CopyLessProtected(
             repository=address, actual=target.protection.lock_days, expected=lock_days, remedy=remedy
         )
     return target
@@ -169,7 +172,7 @@ def _publish_copy(target: Repository, manifest: Manifest, copy_again: Callable[[
             target.publish_manifest(manifest)
             break
         except QuiesceError as error:
-            if not is_error(error, reasons.snapshot_object_gone) or attempt == _ATTEMPTS:
+            if not isinstance(error, SnapshotObjectGone) or attempt == _ATTEMPTS:
                 raise
         time.sleep(_PAUSE_S)
         copy_again()
@@ -198,7 +201,7 @@ def heal_copy(
         try:
             count += copy_snapshot(source, copy.repository, source.read_manifest(snapshot_id), progress, throttle)
         except QuiesceError as error:
-            if not is_error(error, UnknownSnapshot, reasons.snapshot_being_removed, *SNAPSHOT_ERRORS):
+            if not isinstance(error, (UnknownSnapshot, SnapshotBeingRemoved, *SNAPSHOT_ERRORS)):
                 raise
             event_log.warning("could not repair a snapshot copy", snapshot=snapshot_id, error=error.message())
     return count
@@ -313,7 +316,7 @@ def _blame_errors_on_object(name: str) -> Iterator[None]:
             raise
         repository = error.fields["repository"]
         detail = error.fields["detail"]
-        raise reasons.object_not_copied(object=name, repository=repository, detail=detail) from error
+        raise ObjectNotCopied(object=name, repository=repository, detail=detail) from error
 
 
 def _copy_drills(source: Repository, target: Repository, snapshot_id: str) -> None:

@@ -19,8 +19,14 @@ from itertools import chain
 
 import msgspec
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, ObjectArchived, RepositoryFull, RepositoryUnusable, UnknownSnapshot
+from quiesce.errors import (
+    ArchiveObjectDamaged,
+    DamagedObject,
+    ObjectArchived,
+    RepositoryFull,
+    RepositoryUnusable,
+    UnknownSnapshot,
+)
 from quiesce_core.base import event_log
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import markers
@@ -204,7 +210,7 @@ def _list_damages(
     for name, (error, archive) in sorted(findings.errors.items()):
         if archive and not isinstance(error, ObjectArchived):
             # The usual hint to restore another snapshot does not apply: none covers the period of a change file.
-            yield ObjectDamage(name, reasons.archive_object_damaged(**error.fields), [], archive)
+            yield ObjectDamage(name, ArchiveObjectDamaged(**error.fields), [], archive)
         else:
             yield ObjectDamage(name, error, snapshots_by_object.get(name, []), archive)
 

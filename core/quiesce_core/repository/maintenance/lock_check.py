@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import closing
 
-from quiesce import reasons
-from quiesce.errors import RepositoryUnusable
+from quiesce.errors import RepositoryUnusable, SnapshotNotLocked
 from quiesce.text import DAY_MS, format_time
 from quiesce_core.repository.archive.window import compute_window, get_snapshot_position
 from quiesce_core.repository.repository import Repository, list_format_and_key_objects, list_snapshot_objects
@@ -47,7 +46,7 @@ def check_locks(repository: Repository, manifest: Manifest, progress: Callable[[
     with closing(versions.iter_lock_ends(list(required_until_ms))) as lock_ends:
         for name, until_ms in lock_ends:
             if until_ms < required_until_ms[name]:
-                raise reasons.snapshot_not_locked(
+                raise SnapshotNotLocked(
                     snapshot_id=manifest.snapshot_id,
                     repository=repository.location,
                     object=name,

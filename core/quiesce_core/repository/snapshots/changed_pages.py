@@ -21,7 +21,7 @@ from pathlib import Path
 import msgspec
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from quiesce import reasons
+from quiesce.errors import build_disk_error
 from quiesce.records.changes import LINK_CHANGE_KIND, apply_link_change, get_link_change
 from quiesce.v1.changes_pb2 import ClusterChange, LinkChange
 from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT
@@ -109,7 +109,7 @@ class SpillFile:
                 yield
         except OSError as error:
             directory = self._directory or tempfile.tempdir or "TMPDIR"
-            raise reasons.build_disk_error("sorting archived changes", directory, error) from error
+            raise build_disk_error("sorting archived changes", directory, error) from error
 
 
 class ChangedPages:

@@ -22,8 +22,7 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, suppress_errors
+from quiesce.errors import ChangesNotArchived, DamagedObject
 from quiesce.v1.snapshots_pb2 import VerifyProgress
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
@@ -236,5 +235,5 @@ def _list_needed_objects(
 
 def _read_change_file(archive: Archive, number: int) -> None:
     # Retention may have just deleted the file.
-    with suppress_errors(reasons.changes_not_archived):
+    with contextlib.suppress(ChangesNotArchived):
         archive.read_unpruned_file(number)

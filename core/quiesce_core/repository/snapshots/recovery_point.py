@@ -24,8 +24,15 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, InvalidRequest, QuiesceError
+from quiesce.errors import (
+    ChangesDoNotFit,
+    DamagedObject,
+    DatabaseNotAtPoint,
+    DatabaseNotInSnapshot,
+    InvalidRequest,
+    QuiesceError,
+    SnapshotDeleted,
+)
 from quiesce.records.changes import ChangePosition
 from quiesce.records.point_database import PageSummary
 from quiesce.records.schema import Schema
@@ -239,7 +246,7 @@ class RecoveryPoint:
         try:
             definition = decode_database_page(encode_database_page(last_definition))
         except MalformedObject as error:
-            raise reasons.changes_do_not_fit(snapshot_id=self.snapshot.snapshot_id, detail=error) from error
+            raise ChangesDoNotFit(snapshot_id=self.snapshot.snapshot_id, detail=error) from error
         definition.id = changed.id
         definition.allocation.CopyFrom(get_id_allocation(last_definition))
         for cluster in definition.clusters:
@@ -301,8 +308,8 @@ class RecoveryPoint:
         """Return the snapshot's unmerged rows for the database that is called `name` at this point."""
         if all(database.name != name for database in self.manifest.databases):
             if self.has_changes:
-                raise reasons.database_not_at_point(database=name, position=self.position)
-            raise reasons.database_not_in_snapshot(database=name, snapshot_id=self.snapshot.snapshot_id)
+                raise DatabaseNotAtPoint(database=name, position=self.position)
+            raise DatabaseNotInSnapshot(database=name, snapshot_id=self.snapshot.snapshot_id)
         if (changed := self._changed.get(name)) is not None:
             if changed.is_incomplete:
                 raise AssertionError(f"this recovery point was not opened for database {name}")
@@ -344,7 +351,7 @@ class RecoveryPoint:
         logged = {(changed.name, cluster): tally for cluster, tally in changed.tallies.items()}
         for difference in describe_differences(computed, logged):
             detail = f"at log position {self.position}, {difference}"
-            raise reasons.changes_do_not_fit(snapshot_id=self.snapshot.snapshot_id, detail=detail)
+            raise ChangesDoNotFit(snapshot_id=self.snapshot.snapshot_id, detail=detail)
 
     def _merge_page(self, changes: ChangedPages, page: tuple[int, int], segments: Iterable[bytes]) -> list[SegmentRow]:
         """Apply changes to a page's `segments` from the snapshot, store the new segments, and return their rows."""
@@ -352,7 +359,7 @@ class RecoveryPoint:
         try:
             changes.merge_page(page[1], segments, lambda raw: rows.append(self._store_segment(page, len(rows), raw)))
         except ValueError as error:
-            raise reasons.changes_do_not_fit(snapshot_id=self.snapshot.snapshot_id, detail=error) from error
+            raise ChangesDoNotFit(snapshot_id=self.snapshot.snapshot_id, detail=error) from error
         return rows
 
     def _store_segment(self, page: tuple[int, int], number: int, raw: bytes) -> SegmentRow:
@@ -413,7 +420,7 @@ class RecoveryPoint:
     def check_not_deleted(self) -> None:
         """Raise SnapshotDeleted if the snapshot is no longer in the repository."""
         if not has_snapshot(self.repository, self.manifest.snapshot_id):
-            raise reasons.snapshot_deleted(snapshot_id=self.manifest.snapshot_id, repository=self.repository.location)
+            raise SnapshotDeleted(snapshot_id=self.manifest.snapshot_id, repository=self.repository.location)
 
     def read_records(self, rows: Iterable[SegmentRow]) -> Iterator[Record]:
         """Yield the records stored in these page table rows. Raises DamagedObject."""
@@ -588,7 +595,7 @@ class _ChangedDatabase(SnapshotDatabase):
             for (cluster, key), value in changed_values.items():
                 values[cluster, key] = self._changed.pages[cluster].load_value(value, values.get((cluster, key), b""))
         except ValueError as error:
-            raise reasons.changes_do_not_fit(snapshot_id=self._point.snapshot.snapshot_id, detail=error) from error
+            raise ChangesDoNotFit(snapshot_id=self._point.snapshot.snapshot_id, detail=error) from error
         return values
 
     def read_key_owners(self, index_id: int) -> Iterator[list[KeyOwner]]:

@@ -14,8 +14,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError
+from quiesce.errors import ChangesDoNotFit, QuiesceError, TooManyChanges
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_size
 from quiesce.v1.changes_pb2 import AccountChange, Change
@@ -173,13 +172,13 @@ class ChangeReplay:
 
     def _build_error(self, change: Change, problem: str) -> QuiesceError:
         detail = f"the change at log position {ChangePosition.from_message(change.position)} {problem}"
-        return reasons.changes_do_not_fit(snapshot_id=self._snapshot.snapshot_id, detail=detail)
+        return ChangesDoNotFit(snapshot_id=self._snapshot.snapshot_id, detail=detail)
 
     def _spill(self) -> None:
         """Move all buffered records and key owners to the temporary file, enforcing the size limit."""
         self._spilled_bytes += self._buffered_bytes
         if self._max_bytes is not None and self._spilled_bytes > self._max_bytes:
-            raise reasons.too_many_changes(snapshot_id=self._snapshot.snapshot_id, limit=format_size(self._max_bytes))
+            raise TooManyChanges(snapshot_id=self._snapshot.snapshot_id, limit=format_size(self._max_bytes))
         for database in self.databases.values():
             for pages in database.pages.values():
                 pages.spill()

@@ -13,8 +13,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import FileUnusable, QuiesceError
+from quiesce.errors import FileUnusable, QuiesceError, SnapshotFileLocked
 from quiesce.text import clock_ms
 from quiesce_core.base.durable_files import OutputFile
 from quiesce_core.repository.keys.encrypted import EncryptedStore, Keyring
@@ -228,7 +227,7 @@ def _unlock(store: FileStore, repository_id: str, passphrase: str) -> Keyring:
     keyring = open_key_slots(store, repository_id, slots, [passphrase]) if passphrase else None
     if keyring is None:
         detail = "the passphrase is wrong" if passphrase else "no passphrase was specified"
-        raise reasons.snapshot_file_locked(file=store.location, detail=detail)
+        raise SnapshotFileLocked(file=store.location, detail=detail)
     return keyring
 
 

@@ -15,8 +15,14 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import closing
 from typing import Any, NamedTuple
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, InvalidRequest, QuiesceError, UnknownSnapshot
+from quiesce.errors import (
+    DamagedObject,
+    InvalidRequest,
+    LaterChangesExist,
+    OutsideRecoveryWindow,
+    QuiesceError,
+    UnknownSnapshot,
+)
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.records.recovery_target import format_target
 from quiesce.text import DAY_MS, clock_ms, format_exact_time, format_time
@@ -373,7 +379,7 @@ def _resolve_in_history(scope: _SearchScope, target: RecoveryTarget, database: s
 def check_no_later_changes(snapshot: Manifest, end: ResolvedTarget) -> None:
     """Raise LaterChangesExist if restoring only `snapshot` would lose changes. `end` is the resolved `end` target."""
     if ChangePosition.from_message(end.position) > get_snapshot_position(snapshot):
-        raise reasons.later_changes_exist(time=format_time(end.time_ms), snapshot_id=snapshot.snapshot_id)
+        raise LaterChangesExist(time=format_time(end.time_ms), snapshot_id=snapshot.snapshot_id)
 
 
 def _resolve_end(rule: LineageRule, timeline: Timeline, target: RecoveryTarget, selector: str) -> ResolvedTarget:
@@ -682,4 +688,4 @@ def _describe_takeover(timeline: Timeline, takeover: Takeover) -> str:
 
 
 def _build_window_error(repository: Repository, target: RecoveryTarget, detail: str) -> QuiesceError:
-    return reasons.outside_recovery_window(repository=repository.location, target=format_target(target), detail=detail)
+    return OutsideRecoveryWindow(repository=repository.location, target=format_target(target), detail=detail)

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
-from quiesce import reasons
+from quiesce.errors import SnapshotTooLarge
 from quiesce.internal.v1.peer_pb2 import Account, UserTable
 from quiesce.v1.changes_pb2 import AccountChange
 from quiesce_core.repository.repository import Repository
@@ -44,7 +44,7 @@ def put_user_table(
         # The nonce is deterministic, so that later snapshots arrive at the same name and share the object.
         table.nonce = bytes.fromhex(digest)
     if len(data) > MAX_USER_TABLE_BYTES:
-        raise reasons.snapshot_too_large(object="user table", size=len(data), limit=MAX_USER_TABLE_BYTES)
+        raise SnapshotTooLarge(object="user table", size=len(data), limit=MAX_USER_TABLE_BYTES)
     repository.put_content_addressed(storage.format_user_table_name(digest), data)
     return UserTableSummary(digest, len(data), len(table.accounts), _count_tokens(table.accounts), changes_logged=True)
 

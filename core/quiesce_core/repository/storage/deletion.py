@@ -9,8 +9,7 @@ import contextlib
 import threading
 from collections.abc import Iterator
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError, RepositoryUnreachable, RepositoryUnusable, is_error
+from quiesce.errors import ObjectsNotDeleted, QuiesceError, RepositoryUnreachable, RepositoryUnusable
 from quiesce_core.base import event_log
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.storage import ObjectStore
@@ -55,7 +54,7 @@ class Deleter:
 
     def _record_failure(self, error: QuiesceError) -> None:
         count = 1
-        if is_error(error, reasons.objects_not_deleted):
+        if isinstance(error, ObjectsNotDeleted):
             count = int(error.fields["count"])
         else:
             event_log.warning("could not delete an object", error=error.message())
@@ -66,7 +65,7 @@ class Deleter:
     def raise_failures(self) -> None:
         """Raise ObjectsNotDeleted if any deletion failed."""
         if self._failure_count:
-            raise reasons.objects_not_deleted(
+            raise ObjectsNotDeleted(
                 repository=self._objects.location, count=self._failure_count, detail=self._first_cause.rstrip(".")
             )
 

@@ -17,8 +17,15 @@ from typing import Annotated, BinaryIO, NoReturn
 
 import msgspec
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, FileUnusable, QuiesceError, RepositoryUnusable
+from quiesce.errors import (
+    DamagedObject,
+    DamagedSnapshotFile,
+    FileUnusable,
+    OrientDbBackupFile,
+    QuiesceError,
+    RepositoryUnusable,
+    SnapshotTooLarge,
+)
 from quiesce_core.base.durable_files import build_write_error
 from quiesce_core.repository.storage.storage import ObjectInfo, is_object_name, read_range
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES, MalformedObject, seal_json, unseal_json_as
@@ -78,7 +85,7 @@ class FileStore:
     def _check_magic(self) -> None:
         start = self._read(0, len(_MAGIC))
         if start == _ZIP_MAGIC:
-            raise reasons.orient_db_backup_file(file=self.location)
+            raise OrientDbBackupFile(file=self.location)
         # The last byte of the magic is the format version.
         if len(start) == len(_MAGIC) and start[:-1] == _MAGIC[:-1] and start != _MAGIC:
             detail = f"it has format version {start[-1]}, but only version {_MAGIC[-1]} is supported. Upgrade Quiesce"
@@ -112,7 +119,7 @@ class FileStore:
 
     def build_damage_error(self, detail: str) -> QuiesceError:
         """Return a DamagedSnapshotFile error for this file."""
-        return reasons.damaged_snapshot_file(file=self.location, detail=detail)
+        return DamagedSnapshotFile(file=self.location, detail=detail)
 
     def to_stored_name(self, name: str) -> str:
         """Return the name unchanged."""
@@ -129,9 +136,7 @@ class FileStore:
         """Complete the file. Raises FileUnusable if it cannot be written."""
         directory = seal_json(_Directory([_DirectoryEntry(name, size) for name, (_, size) in self._objects.items()]))
         if len(directory) > MAX_SEALED_BYTES:
-            raise reasons.snapshot_too_large(
-                object="directory of the file", size=len(directory), limit=MAX_SEALED_BYTES
-            )
+            raise SnapshotTooLarge(object="directory of the file", size=len(directory), limit=MAX_SEALED_BYTES)
         self._append(directory + _TAIL.pack(len(directory), _TAIL_MAGIC))
         self._output = None
 

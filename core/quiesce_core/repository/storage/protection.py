@@ -12,8 +12,7 @@ import shlex
 from pathlib import Path
 from typing import NamedTuple
 
-from quiesce import reasons
-from quiesce.errors import RepositoryMissing
+from quiesce.errors import RepositoryChanged, RepositoryMissing, RepositoryNotEncrypted
 from quiesce.text import format_protection
 from quiesce.v1.node_pb2 import RepositoryProtection
 from quiesce_core.base.paths import Bucket, parse_repository_address, strip_profile, supports_versions
@@ -88,9 +87,9 @@ def check_protection(
         RepositoryChanged: the repository does not meet the expectation.
     """
     if not actual.encrypted and not allow_plain and needs_encryption(location):
-        raise reasons.repository_not_encrypted(repository=location, address=shlex.quote(_strip_bucket_time(location)))
+        raise RepositoryNotEncrypted(repository=location, address=shlex.quote(_strip_bucket_time(location)))
     if not actual.satisfies(expected):
-        raise reasons.repository_changed(
+        raise RepositoryChanged(
             repository=location, expected=expected, actual=actual, address=shlex.quote(str(location))
         )
 

@@ -13,8 +13,20 @@ import operator
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from quiesce import reasons
-from quiesce.errors import DuplicateKey, InvalidDocument, InvalidRequest, StaleVersion, UnknownClass
+from quiesce.errors import (
+    DatabaseImporting,
+    DatabaseNotImporting,
+    DatabaseReplaced,
+    DuplicateKey,
+    InvalidDocument,
+    InvalidRequest,
+    NotAnEdgeClass,
+    PositionTaken,
+    RecordTooLarge,
+    StaleVersion,
+    UnknownClass,
+    UnknownRecordCluster,
+)
 from quiesce.indexing import build_index_entries, plan_index
 from quiesce.limits import RECORD_BYTES
 from quiesce.records.temporary_ids import replace_temporary_ids
@@ -71,7 +83,7 @@ def apply_write_request(
     """
     # A client can specify the id (0 accepts any), to detect that another database has taken over the name.
     if request.database_id not in (0, schema.id):
-        raise reasons.database_replaced(database=schema.name)
+        raise DatabaseReplaced(database=schema.name)
     budget.pay_for_request(len(request.operations), len(encoded))
     response.index = log_index
 
@@ -181,7 +193,7 @@ class _WriteApplier:
         self.budget.pay_for_temporary_links(body)
         body = replace_temporary_ids(body, self.final_ids)
         if len(body) > RECORD_BYTES:
-            raise reasons.record_too_large(size=len(body), limit=RECORD_BYTES)
+            raise RecordTooLarge(size=len(body), limit=RECORD_BYTES)
         return body
 
     def apply(self, operation: Operation) -> None:
@@ -211,12 +223,12 @@ class _WriteApplier:
         cluster, plan = self._select_record_cluster(create)
         position, count = self.write_set.get_counter(self.schema.id, cluster)
         if create.HasField("position") and create.position != position:
-            raise reasons.position_taken(cluster=cluster, expected=create.position, actual=position)
+            raise PositionTaken(cluster=cluster, expected=create.position, actual=position)
         if position > MAX_POSITION:
             raise InvalidRequest(detail=f"position {position} is over the limit of {MAX_POSITION}")
         needs_edge_class = create.is_edge or create.HasField("out_key") or create.HasField("in_key")
         if needs_edge_class and (plan is None or not plan.vertex_fields):
-            raise reasons.not_an_edge_class(class_name=plan.name if plan else "none")
+            raise NotAnEdgeClass(class_name=plan.name if plan else "none")
         if plan is not None and plan.is_in_graph:
             body = self.graph.prepare_create(plan, ENTRY_RID.pack(cluster, position), create, body)
         self._insert_record(plan, cluster, position, 1, create.kind, body, stored_before=False)
@@ -322,7 +334,7 @@ class _WriteApplier:
         self.budget.pay_for_fill(len(bulk_load.bodies))
         plan = self.draft.get_cluster_plan(cluster)
         if not schema.is_cluster_importing(cluster):
-            raise reasons.database_not_importing(database=schema.name)
+            raise DatabaseNotImporting(database=schema.name)
         schema.check_cluster_exportable(cluster)
 
         positions, bodies, records = parse_bulk_load(schema.id, bulk_load)
@@ -490,7 +502,7 @@ class _WriteApplier:
         if expect.WhichOneof("what") != "free_key":
             raise InvalidRequest(detail="an expectation is empty")
         if self.schema.importing:
-            raise reasons.database_importing(database=self.schema.name)
+            raise DatabaseImporting(database=self.schema.name)
         plan = plan_index(self.schema.id, self.schema.get_queryable_index(expect.free_key.index_name))
         if not plan.unique:
             raise InvalidRequest(detail=f"`free_key` requires a unique index, and index `{plan.name}` is not unique")
@@ -507,9 +519,9 @@ class _WriteApplier:
         """Return the record cluster and class plan for a new record, and check that clients may write there."""
         schema = self.schema
         if schema.importing:
-            raise reasons.database_importing(database=schema.name)
+            raise DatabaseImporting(database=schema.name)
         if create.HasField("cluster") and schema.is_cluster_importing(create.cluster):
-            raise reasons.unknown_record_cluster(cluster=create.cluster, database=schema.name)
+            raise UnknownRecordCluster(cluster=create.cluster, database=schema.name)
         cluster, plan = self._find_record_cluster(create)
         if cluster in schema.engine_clusters:
             schema.check_cluster_exportable(cluster)

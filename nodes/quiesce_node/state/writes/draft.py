@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest, StaleVersion, UnknownRecord
+from quiesce.errors import DatabaseImporting, InvalidRequest, StaleVersion, UnknownRecord, UnknownRecordCluster
 from quiesce.indexing import build_index_entries
 from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
 from quiesce_core.schema.constraints import Constraint, check_constraints, check_read_only_unchanged
@@ -60,9 +59,9 @@ class WriteDraft:
         """
         # Data that is still being imported is hidden from clients.
         if self.schema.importing:
-            raise reasons.database_importing(database=self.schema.name)
+            raise DatabaseImporting(database=self.schema.name)
         if self.schema.get_cluster(cluster).importing:
-            raise reasons.unknown_record_cluster(cluster=cluster, database=self.schema.name)
+            raise UnknownRecordCluster(cluster=cluster, database=self.schema.name)
         key = RECORD.pack(self.schema.id, cluster, position)
         if read is None:
             read = self.write_set.get_record

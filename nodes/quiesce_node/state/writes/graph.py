@@ -19,8 +19,18 @@ from itertools import chain
 
 import msgspec
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest, QuiesceError, UnknownRecord
+from quiesce.errors import (
+    EdgeFieldChanged,
+    EdgeFieldOccupied,
+    InvalidEdge,
+    InvalidRequest,
+    QuiesceError,
+    RecordTooLarge,
+    UnknownRecord,
+    UnknownVertexKey,
+    VertexFull,
+    VertexHasEdges,
+)
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import RECORD_BYTES
 from quiesce.records.types import EDGE_FIELD_PREFIXES, FORBIDDEN_NAME_CHARACTERS, MAX_CLUSTER_ID, MAX_POSITION
@@ -124,9 +134,7 @@ class GraphWriter:
             try:
                 body = keep_edge_fields(body, old_body, self._names_edge_class)
             except EdgeFieldConflict as conflict:
-                raise reasons.edge_field_changed(
-                    field=_get_field_name(conflict), where=f"vertex {_format_id(rid)}"
-                ) from None
+                raise EdgeFieldChanged(field=_get_field_name(conflict), where=f"vertex {_format_id(rid)}") from None
             _check_vertex_size(rid, len(body))
         if plan.vertex_fields:  # only edge classes have these
             old_ends = read_edge_ends(old_body)
@@ -202,9 +210,7 @@ class GraphWriter:
 
     def _prepare_new_body(self, plan: ClassPlan, rid: bytes, body: bytes, keyed_ends: _Ends) -> bytes:
         if plan.is_vertex and (name := find_used_edge_field(body, self._names_edge_class)) is not None:
-            raise reasons.edge_field_changed(
-                field=name[:_NAME_CHARACTERS], where=f"a new vertex of class `{plan.name}`"
-            )
+            raise EdgeFieldChanged(field=name[:_NAME_CHARACTERS], where=f"a new vertex of class `{plan.name}`")
         if plan.vertex_fields:
             _check_edge_class_name(plan, 0)
             try:
@@ -263,7 +269,7 @@ class GraphWriter:
 
     def _build_unknown_key_error(self, index_name: str, entry_key: bytes) -> QuiesceError:
         key_text = self._index_plans[index_name].format_entry_key(entry_key)
-        return reasons.unknown_vertex_key(key=key_text, index=index_name)
+        return UnknownVertexKey(key=key_text, index=index_name)
 
     def _build_entry_keys(self, index_name: str, json_keys: Collection[bytes]) -> list[bytes]:
         draft = self._draft
@@ -324,7 +330,7 @@ class GraphWriter:
         if not field_name:
             field_name = find_used_edge_field(body, self._names_edge_class)
         if field_name:
-            raise reasons.vertex_has_edges(rid=_format_id(vertex), field=field_name[:_NAME_CHARACTERS])
+            raise VertexHasEdges(rid=_format_id(vertex), field=field_name[:_NAME_CHARACTERS])
 
     def _edit_vertices(self, cluster: int, record_keys: list[bytes]) -> None:
         """Apply the queued link changes to the given vertices of one record cluster."""
@@ -368,7 +374,7 @@ class GraphWriter:
             try:
                 edited = self._links.edit_vertex(vertex_rid, old_value, _pack_header(version, kind), plan.link_types)
             except EdgeFieldConflict as conflict:
-                raise reasons.edge_field_occupied(field=_get_field_name(conflict), rid=_format_id(vertex_rid)) from None
+                raise EdgeFieldOccupied(field=_get_field_name(conflict), rid=_format_id(vertex_rid)) from None
             if edited is None:
                 continue  # the queued changes had no effect
 
@@ -446,7 +452,7 @@ class GraphWriter:
             return UnknownRecord(rid=_format_id(rid), database=self._draft.schema.name)
         direction, _, label = field_name.partition("_")
         actual_class = plan.name if plan else "none"
-        return reasons.invalid_edge(
+        return InvalidEdge(
             direction=direction,
             class_name=label or "E",
             detail=f"{_format_id(rid)} is of class `{actual_class}`, which is not a vertex class",
@@ -474,16 +480,16 @@ def _check_edge_class_name(plan: ClassPlan, side: int) -> None:
 
 def _check_edge_size(body: bytes) -> None:
     if len(body) > RECORD_BYTES:
-        raise reasons.record_too_large(size=len(body), limit=RECORD_BYTES)
+        raise RecordTooLarge(size=len(body), limit=RECORD_BYTES)
 
 
 def _check_vertex_size(vertex: bytes, body_bytes: int) -> None:
     if body_bytes > RECORD_BYTES:
-        raise reasons.vertex_full(rid=_format_id(vertex), size=body_bytes, limit=RECORD_BYTES)
+        raise VertexFull(rid=_format_id(vertex), size=body_bytes, limit=RECORD_BYTES)
 
 
 def _build_end_error(plan: ClassPlan, side: int, detail: str) -> QuiesceError:
-    return reasons.invalid_edge(direction=_DIRECTIONS[side], class_name=plan.name, detail=detail)
+    return InvalidEdge(direction=_DIRECTIONS[side], class_name=plan.name, detail=detail)
 
 
 def _get_field_name(conflict: EdgeFieldConflict) -> str:

@@ -15,14 +15,12 @@ import duckdb
 import pytest
 
 from dev.harness.s3_server import BucketServer
-from quiesce import reasons
-from quiesce.errors import FileUnusable
+from quiesce.errors import FileExists, FileUnusable, NodeOverloaded
 from quiesce_cli.parquet import destination, files
 from quiesce_cli.parquet.destination import MANIFEST, ExportDestination
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository.storage.bucket import BucketStore
 from tests.support.core.parquet_exports import ScannedDatabase
-from tests.support.errors import raises_error
 
 
 @pytest.fixture(autouse=True)
@@ -80,10 +78,10 @@ def test_broken_scan_starts_again_and_a_full_disk_leaves_markers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     database = build_database("new", "A")
-    database.failures = [reasons.node_overloaded(node_id=1, detail="", retry_ms=0)]
+    database.failures = [NodeOverloaded(node_id=1, detail="", retry_ms=0)]
     assert database.export(tmp_path, overwrite=False).records == 2
     assert read_ages(tmp_path, "A") == ["new"] * 2
-    with raises_error(reasons.file_exists):
+    with pytest.raises(FileExists):
         database.export(tmp_path, overwrite=False)
 
     def fill_disk(path: Path, data: bytes, write: Any = Path.write_bytes) -> None:
@@ -147,7 +145,7 @@ def check_two_exports(location: Any, list_names: Callable[[], set[str]]) -> None
     paused = ExportDestination(location, overwrite=False)
     paused.begin(["A"])
     paused.store_part("A", 0, b"old")
-    with raises_error(reasons.file_exists):
+    with pytest.raises(FileExists):
         ExportDestination(location, overwrite=False)
     [report] = build_database("new", "A").export(location).datasets
     with pytest.raises(FileUnusable, match="another process"):

@@ -16,8 +16,7 @@ from pathlib import Path
 import click
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import ExitCode, InvalidRequest, Unavailable
+from quiesce.errors import ExitCode, InvalidRequest, NotServing, SeveralClusters, Unavailable, UnknownNode
 from quiesce.text import format_time
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.snapshots_pb2 import SnapshotSummary
@@ -52,7 +51,7 @@ def probe(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     @probe.command()
     def fail() -> None:
-        raise reasons.unknown_node(node_id=9, known="1, 2, 3")
+        raise UnknownNode(node_id=9, known="1, 2, 3")
 
     @probe.command()
     def interrupt() -> None:
@@ -112,12 +111,12 @@ def test_cluster_address_comes_from_environment(probe: list[str], monkeypatch: p
 
 
 def test_typed_error_sets_message_and_exit_code(probe: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.run(["probe", "fail"]) == reasons.unknown_node.exit_code
+    assert main.run(["probe", "fail"]) == UnknownNode.exit_code
     assert capsys.readouterr().err == (
         "quiesce: UnknownNode: There is no node 9 in this cluster. Its nodes are 1, 2, 3. "
         "Specify one of these node ids.\n"
     )
-    assert main.run(["probe", "fail", "--output", "json"]) == reasons.unknown_node.exit_code
+    assert main.run(["probe", "fail", "--output", "json"]) == UnknownNode.exit_code
     assert json.loads(capsys.readouterr().err)["reason"] == "UNKNOWN_NODE"
 
 
@@ -173,12 +172,12 @@ async def test_health_exit_code_reflects_serving_status(address: str) -> None:
     code, text = await run_health_command(address, "--timeout", "30s")
     assert (code, text) == (0, f"{address} is serving.\n")
     code, text = await run_health_command(address, "--timeout", "30s", "--service", "quiesce.v1.Records")
-    assert code == reasons.not_serving.exit_code
+    assert code == NotServing.exit_code
     assert "The health check of quiesce.v1.Records" in text
     assert "`not serving`" in text
     # A service that is not registered on the server.
     code, text = await run_health_command(address, "--timeout", "30s", "--service", "quiesce.v1.Nothing")
-    assert code == reasons.not_serving.exit_code
+    assert code == NotServing.exit_code
     assert "`service unknown`" in text
 
 
@@ -229,9 +228,9 @@ def test_latest_requires_cluster_id_in_shared_repository(
 ) -> None:
     new = tmp_path / "new"
     check = ["repository", "check", shared.partition("=")[2], "--snapshot=latest"]
-    assert run(check) == reasons.several_clusters.exit_code
+    assert run(check) == SeveralClusters.exit_code
     for words in (["snapshots", "show"], ["restore", f"--data={new}"]):
-        assert run([*words, "latest", shared]) == reasons.several_clusters.exit_code
+        assert run([*words, "latest", shared]) == SeveralClusters.exit_code
     assert not new.exists()
     capsys.readouterr()
     assert run([*check, "--source-cluster=aaaa", "--output=json"]) == 0
@@ -241,7 +240,7 @@ def test_latest_requires_cluster_id_in_shared_repository(
     export = ["export", "world", str(tmp_path / "world.json.gz"), "--snapshot=latest", shared]
     copy = ["repository", "copy", shared.partition("=")[2], str(tmp_path / "copy"), "--snapshot=latest"]
     for words in (export, copy):
-        assert run(words) == reasons.several_clusters.exit_code
+        assert run(words) == SeveralClusters.exit_code
         assert run([*words, "--source-cluster=aaaa"]) == 0
 
 

@@ -9,9 +9,8 @@ from pathlib import Path
 import click
 import pytest
 
-from quiesce import reasons
 from quiesce.contexts import ClusterContext, Contexts, get_contexts_path
-from quiesce.errors import FileUnusable, Unavailable
+from quiesce.errors import ContextOutdated, FileUnusable, PlainTextRefused, Unavailable, UnknownContext
 from quiesce_cli.context_file import write_contexts
 from quiesce_cli.terminal import main, options
 from quiesce_cli.terminal.clients import connect_cluster
@@ -148,7 +147,7 @@ def test_each_cluster_gets_the_token_of_its_own_context(
 def test_plain_text_to_remote_hosts_requires_insecure(
     file: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main.run(["databases", "--cluster", "p:1"]) == reasons.plain_text_refused.exit_code
+    assert main.run(["databases", "--cluster", "p:1"]) == PlainTextRefused.exit_code
     assert "QUIESCE_INSECURE=true" in capsys.readouterr().err
     assert main.run(["context", "add", "prod", *PROD[:-1]]) != 0
     assert "--insecure" in capsys.readouterr().err
@@ -185,7 +184,7 @@ def test_another_cluster_at_the_same_address_is_not_changed(
     add = ["context", "add", "prod", "--cluster", "127.0.0.1:9", "--coordinator", "127.0.0.1:9"]
     main.run(add)
     answering["127.0.0.1:9"] = "restored"
-    assert main.run(["databases", "create", "shop"]) == reasons.context_outdated.exit_code
+    assert main.run(["databases", "create", "shop"]) == ContextOutdated.exit_code
     assert "for cluster old, but the cluster at 127.0.0.1:9 is restored" in capsys.readouterr().err
     # Reads, and commands with an address, go to the cluster that answers. So does the context, if it is added again.
     for change in (["databases"], ["databases", "create", "shop", "--cluster", "127.0.0.1:9"]):
@@ -239,7 +238,7 @@ def test_local_context_always_exists(used: list[str], capsys: pytest.CaptureFixt
 def test_an_unknown_context_is_refused(used: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     main.run(["context", "add", "prod", *PROD])
     for arguments in (["context", "use", "prd"], ["context", "remove", "prd"], ["probe", "sub", "--context", "prd"]):
-        assert main.run(arguments) == reasons.unknown_context.exit_code
+        assert main.run(arguments) == UnknownContext.exit_code
         assert "Available contexts: local, prod." in capsys.readouterr().err
     assert used == []
 

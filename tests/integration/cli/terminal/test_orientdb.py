@@ -17,8 +17,7 @@ from types import SimpleNamespace
 import pytest
 
 from dev.harness.paths import EXAMPLES, ROOT
-from quiesce import reasons
-from quiesce.errors import FileUnusable, NoLeader
+from quiesce.errors import ExportsDiffer, FileUnusable, MalformedExport, NoLeader, TruncatedExport, UnfitRecordInExport
 from quiesce.v1.databases_pb2 import SchemaChange
 from quiesce_cli.terminal.commands.data import import_
 from quiesce_cli.terminal.commands.data.export import ExportProgressPrinter, format_progress_dots
@@ -98,7 +97,7 @@ def test_an_import_reads_standard_input(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], *, packed: bool
 ) -> None:
     data = (EXAMPLES / "orient-3.2-template.json").read_bytes()
-    for given, code in ((data, 0), (data[:3000], reasons.truncated_export.exit_code)):
+    for given, code in ((data, 0), (data[:3000], TruncatedExport.exit_code)):
         monkeypatch.setattr("sys.stdin", Stdin(gzip.compress(given) if packed else given))
         assert run(["import", "-", "--database", "x", "--dry-run", "--cluster", "127.0.0.1:1"]) == code
     out, err = capsys.readouterr()
@@ -158,7 +157,7 @@ def test_interrupted_import_reports_its_outcome(
 def test_a_dry_run_reports_and_then_fails(capsys: pytest.CaptureFixture[str]) -> None:
     path = ROOT / "tests" / "compat" / "interop" / "cases" / "empty-text-in-integer-index.json"
     arguments = ["import", str(path), "--database", "x", "--dry-run", "--cluster", "127.0.0.1:1", "--output", "json"]
-    assert run(arguments) == reasons.unfit_record_in_export.exit_code
+    assert run(arguments) == UnfitRecordInExport.exit_code
     out, err = capsys.readouterr()
     assert json.loads(out.splitlines()[-1])["error"] == json.loads(err)["reason"] == "UNFIT_RECORD_IN_EXPORT"
 
@@ -203,7 +202,7 @@ def files(tmp_path: Path) -> tuple[str, str]:
 
 
 def test_diff_prints_each_difference(files: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["databases", "diff-exports", *files]) == reasons.exports_differ.exit_code
+    assert run(["databases", "diff-exports", *files]) == ExportsDiffer.exit_code
     out, err = capsys.readouterr()
     assert out.splitlines() == [
         "record #9:0: @version: 1 | 3",
@@ -215,10 +214,7 @@ def test_diff_prints_each_difference(files: tuple[str, str], capsys: pytest.Capt
 
 
 def test_diff_honours_ignore_versions_and_limit(files: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert (
-        run(["databases", "diff-exports", *files, "--ignore-versions", "--limit", "1"])
-        == reasons.exports_differ.exit_code
-    )
+    assert run(["databases", "diff-exports", *files, "--ignore-versions", "--limit", "1"]) == ExportsDiffer.exit_code
     assert capsys.readouterr().out.splitlines() == [
         "record #9:2: n: 2 | 7 (l)",
         "3 equal records; 2 differences, 1 of them shown.",
@@ -226,10 +222,7 @@ def test_diff_honours_ignore_versions_and_limit(files: tuple[str, str], capsys: 
 
 
 def test_diff_prints_json(files: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert (
-        run(["databases", "diff-exports", *files, "--limit", "0", "--output", "json"])
-        == reasons.exports_differ.exit_code
-    )
+    assert run(["databases", "diff-exports", *files, "--limit", "0", "--output", "json"]) == ExportsDiffer.exit_code
     out, err = capsys.readouterr()
     lines = [json.loads(line) for line in out.splitlines()]
     assert lines[1] == {
@@ -246,4 +239,4 @@ def test_diff_of_equal_files_succeeds(files: tuple[str, str], capsys: pytest.Cap
 
 def test_diff_refuses_file_that_is_no_export(files: tuple[str, str], tmp_path: Path) -> None:
     (tmp_path / "bad").write_text("[]")
-    assert run(["databases", "diff-exports", files[0], str(tmp_path / "bad")]) == reasons.malformed_export.exit_code
+    assert run(["databases", "diff-exports", files[0], str(tmp_path / "bad")]) == MalformedExport.exit_code

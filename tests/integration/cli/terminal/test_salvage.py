@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from quiesce import reasons
-from quiesce.errors import FileUnusable, Unavailable, is_error
+from quiesce.errors import ClusterAlive, ConfirmationRequired, DirectoryInUse, FileUnusable, Unavailable
 from quiesce.internal.v1.checkpoints_pb2 import RecordVerificationRequest
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_cli.terminal.commands.cluster.salvage import salvage_data
@@ -83,7 +82,7 @@ def test_json_lines(old: Path, tmp_path: Path) -> None:
 
 def test_no_prompt_without_terminal(old: Path, tmp_path: Path) -> None:
     done = run(old, "--data", tmp_path / "new", asked="y\n")
-    assert is_error(done.exception, reasons.confirmation_required)
+    assert isinstance(done.exception, ConfirmationRequired)
     assert not (tmp_path / "new").exists()
 
 
@@ -108,7 +107,7 @@ def test_wrong_usage_does_nothing(old: Path, tmp_path: Path, arguments: list[str
 def test_a_cluster_that_has_a_leader_needs_no_salvage(old: Path, tmp_path: Path, answers: dict[str, Any]) -> None:
     answers["127.0.0.1:3"] = NodeStatus(node_id=3, cluster_id="old", leader_id=2)
     done = run(old, "--data", tmp_path / "new", "--yes")
-    assert is_error(done.exception, reasons.cluster_alive)
+    assert isinstance(done.exception, ClusterAlive)
     assert not (tmp_path / "new").exists()
 
 
@@ -125,7 +124,7 @@ def test_running_node_is_refused(old: Path, tmp_path: Path) -> None:
     running = DataDirectory(old)
     running.lock()
     try:
-        assert is_error(run(old, "--data", tmp_path / "new", "--yes").exception, reasons.directory_in_use)
+        assert isinstance(run(old, "--data", tmp_path / "new", "--yes").exception, DirectoryInUse)
     finally:
         running.unlock()
 
@@ -137,7 +136,7 @@ def test_unrelated_directory_is_refused(tmp_path: Path) -> None:
 
 def test_a_directory_is_not_salvaged_into_itself(old: Path) -> None:
     before = read_tree(old)
-    assert is_error(run(old, "--data", old, "--yes").exception, reasons.directory_in_use)
+    assert isinstance(run(old, "--data", old, "--yes").exception, DirectoryInUse)
     assert read_tree(old) == before
 
 
@@ -147,5 +146,5 @@ def test_salvage_warns_about_a_diverged_node(tmp_path: Path, diverged_node: int,
     old = make_survivor_node(tmp_path / "old", [adopt(1, 2, 3)], [verdict], committed=2, applied=2)
     assert json.loads(run(old, "--dry-run", json_lines=True).output)["diverged"] is warns
     unconfirmed = run(old, "--data", tmp_path / "new")
-    assert is_error(unconfirmed.exception, reasons.confirmation_required)
+    assert isinstance(unconfirmed.exception, ConfirmationRequired)
     assert ("this node has diverged" in unconfirmed.output) is warns

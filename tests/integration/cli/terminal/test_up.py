@@ -15,9 +15,16 @@ import pytest
 
 from dev.harness.cluster import free_port_range
 from dev.harness.waiting import async_until, until
-from quiesce import models, reasons
+from quiesce import models
 from quiesce.addresses import INTERNAL_PORT_OFFSET
-from quiesce.errors import FileUnusable, InvalidConfiguration
+from quiesce.errors import (
+    AddressInUse,
+    DirectoryInUse,
+    DirectoryNotEmpty,
+    FileUnusable,
+    InvalidConfiguration,
+    NodeRemoved,
+)
 from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.users_pb2 import User
 from quiesce_cli.terminal.child_command import ChildCommand
@@ -33,7 +40,6 @@ from quiesce_node.offline.cluster_layout import (
     read_layout,
     write_layout,
 )
-from tests.support.errors import raises_error
 from tests.support.virtual_time import in_virtual_time
 
 # --- the supervisor, in virtual time
@@ -106,7 +112,7 @@ async def test_backoff_grows_and_resets_after_healthy_run(monkeypatch: pytest.Mo
 @in_virtual_time
 async def test_removed_node_is_not_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
     host = FakeHost(monkeypatch)
-    await host.end_child("node", reasons.node_removed.exit_code, after_s=1)
+    await host.end_child("node", NodeRemoved.exit_code, after_s=1)
     await host.stop(after_s=99)
     await host.end_child(COORDINATOR, 0, after_s=1)
     await host.task
@@ -203,7 +209,7 @@ def test_directory_of_a_killed_restore_names_the_remedy(tmp_path: Path) -> None:
 
 def test_directory_with_other_files_is_refused(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").touch()
-    with raises_error(reasons.directory_not_empty):
+    with pytest.raises(DirectoryNotEmpty):
         read_layout(tmp_path)
 
 
@@ -225,7 +231,7 @@ def test_damaged_cluster_file_is_reported(tmp_path: Path, text: str) -> None:
 
 
 def test_directory_lock_is_exclusive(tmp_path: Path) -> None:
-    with lock_cluster_directory(tmp_path), raises_error(reasons.directory_in_use), lock_cluster_directory(tmp_path):
+    with lock_cluster_directory(tmp_path), pytest.raises(DirectoryInUse), lock_cluster_directory(tmp_path):
         pass
     with lock_cluster_directory(tmp_path):
         pass
@@ -234,16 +240,16 @@ def test_directory_lock_is_exclusive(tmp_path: Path) -> None:
 def test_occupied_port_is_reported_before_any_write(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     port = free_port_range(2)
     layout = ClusterLayout("c", {1: f"127.0.0.1:{port}"}, f"127.0.0.1:{port + 1}", "")
-    with socket.create_server(("127.0.0.1", port + INTERNAL_PORT_OFFSET)), raises_error(reasons.address_in_use):
+    with socket.create_server(("127.0.0.1", port + INTERNAL_PORT_OFFSET)), pytest.raises(AddressInUse):
         check_addresses_free(layout)
-    with raises_error(reasons.address_in_use):
+    with pytest.raises(AddressInUse):
         # The node would serve its metrics at the port of the coordinator.
         check_addresses_free(layout, port)
     with socket.create_server(("127.0.0.1", port)):
-        with raises_error(reasons.address_in_use):
+        with pytest.raises(AddressInUse):
             check_addresses_free(layout)
         directory = tmp_path / "new"
-        assert run(["up", "--data", str(directory), "--first-port", str(port)]) == reasons.address_in_use.exit_code
+        assert run(["up", "--data", str(directory), "--first-port", str(port)]) == AddressInUse.exit_code
         assert not directory.exists()
     assert f"Cannot listen on 127.0.0.1:{port}" in capsys.readouterr().err
 

@@ -7,15 +7,14 @@ from collections.abc import Callable
 
 import pytest
 
-from quiesce import reasons
 from quiesce.client import AsyncClient
+from quiesce.errors import StatementTooLarge
 from quiesce.limits import MEBIBYTE
 from quiesce.sql.parsing.tables import get_parser
 from quiesce_cli.web import capacity
 from quiesce_cli.web.capacity import LimitedStatementThread
 from quiesce_cli.web.server import WebServer
 from tests.support.client.scripted_servers import ScriptedServers
-from tests.support.errors import raises_error
 from tests.support.tools.asgi import LOGGED_IN, send_request
 
 LIMIT = "one statement in `quiesce web`"
@@ -39,7 +38,7 @@ def build_text(letter: str, zeros: int) -> str:
     ids=["huge", "large", "small"],
 )
 async def test_each_kind_of_allocation_counts(allocate: Callable[[], object]) -> None:
-    with raises_error(reasons.statement_too_large, match=LIMIT):
+    with pytest.raises(StatementTooLarge, match=LIMIT):
         await LimitedStatementThread(None).run_statement(allocate)
 
 

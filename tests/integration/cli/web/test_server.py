@@ -12,11 +12,10 @@ from types import SimpleNamespace
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.client.access import AsyncUsers
 from quiesce.client.raw import AsyncRawClient
-from quiesce.errors import FileUnusable, NotAllowed, UnknownDatabase
+from quiesce.errors import FileUnusable, NotAllowed, RequestTooLarge, UnknownDatabase
 from quiesce.limits import HTTP_BODY_BYTES, HTTP_SESSION_S, HTTP_SESSIONS
 from quiesce.v1.conditions_pb2 import HealthReport
 from quiesce.v1.databases_pb2 import Database
@@ -179,7 +178,7 @@ async def test_internal_error_shows_no_details(server: WebServer, monkeypatch: p
 async def test_a_large_body_is_refused(server: WebServer) -> None:
     answer = await send_request(server, "POST", "/command/d/sql", LOGGED_IN, b" " * (HTTP_BODY_BYTES + 1))
     assert answer.status == 413
-    assert str(reasons.request_too_large(method="/command/d/sql", limit=8, unit="MiB")) in answer.error
+    assert str(RequestTooLarge(method="/command/d/sql", limit=8, unit="MiB")) in answer.error
 
 
 async def test_the_memory_of_all_requests_is_limited(server: WebServer) -> None:

@@ -16,27 +16,34 @@ import pytest
 from grpc.aio import AioRpcError, Metadata
 
 from dev.harness.waiting import async_until
-from quiesce import reasons
-from quiesce.client import AsyncClient, AsyncCoordinator, Client, writes
+from quiesce.client import AsyncClient, AsyncCoordinator, Client, discovery, writes
 from quiesce.client import calls as calls_module
 from quiesce.client.calls import MAX_READ_DELAY_S
 from quiesce.client.connections import ConnectionPool
 from quiesce.client.loop_thread import LoopThread, run_coroutine
 from quiesce.client.results import WriteResult
 from quiesce.errors import (
+    AwaitingRestore,
     BatchTooLarge,
     ClientClosed,
+    ClusterAwaitsRestore,
     CoordinatorNotLeader,
     DeadlineExceeded,
+    EarlierWriteOpen,
     InvalidRequest,
     InvalidSchemaChange,
     NoAnswer,
+    NodeOverloaded,
     NoLeader,
     NotApplied,
+    OutcomeForgotten,
     OutcomeUnknown,
     OutOfService,
     QuiesceError,
+    RecordTooLarge,
+    SequenceReused,
     ServerOverloaded,
+    SessionExpired,
     StaleVersion,
     Unavailable,
     WrongCluster,
@@ -46,7 +53,6 @@ from quiesce.records import RID, create
 from quiesce.v1 import jobs_pb2, jobs_pb2_grpc, node_pb2, policies_pb2, policies_pb2_grpc, records_pb2
 from quiesce_core.server.server import RpcServer
 from tests.support.client.scripted_servers import Fault, NodeService, ScriptedServers, drop_response, hang, refuse
-from tests.support.errors import raises_error
 from tests.support.sampling import examples
 
 WRITE = [create({"a": 1}, class_name="P")]
@@ -74,7 +80,7 @@ async def test_unreachable_seed_does_not_delay_discovery(
     cluster: ScriptedServers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The probe of the first node neither completes nor times out, so a client that waited for it would fail."""
-    monkeypatch.setattr(calls_module, "PROBE_TIMEOUT_S", 3_600)
+    monkeypatch.setattr(discovery, "PROBE_TIMEOUT_S", 3_600)
     cluster.nodes[0].before["ListMembers"] = [hang(3_600)]
     async with AsyncClient(["127.0.0.1:1", *cluster.addresses]) as client:
         await client.database("d").get([])
@@ -173,17 +179,15 @@ async def test_call_fails_at_once_only_if_all_nodes_await_a_restore(
     cluster: ScriptedServers, client: AsyncClient, method: str
 ) -> None:
     for node in cluster.nodes:
-        node.before[method] = [refuse(reasons.awaiting_restore(node_id=1)) for _ in range(100)]
-    with raises_error(reasons.cluster_awaits_restore, match="quiesce restore --at end"):
+        node.before[method] = [refuse(AwaitingRestore(node_id=1)) for _ in range(100)]
+    with pytest.raises(ClusterAwaitsRestore, match="quiesce restore --at end"):
         await client.database("d").get([])
     cluster.nodes[0].before[method] = []
     await client.database("d").get([])
 
 
 async def test_overloaded_call_is_retried(cluster: ScriptedServers, client: AsyncClient) -> None:
-    cluster.nodes[0].before["Write"] = [
-        refuse(reasons.node_overloaded(node_id=1, detail="busy", retry_ms=20)) for _ in range(3)
-    ]
+    cluster.nodes[0].before["Write"] = [refuse(NodeOverloaded(node_id=1, detail="busy", retry_ms=20)) for _ in range(3)]
     await client.database("d").write(WRITE)
     assert calls(cluster, "Write") == [4, 0, 0]
 
@@ -235,7 +239,7 @@ async def test_expired_session_after_lost_response_raises_outcome_unknown(
     cluster: ScriptedServers, client: AsyncClient
 ) -> None:
     cluster.nodes[0].after["Write"] = [drop_response()]
-    cluster.nodes[0].before["Write"] = [hang(0), refuse(reasons.session_expired(session_id=1))]
+    cluster.nodes[0].before["Write"] = [hang(0), refuse(SessionExpired(session_id=1))]
     with pytest.raises(OutcomeUnknown):
         await client.database("d").write(WRITE)
 
@@ -411,7 +415,7 @@ async def test_closed_client_leaves_no_result_for_its_closed_loop(monkeypatch: p
 async def test_oversized_write_is_refused_before_sending(client: AsyncClient) -> None:
     large = create(b"x" * (RECORD_BYTES + 1), class_name="P")
     database = client.database("d")
-    with raises_error(reasons.record_too_large, match=f"{RECORD_BYTES + 1} bytes"):
+    with pytest.raises(RecordTooLarge, match=f"{RECORD_BYTES + 1} bytes"):
         await database.write([large])
     with pytest.raises(BatchTooLarge, match="bytes, and the limit is 16777216"):
         await database.write([create(b"x" * (6 << 20), class_name="P")] * 3)
@@ -453,7 +457,7 @@ async def test_the_blocking_client_is_used_by_many_threads(cluster: ScriptedServ
 def check_late_copy_is_refused(cluster: ScriptedServers, sequence: int) -> None:
     """Deliver a delayed duplicate of an earlier write, and check that the cluster rejects it."""
     session_id = cluster.last_write.session_id
-    with raises_error(reasons.sequence_reused, reasons.outcome_forgotten):
+    with pytest.raises((SequenceReused, OutcomeForgotten)):
         cluster.write(
             records_pb2.WriteRequest(database="d", operations=WRITE, session_id=session_id, sequence=sequence)
         )
@@ -472,7 +476,7 @@ async def test_read_after_unknown_outcome_is_final_while_other_writes_are_open(c
         leader.before["Write"] = [hang() for _ in range(50)]
         with pytest.raises(OutcomeUnknown):
             await database.write(WRITE, timeout=0.5)
-        with raises_error(reasons.earlier_write_open):
+        with pytest.raises(EarlierWriteOpen):
             await database.get([], timeout=0.1)
         await database.get([], stale=True, timeout=30)
         leader.before["Write"] = []
@@ -521,7 +525,7 @@ async def test_write_with_longer_timeout_outlasts_slow_session_opening(cluster: 
 @pytest.mark.extended
 async def test_reported_write_outcomes_are_correct_under_random_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     # A leader that hangs is asked again soon enough for a write that may take less than a second.
-    monkeypatch.setattr(calls_module, "MIN_PROBE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(discovery, "MIN_PROBE_INTERVAL_S", 0.01)
     monkeypatch.setattr(writes, "SETTLE_TIME_FRACTION", 0.5)
     # Most of the time is timeouts, so all seeds run at once.
     clusters = [ScriptedServers() for _ in range(6)]

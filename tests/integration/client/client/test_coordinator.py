@@ -11,11 +11,18 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from quiesce import reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator import calls
 from quiesce.client.coordinator.calls import FileUpload
-from quiesce.errors import CoordinatorNotLeader, DeadlineExceeded, NoAnswer, NoLeader, OutcomeUnknown, Unavailable
+from quiesce.errors import (
+    CoordinatorNotLeader,
+    DeadlineExceeded,
+    EarlierWriteOpen,
+    NoAnswer,
+    NoLeader,
+    OutcomeUnknown,
+    Unavailable,
+)
 from quiesce.limits import WINDOW_BYTES
 from quiesce.v1 import jobs_pb2_grpc, recoveries_pb2_grpc
 from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job, JobProgress, ListJobsResponse
@@ -109,7 +116,7 @@ async def test_upload_is_complete_after_a_standby_has_refused_it(tmp_path: Path)
 
 
 async def test_job_is_followed_while_its_coordinator_cannot_use_the_cluster() -> None:
-    failures = [reasons.earlier_write_open(seconds=5, detail="no answer"), NoLeader(), OutcomeUnknown(detail="late")]
+    failures = [EarlierWriteOpen(seconds=5, detail="no answer"), NoLeader(), OutcomeUnknown(detail="late")]
 
     class Interrupted(jobs_pb2_grpc.JobsServicer):
         async def Watch(self, _: object, context: Any) -> None:  # type: ignore[override]  # noqa: N802

@@ -14,18 +14,17 @@ import grpc.aio
 import pytest
 
 from dev.harness.paths import ROOT
-from quiesce import AsyncClient, Client, reasons
+from quiesce import AsyncClient, Client
 from quiesce.client import Coordinator
 from quiesce.client.blocking import cluster as blocking
 from quiesce.client.blocking import coordinator as coordinator_blocking
 from quiesce.client.coordinator import snapshot_records
 from quiesce.contexts import ClusterContext, Contexts
-from quiesce.errors import InvalidRequest, NoAnswer
+from quiesce.errors import InvalidRequest, NoAnswer, PlainTextRefused, SecretWithoutTls
 from quiesce.v1 import jobs_pb2, jobs_pb2_grpc, node_pb2, node_pb2_grpc
 from quiesce_cli.context_file import write_contexts
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from tests.support.client.scripted_servers import ScriptedServers
-from tests.support.errors import raises_error
 
 NAMES = vars(blocking) | vars(coordinator_blocking) | vars(snapshot_records)
 CLASS_PAIRS = [
@@ -157,9 +156,9 @@ def test_default_token_is_not_used_with_another_authority(
 @pytest.mark.parametrize("client_class", CLIENT_CLASSES)
 def test_every_client_refuses_a_secret_or_another_machine_without_tls(client_class: Any, tmp_path: Path) -> None:
     for insecure in (False, True):
-        with raises_error(reasons.secret_without_tls):
+        with pytest.raises(SecretWithoutTls):
             client_class("127.0.0.1:1", token="secret", insecure=insecure)  # noqa: S106
-    with raises_error(reasons.plain_text_refused, match="db:1"):
+    with pytest.raises(PlainTextRefused, match="db:1"):
         client_class("127.0.0.1:1,db:1")
     for credentials in ({"insecure": True}, {"ca": create_authority(tmp_path), "token": "secret\n"}):
         closing = client_class("db:1", **credentials).close()
@@ -186,14 +185,14 @@ async def test_a_secret_in_a_request_needs_tls() -> None:
             users.set_password("ada", password),
             users.who_am_i("token"),
         ):
-            with raises_error(reasons.secret_without_tls):
+            with pytest.raises(SecretWithoutTls):
                 await call
 
 
 async def test_reported_address_of_another_machine_is_refused(cluster: ScriptedServers) -> None:
     async with AsyncClient(cluster.addresses[1], timeout=30) as client:
         cluster.nodes[0].address = "192.0.2.1:7101"
-        with raises_error(reasons.plain_text_refused, match=r"192\.0\.2\.1:7101"):
+        with pytest.raises(PlainTextRefused, match=r"192\.0\.2\.1:7101"):
             await client.create_database("shop")
 
 
@@ -201,7 +200,7 @@ def test_context_without_tls_permits_plain_text_only_for_its_addresses() -> None
     write_contexts(Contexts(contexts={"lab": ClusterContext("db:1", "db:2")}))
     assert AsyncClient("db:1").credentials["insecure"]
     assert not AsyncClient("127.0.0.1:7101").credentials["insecure"]
-    with raises_error(reasons.plain_text_refused):
+    with pytest.raises(PlainTextRefused):
         AsyncClient("other:1")
 
 

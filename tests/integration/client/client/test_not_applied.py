@@ -8,20 +8,29 @@ from typing import Any
 
 import pytest
 
-from quiesce import errors, reasons
+from quiesce import errors
 from quiesce.client import AsyncClient, AsyncCoordinator
-from quiesce.errors import FINAL_OUTCOME_FIELD, NotApplied, NotAuthenticated, OutcomeUnknown, QuiesceError, UnknownClass
+from quiesce.errors import (
+    FINAL_OUTCOME_FIELD,
+    EarlierWriteOpen,
+    NotApplied,
+    NotAuthenticated,
+    OutcomeUnknown,
+    QuiesceError,
+    ReadOnlyCluster,
+    UnknownClass,
+    list_error_classes,
+)
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.records import create
 from quiesce.v1 import databases_pb2, policies_pb2_grpc
 from quiesce_core.server.server import RpcServer
 from tests.support.client.scripted_servers import ScriptedServers, drop_response, hang, refuse
-from tests.support.errors import raises_error
 from tests.support.nodes.standby import demote
 
 WRITE = [create({}, class_name="P")]
 EXPIRED = NotAuthenticated(detail="the token has expired")
-FINAL_REFUSALS = [kind for kind in reasons.list_error_kinds() if isinstance(kind(), NotApplied) and not kind.retryable]
+FINAL_REFUSALS = [kind for kind in list_error_classes() if isinstance(kind(), NotApplied) and not kind.retryable]
 CHANGES: dict[str, tuple[str, Callable[[AsyncClient], Awaitable[Any]]]] = {
     "write": ("Write", lambda client: client.database("d").write(WRITE)),
     "statement": ("Write", lambda client: client.database("d").command("INSERT INTO P SET n = 1")),
@@ -69,7 +78,7 @@ async def test_unsettled_write_blocks_later_calls(cluster: ScriptedServers) -> N
         with pytest.raises(NotAuthenticated):
             await database.get([])
         leader.before["Write"] = [refuse(errors.NotAllowed(user="ada", right="write"))] * 20
-        with raises_error(reasons.earlier_write_open, match="needs the access right"):
+        with pytest.raises(EarlierWriteOpen, match="needs the access right"):
             await database.get([])
         leader.before["Write"] = []
         await database.write(WRITE)
@@ -95,7 +104,7 @@ async def test_lost_answer_during_a_demotion_does_not_block_the_client(
     await database.write(WRITE)
     demoted = cluster.apply(demote())
     cluster.nodes[0].before["Write"] = [drop_response()] if has_reached_log else [drop_response(), refuse(EXPIRED)]
-    with raises_error(reasons.read_only_cluster):
+    with pytest.raises(ReadOnlyCluster):
         await database.write(WRITE)
     await database.get([])
     cluster.apply(Command(change_role={"cancel_demotion": demoted.replication}))

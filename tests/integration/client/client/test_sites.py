@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import RID, AsyncClient, Client, create, reasons
+from quiesce import RID, AsyncClient, Client, create
 from quiesce.client import sites
 from quiesce.errors import (
     ClusterReplaced,
@@ -18,6 +18,7 @@ from quiesce.errors import (
     NoAnswer,
     OutcomeUnknown,
     PartlyApplied,
+    ReadOnlyCluster,
     TransactionAborted,
 )
 from quiesce.v1.node_pb2 import MemberList
@@ -25,7 +26,6 @@ from quiesce.v1.records_pb2 import WriteResponse
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor, Takeover
 from tests.support.cluster import InProcessCluster
-from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.changes import set_change_log
 from tests.support.nodes.standby import demote
@@ -158,7 +158,7 @@ async def test_write_waits_for_the_end_of_a_demotion(two: TwoSites) -> None:
         await database.write(WRITE)
         demoted = two.old.apply(demote())
         waiting = asyncio.create_task(database.write(WRITE))
-        with raises_error(reasons.read_only_cluster):
+        with pytest.raises(ReadOnlyCluster):
             await database.write(WRITE, timeout=1)
         two.old.apply(entries.command(change_role={"cancel_demotion": demoted.replication}))
         await waiting

@@ -11,12 +11,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import reasons
 from quiesce.client import AsyncClient, Client
 from quiesce.client.sql.statements import StatementThread
-from quiesce.errors import DeadlineExceeded, InvalidRequest, OutOfService
+from quiesce.errors import DatabaseReplaced, DeadlineExceeded, InvalidRequest, NodeOverloaded, OutOfService
 from tests.support.client.scripted_servers import ScriptedServers, hang, refuse
-from tests.support.errors import raises_error
 
 GONE = OutOfService(node_id=1, detail="a test", others="others")
 
@@ -55,7 +53,7 @@ async def test_query_raises_node_error_after_first_row(cluster: ScriptedServers,
 
 async def test_overloaded_read_is_retried_in_same_view(cluster: ScriptedServers, client: AsyncClient) -> None:
     for node in cluster.nodes:
-        node.before["Get"] = [refuse(reasons.node_overloaded(node_id=1, detail="busy", retry_ms=1))]
+        node.before["Get"] = [refuse(NodeOverloaded(node_id=1, detail="busy", retry_ms=1))]
     assert len([row async for row in client.database("d").query("SELECT FROM #6:1")]) == 1
     assert sum(node.calls.count("OpenView") for node in cluster.nodes) == 1
 
@@ -129,7 +127,7 @@ async def test_write_is_refused_if_the_database_was_replaced_after_its_view(
 ) -> None:
     leader = cluster.nodes[0]
     leader.before["Write"] = [cluster.replace_database]
-    with raises_error(reasons.database_replaced):
+    with pytest.raises(DatabaseReplaced):
         await client.database("d").command(script)
     assert not cluster.applied
     assert (await client.database("d").command(script)).count == len(cluster.applied) == 1
@@ -138,7 +136,7 @@ async def test_write_is_refused_if_the_database_was_replaced_after_its_view(
 async def test_script_does_not_continue_in_a_replaced_database(cluster: ScriptedServers, client: AsyncClient) -> None:
     for node in cluster.nodes:
         node.after["Get"] = [cluster.replace_database]
-    with raises_error(reasons.database_replaced):
+    with pytest.raises(DatabaseReplaced):
         await client.database("d").command("LET a = SELECT FROM #6:1; INSERT INTO P SET friend = $a[0]")
     assert not cluster.applied
 

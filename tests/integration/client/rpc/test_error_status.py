@@ -8,15 +8,23 @@ from google.rpc import error_details_pb2
 from grpc.aio import AioRpcError, Metadata
 from grpc_status import rpc_status
 
-from quiesce import reasons
-from quiesce.errors import DeadlineExceeded, InvalidRequest, NoLeader, QuiesceError, Unavailable, UnknownClass
+from quiesce.errors import (
+    DeadlineExceeded,
+    InvalidRequest,
+    MaxResponseBytesExceeded,
+    NodeOverloaded,
+    NoLeader,
+    QuiesceError,
+    Unavailable,
+    UnknownClass,
+    UnrecognizedError,
+)
 from quiesce.limits import MESSAGE_BYTES, RESPONSE_BYTES
 from quiesce.rpc import from_rpc_error
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce.v1.databases_pb2 import Database, GetDatabaseRequest, ListDatabasesRequest, ListDatabasesResponse
 from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.server import RpcServer
-from tests.support.errors import raises_error
 
 DATABASES = [Database(name=f"d{number}", preserved={"x": bytes(100 * number)}) for number in range(30)]
 
@@ -49,7 +57,7 @@ def test_pages_contain_each_item_once_and_fit(limit: int) -> None:
 
 
 def test_an_item_that_fits_no_page_is_an_error_that_names_the_field() -> None:
-    with raises_error(reasons.max_response_bytes_exceeded, match=r"max_response_bytes.*MaxCallRecvMsgSize"):
+    with pytest.raises(MaxResponseBytesExceeded, match=r"max_response_bytes.*MaxCallRecvMsgSize"):
         list_page(ListDatabasesRequest(max_response_bytes=1_000, page_token="d20"))  # noqa: S106 - no password
 
 
@@ -101,7 +109,7 @@ async def call_failing_server(error: QuiesceError) -> AioRpcError:
 
 @pytest.mark.parametrize("retry_ms", [1, 100, 1000, 2500])
 async def test_overload_status_has_retry_info(retry_ms: int) -> None:
-    failed = await call_failing_server(reasons.node_overloaded(node_id=1, detail="busy", retry_ms=retry_ms))
+    failed = await call_failing_server(NodeOverloaded(node_id=1, detail="busy", retry_ms=retry_ms))
     assert failed.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     status = rpc_status.from_call(cast("grpc.Call", failed))
     assert status is not None
@@ -135,6 +143,7 @@ async def test_unknown_error_keeps_retryable_flag(error: QuiesceError) -> None:
     found = from_rpc_error(
         AioRpcError(failed.code(), Metadata(), Metadata((key, status)), failed.details()), addresses="n:1"
     )
-    assert type(found) is QuiesceError
+    assert type(found) is UnrecognizedError
+    assert (str(found), found.status) == (str(error), error.status)
     assert found.retryable is error.retryable
     assert newer_reason in str(found)

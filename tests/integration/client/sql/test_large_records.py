@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from quiesce import RID, reasons
-from quiesce.errors import BatchTooLarge
+from quiesce import RID
+from quiesce.errors import BatchTooLarge, CheckFailed
 from quiesce.limits import BATCH_BYTES, READ_RESPONSE_BYTES
 from quiesce.records import RawRecord, RecordKind
 from quiesce.records.schema import Schema
@@ -25,7 +25,6 @@ from quiesce.v1.databases_pb2 import Database
 from quiesce_cli.terminal.console.database_check import check_database
 from quiesce_cli.web.statements import StatementExecution, SubmittedStatement
 from tests.support.cluster.database import NAME, SqlDatabase
-from tests.support.errors import raises_error
 from tests.support.large_records import create_graph, list_changes, list_queries
 
 COUNT = 100
@@ -109,7 +108,7 @@ def session(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 def test_check_database_prints_its_result_also_with_problems(session: Any) -> None:
     session.memory.run("DELETE FROM #6:0 UNSAFE")
     output = Mock()
-    with raises_error(reasons.check_failed):
+    with pytest.raises(CheckFailed):
         check_database(session, output)
     assert output.print_result.call_args.args[0]["problems"] == 3
 

@@ -11,8 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quiesce import reasons
-from quiesce.errors import UnfitValue
+from quiesce.errors import UnfitValue, WrongParameters
 from quiesce.records import RID, Document, LinkList, Record, RecordKind, create
 from quiesce.records.decoding import decode_document
 from quiesce.sql.execution import StatementResult, run_command, run_query
@@ -22,7 +21,6 @@ from quiesce.sql.rows import SqlRow
 from tests.support.client import strategies
 from tests.support.client.strategies import typed
 from tests.support.cluster.database import SqlDatabase
-from tests.support.errors import raises_error
 from tests.support.sampling import examples
 
 HOSTILE = "x' OR '1' = '1"
@@ -150,7 +148,7 @@ def test_records_can_be_targets_edge_endpoints_and_values(memory: SqlDatabase) -
     ],
 )
 def test_errors_name_the_parameter(text: str, values: list[Any], named: dict[str, Any], message: str) -> None:
-    with raises_error(reasons.wrong_parameters, match=message):
+    with pytest.raises(WrongParameters, match=message):
         parse_statement(text, parameters=Parameters(values, named))
 
 

@@ -8,17 +8,19 @@ from unittest import mock
 
 import pytest
 
-from quiesce import indexing, reasons
+from quiesce import indexing
 from quiesce.client.sql.statements import ClientView
 from quiesce.errors import (
     BatchTooLarge,
     DuplicateKey,
-    ErrorKind,
     FailedAfterChange,
     InvalidStatement,
+    InvalidTransaction,
     NoAnswer,
+    QuiesceError,
     StaleVersion,
     StatementNotSupported,
+    StatementTooLarge,
     TransactionAborted,
     UnfitValue,
 )
@@ -31,7 +33,6 @@ from quiesce.sql.scripts import ScriptSession, check_script, run_as_transaction,
 from quiesce.sql.writes import changes
 from quiesce.v1.records_pb2 import GetResponse
 from tests.support.cluster.database import SqlDatabase, run_before_next_write
-from tests.support.errors import raises_error
 from tests.support.sampling import sample
 
 ADA = "(select from Account where name = 'Ada')"
@@ -212,7 +213,7 @@ def test_a_failed_statement_has_no_effect_in_its_transaction(
         execute(session, "update Account set balance = if(name = 'Ada', 5, 'many')")
     with pytest.raises(BatchTooLarge):
         execute(session, "update Account set balance = 7")
-    with raises_error(reasons.invalid_transaction):
+    with pytest.raises(InvalidTransaction):
         execute(session, "create class Other")
     with pytest.raises(StatementNotSupported):
         execute(session, "select from index:Account.name")
@@ -279,20 +280,20 @@ def test_rollback_and_a_failed_commit_change_nothing(bank: SqlDatabase) -> None:
     ("rest", "error"),
     [
         ("selec 2", InvalidStatement),
-        ("begin; delete vertex Account", reasons.invalid_transaction),
-        ("commit", reasons.invalid_transaction),
-        ("begin; begin; commit", reasons.invalid_transaction),
-        ("begin; create class Other; commit", reasons.invalid_transaction),
-        ("begin; return 1; commit", reasons.invalid_transaction),
-        ("select from $missing", reasons.invalid_transaction),
-        ("select from Account where name in (select $missing)", reasons.invalid_transaction),
+        ("begin; delete vertex Account", InvalidTransaction),
+        ("commit", InvalidTransaction),
+        ("begin; begin; commit", InvalidTransaction),
+        ("begin; create class Other; commit", InvalidTransaction),
+        ("begin; return 1; commit", InvalidTransaction),
+        ("select from $missing", InvalidTransaction),
+        ("select from Account where name in (select $missing)", InvalidTransaction),
         ("list databases", StatementNotSupported),
     ],
 )
 def test_an_invalid_script_is_refused_before_its_first_statement(
-    bank: SqlDatabase, rest: str, error: ErrorKind
+    bank: SqlDatabase, rest: str, error: type[QuiesceError]
 ) -> None:
-    with raises_error(error):
+    with pytest.raises(error):
         run(bank, f"insert into Account set name = 'Cy'; {rest}")
     assert bank.answers["Write"] == 0
 
@@ -305,7 +306,7 @@ def test_a_failure_after_a_commit_says_that_the_database_was_changed(bank: SqlDa
 def test_transactions_of_an_atomic_script_become_one(bank: SqlDatabase) -> None:
     assert run_as_transaction(bank, parse_script(f"{TRANSFER} commit; {TRANSFER} commit")).batches == 1
     assert run_as_transaction(bank, parse_script(f"{TRANSFER} rollback")).batches == 0
-    with raises_error(reasons.invalid_transaction):
+    with pytest.raises(InvalidTransaction):
         run_as_transaction(bank, parse_script(f"{TRANSFER} commit; {TRANSFER} rollback"))
     assert (bank.answers["Write"], read_balances(bank)) == (1, [80, 120])
 
@@ -368,7 +369,7 @@ def test_the_variables_of_a_script_share_one_memory_limit(bank: SqlDatabase, mon
     monkeypatch.setattr(scripts, "MemoryLimits", lambda: MemoryLimits(rows=3, body_bytes=1_000))
     run(bank, "let a = select from Account;" * 3)
     for script in ("let a = select from Account; let b = $a", "let a = 'x';" + "let a = $a + $a;" * 10):
-        with raises_error(reasons.statement_too_large):
+        with pytest.raises(StatementTooLarge):
             run(bank, script)
 
 

@@ -13,11 +13,20 @@ from unittest.mock import AsyncMock
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import errors, models, reasons
+from quiesce import errors, models
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.backups import AsyncBackups
 from quiesce.client.coordinator.snapshots import AsyncSnapshots
-from quiesce.errors import ErrorKind
+from quiesce.errors import (
+    BackupCancelled,
+    BackupFailed,
+    JobStillRunning,
+    NodeCannotWrite,
+    QuiesceError,
+    RequestIdReused,
+    UnknownJob,
+    UnknownNode,
+)
 from quiesce.internal.v1.checkpoints_pb2 import SnapshotProgress
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms
@@ -34,7 +43,6 @@ from quiesce_core.repository import open_repository
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.parts import LeadingJobs, make_pruner, make_snapshots_service, new_repository
-from tests.support.errors import raises_error
 
 VIRTUAL_TIME = True
 
@@ -136,7 +144,7 @@ async def test_a_job_is_shown_with_its_steps(running: tuple[Coordinator, AsyncBa
     text = format_job(shown)
     assert text.startswith(f"Backup:       {last.id}, succeeded\n")
     assert all(event.text in text for event in last.events)
-    with raises_error(reasons.unknown_job):
+    with pytest.raises(UnknownJob):
         await client.get("none")
 
 
@@ -181,7 +189,7 @@ async def test_handle_shows_progress_waits_again_after_a_timeout_and_cancels(
     _, client = running
     cluster.worker_may_end.clear()
     backup = await client.create()
-    with raises_error(reasons.job_still_running):
+    with pytest.raises(JobStillRunning):
         await backup.wait(timeout=2)
     current = (await backup.progress()).proto
     assert (current.job_id, current.step, current.progress.unit) == (backup.id, "snapshot", "pages")
@@ -189,7 +197,7 @@ async def test_handle_shows_progress_waits_again_after_a_timeout_and_cancels(
     cancelled = (await backup.cancel()).proto
     assert cancelled.state == jobs_pb2.JOB_STATE_CANCELLED
     assert not cancelled.HasField("progress")
-    with raises_error(reasons.backup_cancelled):
+    with pytest.raises(BackupCancelled):
         await backup.wait()
 
 
@@ -209,7 +217,7 @@ async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluste
     assert job.state == jobs_pb2.JOB_STATE_CANCELLED
     assert cluster.lease is None
     await async_until(lambda: not cluster.running_workers)
-    with raises_error(reasons.backup_cancelled):
+    with pytest.raises(BackupCancelled):
         await creating
     assert await coordinator.snapshots.list() == []
     # Cancelling what has ended changes nothing.
@@ -221,7 +229,7 @@ async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluste
     [
         ("acquire_backup_lease", errors.InvalidRequest(detail="x"), errors.InvalidRequest),
         ("worker", errors.RepositoryFull(repository="r", detail="x"), errors.RepositoryFull),
-        ("statuses", errors.WrongCluster(actual="a", expected="b"), reasons.backup_failed),
+        ("statuses", errors.WrongCluster(actual="a", expected="b"), BackupFailed),
     ],
 )
 async def test_failure_is_typed_and_releases_lease(
@@ -229,18 +237,18 @@ async def test_failure_is_typed_and_releases_lease(
     cluster: BackupCluster,
     call: str,
     error: errors.QuiesceError,
-    raised: ErrorKind,
+    raised: type[QuiesceError],
 ) -> None:
     coordinator, client = running
     cluster.fail[call] = [error]
-    with raises_error(raised):
+    with pytest.raises(raised):
         await back_up(client)
     assert cluster.lease is None
     assert await coordinator.snapshots.list() == []
     job = (await client.list())[0].proto
     assert job.state == jobs_pb2.JOB_STATE_FAILED
     assert job.error.reason == raised.reason
-    with raises_error(raised):
+    with pytest.raises(raised):
         await collect(client.watch(job.id))
 
 
@@ -262,7 +270,7 @@ async def test_backup_replaces_a_removed_replica(
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     _, client = running
-    cluster.fail["acquire_backup_lease"] = [reasons.unknown_node(node_id=2, known="1, 3")]
+    cluster.fail["acquire_backup_lease"] = [UnknownNode(node_id=2, known="1, 3")]
     job = await back_up(client)
     assert (job.state, job.backup.node_id) == (jobs_pb2.JOB_STATE_SUCCEEDED, 3)
 
@@ -282,7 +290,7 @@ async def test_backup_continues_on_another_replica(
     assert "its last backup failed" in preview[1].reason
     assert cluster.lease is None
     assert (await back_up(client)).backup.node_id == 3
-    with raises_error(reasons.unknown_node):
+    with pytest.raises(UnknownNode):
         await client.preview(node_id=9)
     with pytest.raises(errors.UnknownDatabase):
         await client.preview(databases=["atlantis"])
@@ -315,7 +323,7 @@ async def test_retry_waits_for_healthy_cluster_then_reports_first_error(
     cluster.disconnect(2)
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
     cluster.worker_may_end.set()
-    with raises_error(reasons.backup_failed, match="connection reset"):
+    with pytest.raises(BackupFailed, match="connection reset"):
         await creating
     assert cluster.lease is None
     assert cluster.drained == [2]
@@ -536,17 +544,17 @@ async def test_a_node_that_cannot_write_to_the_repository_is_named_and_not_drain
 
     def check_mount(node_id: int, repository: str) -> None:
         if node_id in without_access:
-            raise reasons.node_cannot_write(node_id=node_id, repository=repository, detail="not mounted")
+            raise NodeCannotWrite(node_id=node_id, repository=repository, detail="not mounted")
 
     without_access = {2}
     cluster.hooks["check_repository"] = check_mount
     job = await back_up(client)
     assert (job.state, cluster.drained) == (jobs_pb2.JOB_STATE_SUCCEEDED, [3])
     assert "Node 2 cannot write to the repository" in format_job(job)
-    with raises_error(reasons.node_cannot_write, match="Node 2"):
+    with pytest.raises(NodeCannotWrite, match="Node 2"):
         await back_up(client, node_id=2)
     without_access = {1, 2, 3}
-    with raises_error(reasons.node_cannot_write, match="not mounted"):
+    with pytest.raises(NodeCannotWrite, match="not mounted"):
         await back_up(client)
     assert cluster.drained == [3]
 
@@ -563,7 +571,7 @@ async def test_a_node_that_cannot_reach_the_repository_is_avoided_but_not_blamed
     cut_off = {1, 2, 3}
     cluster.hooks["check_repository"] = check_link
     # The address of a new repository may be wrong for the nodes.
-    with raises_error(reasons.node_cannot_write, match="connection refused"):
+    with pytest.raises(NodeCannotWrite, match="connection refused"):
         await back_up(client)
     cut_off = {2}
     job = await back_up(client)
@@ -607,13 +615,13 @@ async def test_repository_is_checked_before_drain(
 
 async def test_invalid_requests_are_rejected(running: tuple[Coordinator, AsyncBackups]) -> None:
     coordinator, client = running
-    with raises_error(reasons.unknown_node):
+    with pytest.raises(UnknownNode):
         await back_up(client, node_id=9)
     with pytest.raises(errors.InvalidRequest):
         await back_up(client, lease=0.005)
-    with raises_error(reasons.unknown_job):
+    with pytest.raises(UnknownJob):
         await collect(client.watch("nothing"))
-    with raises_error(reasons.unknown_job):
+    with pytest.raises(UnknownJob):
         await client.cancel("nothing")
     with pytest.raises(errors.UnknownSnapshot):
         await coordinator.snapshots.get("nothing")
@@ -676,7 +684,7 @@ async def test_a_request_that_is_sent_again_follows_the_same_job(cluster: Backup
         cluster.worker_may_end.clear()
         first, again = await asyncio.gather(*(one.jobs.start(build_backup_job(request)) for _ in range(2)))
         assert first == again, "also if both arrive at the same moment"
-        with raises_error(reasons.request_id_reused):
+        with pytest.raises(RequestIdReused):
             await one.jobs.start(build_backup_job(backup_job_pb2.CreateBackupRequest(request_id="mine")))
         await async_until(lambda: "take_snapshot" in cluster.calls)
         await one.leading.stop()

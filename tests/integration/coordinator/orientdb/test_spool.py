@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import FileUnusable, InvalidRequest
+from quiesce.errors import DirectoryInUse, FileUnusable, InvalidRequest, SpoolFull
 from quiesce.v1.orientdb_files_pb2 import ImportHeader, ImportSettings
 from quiesce_cli.terminal.commands.data.import_ import import_options_from_message, import_options_to_message
 from quiesce_coordinator.api.orientdb import IMPORT, ImportTask
@@ -16,7 +15,6 @@ from quiesce_core.daemon.children import run_child
 from quiesce_core.orientdb import ImportOptions, OnError
 from quiesce_core.orientdb.options import list_declared_options
 from quiesce_core.server.shares import AdmissionController
-from tests.support.errors import raises_error
 
 OTHERWISE = ImportOptions(
     merge=True,
@@ -67,12 +65,12 @@ def test_the_bytes_of_all_transfers_are_bounded(tmp_path: Path) -> None:
         one.reserve_bytes(60)
         # One caller gets seven eighths.
         other.reserve_bytes(27)
-        with raises_error(reasons.spool_full):
+        with pytest.raises(SpoolFull):
             other.reserve_bytes(1)
         one.reserve_up_to(50)
     with spool.allocate_directory() as one:
         one.reserve_up_to(87)
-        with raises_error(reasons.spool_full):
+        with pytest.raises(SpoolFull):
             one.reserve_up_to(88)
 
 
@@ -80,7 +78,7 @@ def test_transfer_directories_are_limited_and_removed(tmp_path: Path) -> None:
     spool = Spool(tmp_path / "spool", ADMISSION, "transfer", max_bytes=100, max_directories=1)
     with spool.allocate_directory() as place:
         (place.path / "file").write_bytes(b"x")
-        with raises_error(reasons.spool_full), spool.allocate_directory():
+        with pytest.raises(SpoolFull), spool.allocate_directory():
             pass
     assert not place.path.exists()
     with spool.allocate_directory():
@@ -95,7 +93,7 @@ def test_leftovers_are_removed_unless_spool_is_locked(tmp_path: Path) -> None:
     with spool.allocate_directory() as place:
         assert {entry.name for entry in path.iterdir()} == {"other", place.path.name, "entry.lock"}
         with (
-            raises_error(reasons.directory_in_use),
+            pytest.raises(DirectoryInUse),
             Spool(path, ADMISSION, "transfer", max_bytes=100, max_directories=1).allocate_directory(),
         ):
             pass

@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.s3_server import LOCKED_BUCKET, S3Server
-from quiesce import reasons
-from quiesce.errors import NoLeader, NotAllowed, RepositoryMissing
+from quiesce.errors import NoLeader, NotAllowed, RepositoryChanged, RepositoryMissing
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
 from quiesce.v1.snapshots_pb2 import AcceptRepositoryRequest
@@ -25,7 +24,6 @@ from quiesce_core.snapshot.containers import seal_json
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import HOUR, CopierFixture
 from tests.support.coordinator.parts import make_draft, make_monitor
-from tests.support.errors import raises_error
 
 KEY = generate_key()
 
@@ -64,15 +62,15 @@ async def test_a_replaced_repository_is_refused_until_it_is_accepted(
         monkeypatch.delenv(KEY_FILE_VARIABLE)
     create_repository(location, {"cluster": KEY} if change == "same key" else {}, 1)
     make_draft(location, "s1", 2, 5)
-    with raises_error(reasons.repository_changed):
+    with pytest.raises(RepositoryChanged):
         await running.get(location).publish_draft(manifest, 5, {}, {})
-    with raises_error(reasons.repository_changed, match="quiesce repository accept"):
+    with pytest.raises(RepositoryChanged, match="quiesce repository accept"):
         await start(cluster, location).get(location).check_writable(create=True)
-    with raises_error(reasons.repository_changed):
+    with pytest.raises(RepositoryChanged):
         await start(cluster, location).get(location).list_snapshots()
-    assert (await running.get(location).get_status("default")).error_reason == reasons.repository_changed.reason
+    assert (await running.get(location).get_status("default")).error_reason == RepositoryChanged.reason
     actual = open_repository(location).protection
-    with raises_error(reasons.repository_changed):
+    with pytest.raises(RepositoryChanged):
         await running.get(location).accept(actual._replace(id="what the administrator saw before"))
     await start(cluster, location).get(location).accept(actual)
     await running.get(location).check_writable()
@@ -100,7 +98,7 @@ async def test_a_lost_or_new_address_never_gets_a_weaker_repository(
             with pytest.raises(RepositoryMissing, match=r"init \S+ --key-file"):
                 await start(cluster, address).get(address).check_writable(create=create)
     create_repository(moved, {}, 1)
-    with raises_error(reasons.repository_changed):
+    with pytest.raises(RepositoryChanged):
         await start(cluster, moved).get(moved).check_writable()
     await start(cluster, moved).get(moved).accept(open_repository(moved).protection)
     await start(cluster, f"{moved}-again").get(f"{moved}-again").check_writable()
@@ -116,7 +114,7 @@ async def test_locks_cannot_be_shortened_and_return_after_a_wipe(cluster: InProc
         repository.objects.replace(
             storage.FORMAT, seal_json({"format": "quiesce-repository", "id": repository.id, **changed})
         )
-        with raises_error(reasons.repository_changed, match="locked for 30 days"):
+        with pytest.raises(RepositoryChanged, match="locked for 30 days"):
             await start(cluster, address).get(address).check_writable()
     repository.objects.delete(storage.FORMAT)
     with pytest.raises(RepositoryMissing, match=r"--lock-days 30.* `--bucket-time`"):

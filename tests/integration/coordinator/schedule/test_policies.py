@@ -14,9 +14,9 @@ import msgspec
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import errors, models, reasons
+from quiesce import errors, models
 from quiesce.client.coordinator.policies import AsyncPolicies
-from quiesce.errors import InvalidRequest
+from quiesce.errors import InvalidRequest, PolicyExists, UnknownPolicy, UnknownRepository
 from quiesce.records import create, decode_document, encode_document
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_datetime, to_protos
@@ -31,7 +31,6 @@ from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import AnyRepositories, make_draft, new_repository
 from tests.support.coordinator.policies import HOUR, MINUTE, START, Coordinator, list_job_ids, serving, wait_for_jobs
 from tests.support.coordinator.specs import make_spec
-from tests.support.errors import raises_error
 
 VIRTUAL_TIME = True
 
@@ -101,7 +100,7 @@ async def test_a_run_starts_when_it_is_due_and_not_before(running: tuple[Coordin
 async def test_invalid_policies_are_rejected(running: tuple[Coordinator, AsyncPolicies]) -> None:
     _, client = running
     await create_from_spec(client, make_policy_spec())
-    with raises_error(reasons.policy_exists):
+    with pytest.raises(PolicyExists):
         await create_from_spec(client, make_policy_spec())
     for wrong in (
         policies_pb2.PolicySpec(name="no schedule"),
@@ -119,7 +118,7 @@ async def test_invalid_policies_are_rejected(running: tuple[Coordinator, AsyncPo
     pause = partial(client.update, paused=True)
     resume = partial(client.update, paused=False)
     for call in (client.get, pause, resume, client.delete, client.list_next_runs):
-        with raises_error(reasons.unknown_policy):
+        with pytest.raises(UnknownPolicy):
             await call("nobody")
     assert [policy.spec.name for policy in to_protos(await client.list())] == ["hourly"]
     await client.delete("hourly")
@@ -135,7 +134,7 @@ async def test_update_changes_and_resumes_together_or_not_at_all(running: tuple[
     _, client = running
     await create_from_spec(client, make_policy_spec())
     await client.update("hourly", paused=True)
-    with raises_error(reasons.unknown_repository):
+    with pytest.raises(UnknownRepository):
         await client.update("hourly", paused=False, copy_to=["nowhere"])
     assert (await client.update("hourly", keep_last=2, confirm=True)).paused
     policy = await client.update("hourly", paused=False, keep_last=3)
@@ -495,8 +494,8 @@ async def test_policy_must_name_existing_databases_and_repositories(
     own = coordinator.repositories.get("").location
     for change, path, error in [
         (policies_pb2.PolicySpec(databases=["shop", "gone"]), "databases", errors.UnknownDatabase),
-        (policies_pb2.PolicySpec(repository="/of/a/stranger"), "repository", reasons.unknown_repository),
-        (policies_pb2.PolicySpec(copy_to=["offsite", "nowhere"]), "copy_to", reasons.unknown_repository),
+        (policies_pb2.PolicySpec(repository="/of/a/stranger"), "repository", UnknownRepository),
+        (policies_pb2.PolicySpec(copy_to=["offsite", "nowhere"]), "copy_to", UnknownRepository),
         (policies_pb2.PolicySpec(copy_to=["default"]), "copy_to", errors.InvalidRequest),
         (policies_pb2.PolicySpec(copy_to=[own]), "copy_to", errors.InvalidRequest),
         (policies_pb2.PolicySpec(name="other"), "name", errors.InvalidRequest),
@@ -504,11 +503,11 @@ async def test_policy_must_name_existing_databases_and_repositories(
         (policies_pb2.PolicySpec(), "databases.x", errors.InvalidRequest),
         (policies_pb2.PolicySpec(), "schedule.every_ms", errors.InvalidRequest),
     ]:
-        with raises_error(error):
+        with pytest.raises(error):
             await update_from_spec(client, "hourly", change, [path])
     with pytest.raises(errors.InvalidRequest):
         await update_from_spec(client, "hourly", policies_pb2.PolicySpec(), [])
-    with raises_error(reasons.unknown_policy):
+    with pytest.raises(UnknownPolicy):
         await update_from_spec(client, "daily", policies_pb2.PolicySpec(), ["databases"])
     assert (await client.get("hourly")).proto.spec.databases == ["shop"]
 

@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from quiesce import errors, reasons
+from quiesce import errors
 from quiesce.client import AsyncCoordinator
 from quiesce.rpc.conversion import to_model
 from quiesce.v1.node_pb2 import ClusterAncestor
@@ -20,7 +20,6 @@ from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import new_repository
 from tests.support.coordinator.policies import HOUR, START, Coordinator, serving, wait_for_jobs
 from tests.support.coordinator.specs import make_spec
-from tests.support.errors import raises_error
 
 VIRTUAL_TIME = True
 Running = tuple[Coordinator, AsyncCoordinator]
@@ -92,9 +91,9 @@ async def test_only_one_policy_is_continuous_but_apply_can_move_the_setting(runn
     _, client = running
     await client.policies.create("a", every=DAY, continuous=DAY)
     continuous_b = {"name": "b", "every": DAY, "continuous": DAY}
-    with raises_error(reasons.continuous_policy_exists):
+    with pytest.raises(errors.ContinuousPolicyExists):
         await client.policies.create("b", every=DAY, continuous=DAY)
-    with raises_error(reasons.continuous_policy_exists):
+    with pytest.raises(errors.ContinuousPolicyExists):
         await client.policies.apply([continuous_b])
     await client.policies.apply([continuous_b, {"name": "a", "every": DAY}], confirm=True)
     assert [policy.name for policy in await client.policies.list() if policy.continuous] == ["b"]
@@ -115,7 +114,7 @@ async def test_restored_cluster_gets_new_policies_paused_until_their_repository_
         return change.proto.policy.paused
 
     assert await is_created_paused("a", "default")
-    with raises_error(reasons.policy_not_resumed):
+    with pytest.raises(errors.PolicyNotResumed):
         await client.backups.create(policy="a")
     assert await is_created_paused("b", "offsite")
     await client.policies.update("b", paused=False)
@@ -180,7 +179,7 @@ async def test_refusal_lists_the_snapshots_and_a_new_policy_is_no_way_around_it(
 async def test_deleting_the_continuous_policy_needs_confirmation(running: Running) -> None:
     _, client = running
     await client.policies.create("p", every=DAY, continuous=7 * DAY)
-    with raises_error(reasons.retention_not_confirmed):
+    with pytest.raises(errors.RetentionNotConfirmed):
         await client.policies.delete("p")
     await client.policies.delete("p", confirm=True)
     assert not await client.policies.list()

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import errors, reasons
+from quiesce import errors
 from quiesce.client import AsyncCoordinator
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
 from quiesce.v1.policies_pb2 import OVERLAP_CANCEL, OVERLAP_SKIP, Overlap
@@ -20,7 +20,6 @@ from quiesce_core.repository import open_repository
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import new_repository
 from tests.support.coordinator.policies import HOUR, START, Coordinator, list_job_ids, serving, wait_for_jobs
-from tests.support.errors import raises_error
 
 VIRTUAL_TIME = True
 Running = tuple[Coordinator, AsyncCoordinator]
@@ -69,7 +68,7 @@ async def test_request_waits_for_its_turn_and_says_what_it_waits_for(running: Ru
     waiting = await client.backups.get(third.id)
     assert waiting.state == "queued"
     assert waiting.proto.progress.waiting_for == f"backup {first_id}, and 1 more in the queue"
-    with raises_error(reasons.backup_running):
+    with pytest.raises(errors.BackupRunning):
         await client.backups.create(fail_if_busy=True)
 
     assert (await second.cancel()).state == "cancelled"
@@ -98,7 +97,7 @@ async def test_schedule_and_users_take_turns_although_the_queue_is_full(
     for user in ("ada", "ada", "grace", "grace"):
         await request_backup(user)
     for user in ("ada", "linus"):
-        with raises_error(reasons.backup_queue_full):
+        with pytest.raises(errors.BackupQueueFull):
             await request_backup(user)
     coordinator.at(START + HOUR)
     await wait_until_queued(client, 6)
@@ -159,7 +158,7 @@ async def test_policy_applies_to_a_request_but_does_not_make_it_scheduled(
     for options in ({"databases": ["crm"]}, {"databases": ["shop", "crm"]}, {"repository": "offsite"}):
         with pytest.raises(errors.InvalidRequest, match="policy `p` backs up"):
             await client.backups.create(policy="p", **options)
-    with raises_error(reasons.unknown_policy):
+    with pytest.raises(errors.UnknownPolicy):
         await client.backups.create(policy="missing")
 
     job = await (await client.backups.create(policy="p", repository="default", label="before-migration")).wait()
@@ -216,7 +215,7 @@ async def test_result_says_that_the_policy_was_deleted_during_the_wait(
 async def test_failed_request_does_not_use_up_the_retries_of_the_schedule(running: Running) -> None:
     coordinator, client = running
     await client.policies.create("p", every=3_600, retry_pause=1)
-    with raises_error(reasons.unknown_node):
+    with pytest.raises(errors.UnknownNode):
         await (await client.backups.create(policy="p", node_id=99)).wait()
     coordinator.at(START + HOUR // 2)
     await asyncio.sleep(1)

@@ -9,17 +9,27 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, TypeVar, cast
 
 import pytest
 from msgspec.structs import replace
 
 from dev.harness.waiting import async_until
-from quiesce import models, reasons
+from quiesce import models
 from quiesce.client import AsyncCoordinator, Coordinator
 from quiesce.client.coordinator.snapshot_records import ServedDatabase
-from quiesce.errors import DamagedObject, InvalidRequest, NotAllowed, QuiesceError, ServerOverloaded
+from quiesce.errors import (
+    DamagedObject,
+    DatabaseNotInSnapshot,
+    InvalidRequest,
+    NotAllowed,
+    QuiesceError,
+    ServerOverloaded,
+    SnapshotDeleted,
+    SnapshotReadTimeout,
+    TooManyChanges,
+    UnknownRepository,
+)
 from quiesce.limits import OPEN_SNAPSHOT_DATABASES, SNAPSHOT_READS
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import snapshot_records_pb2 as messages
@@ -43,7 +53,6 @@ from quiesce_core.snapshot.containers import compress
 from quiesce_core.snapshot.manifest import PolicyDocument, decode_manifest
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_pruner, make_snapshots_service
-from tests.support.errors import raises_error
 from tests.support.nodes.entries import alter, create, new_class, new_database, write
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta
 from tests.support.repository.archived import ArchivedReplica
@@ -173,7 +182,7 @@ async def test_snapshot_deleted_during_a_read_is_not_reported_as_damaged(site: S
             site.repository.objects.delete(pack.name)
         list(served.read_pages(pages))
 
-    with raises_error(reasons.snapshot_deleted, match="s1"):
+    with pytest.raises(SnapshotDeleted, match="s1"):
         await site.read(delete_and_read)
 
 
@@ -186,10 +195,10 @@ async def test_missing_pack_is_damage(site: Site) -> None:
 
 async def test_caller_names_only_configured_repositories_and_existing_databases(site: Site, tmp_path: Path) -> None:
     take_snapshot(site.store, tmp_path / "secret", "s1")
-    with raises_error(reasons.unknown_repository):
+    with pytest.raises(UnknownRepository):
         await site.get("s1", str(tmp_path / "secret"))
     async with AsyncCoordinator(site.address, insecure=True) as client:
-        with raises_error(reasons.database_not_in_snapshot, match="s1"):
+        with pytest.raises(DatabaseNotInSnapshot, match="s1"):
             await client.snapshot_records.open("latest", "system")
 
 
@@ -240,7 +249,7 @@ async def test_hanging_repository_keeps_its_slots_and_delays_no_other(
             # The rest is for other callers.
             share = SNAPSHOT_READS - 1
             for position in range(1, share + 1):
-                with raises_error(reasons.snapshot_read_timeout):
+                with pytest.raises(SnapshotReadTimeout):
                     await site.get("s1", position=position)
             await async_until(lambda: len(mount.waiting_calls) == share)
             with pytest.raises(ServerOverloaded):
@@ -273,7 +282,7 @@ async def test_point_between_snapshots_is_served_within_its_history_and_limit(
 
     with monkeypatch.context() as patch:
         patch.setattr(records, "SERVED_CHANGES_BYTES", 10)
-        with raises_error(reasons.too_many_changes):
+        with pytest.raises(TooManyChanges):
             await asyncio.to_thread(query, first)
     assert [await asyncio.to_thread(query, at) for at in (first, second)] == [[1, 0], [2, 0, 1]]
     log_in(ROLE_READER)
@@ -306,7 +315,7 @@ async def test_changes_of_one_database_do_not_block_the_past_of_another(
 
     assert await asyncio.to_thread(query, "quiet") == ["quiet"]
     assert await asyncio.to_thread(query, "third") == ["third"]
-    with raises_error(reasons.too_many_changes):
+    with pytest.raises(TooManyChanges):
         await asyncio.to_thread(query, "busy")
 
 
@@ -365,13 +374,12 @@ async def test_https_proxy_does_not_capture_calls(site: Site, monkeypatch: pytes
 async def test_retry_joins_the_read_that_timed_out(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     mount = HangingMount(monkeypatch)
     timeouts: list[object] = []
-    build_timeout = reasons.snapshot_read_timeout
 
     def count_timeout(**fields: Any) -> QuiesceError:
         timeouts.append(fields)
-        return build_timeout(**fields)
+        return SnapshotReadTimeout(**fields)
 
-    monkeypatch.setattr(records, "reasons", SimpleNamespace(**vars(reasons) | {"snapshot_read_timeout": count_timeout}))
+    monkeypatch.setattr(records, "SnapshotReadTimeout", count_timeout)
 
     def count_records() -> int:
         with Coordinator(site.address, insecure=True, repository_wait=60) as client:

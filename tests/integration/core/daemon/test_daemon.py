@@ -14,14 +14,13 @@ from pathlib import Path
 import pytest
 from prometheus_client import Metric
 
-from quiesce import reasons
+from quiesce.errors import AddressInUse
 from quiesce_coordinator.health.receiver import AlarmReceiver
 from quiesce_core.daemon import metrics, process
 from quiesce_core.daemon.metrics import build_request_metrics, build_unlabeled_gauge, serve_metrics
 from quiesce_core.daemon.process import HeapTrimmer, read_resident_bytes
 from quiesce_core.server.measurements import RequestCounts
 from tests.support.e2e.metrics import scrape
-from tests.support.errors import raises_error
 from tests.support.virtual_time import in_virtual_time
 
 MIB = 1 << 20
@@ -122,7 +121,7 @@ async def test_each_scrape_collects_fresh_metrics_on_event_loop() -> None:
     with serve_metrics("127.0.0.1:0", collect, lambda: True) as port:
         for count in (1, 2):
             assert (await asyncio.to_thread(scrape, f"127.0.0.1:{port}"))["asked"] == {"": count}
-        with raises_error(reasons.address_in_use), serve_metrics(f"127.0.0.1:{port}", collect, lambda: True):
+        with pytest.raises(AddressInUse), serve_metrics(f"127.0.0.1:{port}", collect, lambda: True):
             pass
     with serve_metrics("", collect, lambda: True) as port:
         assert port == 0

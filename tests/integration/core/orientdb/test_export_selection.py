@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 
 from dev.harness.paths import EXAMPLES, ROOT
-from quiesce import reasons
-from quiesce.errors import UnknownClass
+from quiesce.errors import UnknownClass, UnknownRecordCluster
 from quiesce.records import RID, LinkBag, LinkList, LinkSet, decode_document
 from quiesce.v1.databases_pb2 import PreserveSection, SchemaChange
 from quiesce_core.orientdb import (
@@ -25,7 +24,6 @@ from quiesce_core.orientdb.json_text import escape_double_quotes_in_regexp, repl
 from quiesce_core.orientdb.options import ENGINES
 from tests.support.cluster import InProcessCluster
 from tests.support.core.sample_database import add_sample_database
-from tests.support.errors import raises_error
 
 CODEWORD = "correct horse"
 ALL = ["Animal", "City", "Dog", "E", "V"]
@@ -92,7 +90,7 @@ async def test_filters_select_classes_and_records(
 async def test_unknown_filter_names_are_rejected(cluster: InProcessCluster, tmp_path: Path) -> None:
     with pytest.raises(UnknownClass):
         await export_and_parse(cluster, tmp_path, "-includeClass=Dgo")
-    with raises_error(reasons.unknown_record_cluster):
+    with pytest.raises(UnknownRecordCluster):
         await export_and_parse(cluster, tmp_path, "-excludeCluster=nowhere")
     assert not (tmp_path / "out.json").exists()
 

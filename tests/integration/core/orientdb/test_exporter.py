@@ -16,8 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dev.harness.paths import EXAMPLES, SMALL_EXPORTS
-from quiesce import reasons
-from quiesce.errors import FileUnusable, InvalidRequest, Unavailable, UnknownDatabase, suppress_errors
+from quiesce.errors import FileExists, FileUnusable, InvalidOption, InvalidRequest, Unavailable, UnknownDatabase
 from quiesce.v1.databases_pb2 import ClassDefinition, RecordCluster
 from quiesce.v1.records_pb2 import Record, RecordKind
 from quiesce_cli.terminal.commands.data.export import build_export_options
@@ -41,7 +40,6 @@ from quiesce_core.records.lossless_json import quote_json_string
 from tests.support.cluster import InProcessCluster
 from tests.support.comparison import compare_with_database
 from tests.support.core.sample_database import add_database
-from tests.support.errors import raises_error
 from tests.support.nodes import entries
 
 DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
@@ -206,7 +204,7 @@ async def test_existing_file_needs_overwrite_option(cluster: InProcessCluster, t
     add_small_database(cluster)
     out = tmp_path / "x.json.gz"
     out.write_text("mine")
-    with raises_error(reasons.file_exists):
+    with pytest.raises(FileExists):
         await export_database(cluster.async_client.raw, "small", out)
     assert out.read_text() == "mine"
     await export_database(cluster.async_client.raw, "small", out, overwrite=True)
@@ -218,7 +216,7 @@ def test_a_file_that_appears_meanwhile_is_not_overwritten(tmp_path: Path) -> Non
     file = ExportFile(tmp_path / "x", level=None)
     file.write(b"{}")
     (tmp_path / "x").write_text("mine")
-    with raises_error(reasons.file_exists):
+    with pytest.raises(FileExists):
         file.publish()
     file.discard()
     assert [(one.name, one.read_text()) for one in tmp_path.iterdir()] == [("x", "mine")]
@@ -461,14 +459,14 @@ def test_filter_and_format_options_are_parsed() -> None:
     ],
 )
 def test_invalid_option_is_named_in_error(text: str) -> None:
-    with raises_error(reasons.invalid_option) as caught:
+    with pytest.raises(InvalidOption) as caught:
         parse_export_options(text)
     assert caught.value.fields["option"] in text
 
 
 @given(st.text())
 def test_any_text_parses_or_raises_invalid_option(text: str) -> None:
-    with suppress_errors(reasons.invalid_option):
+    with contextlib.suppress(InvalidOption):
         assert isinstance(parse_export_options(text), ExportOptions)
 
 
@@ -486,7 +484,7 @@ def test_flags_match_console_options() -> None:
     both = build_export_options(engine=ENGINES["2.2"], level=7, options="-excludeAll -compressionLevel=3")
     assert (both.engine, both.level, list_enabled_sections(both)) == (ENGINES["2.2"], 7, [])
     for wrong in ({"only": "record"}, {"without": " "}):
-        with raises_error(reasons.invalid_option):
+        with pytest.raises(InvalidOption):
             build_export_options(**wrong)  # type: ignore[arg-type]
     with pytest.raises(ValueError, match=r"2\.2, 3\.0, 3\.1, 3\.2"):
         parse_engine_version("1.7")

@@ -15,8 +15,24 @@ import msgspec
 import pytest
 
 from dev.harness.paths import EXAMPLES, SMALL_EXPORTS, WORLD
-from quiesce import reasons
-from quiesce.errors import DatabaseExists, FileUnusable, InvalidRequest, NoLeader, QuiesceError, UnknownDatabase
+from quiesce.errors import (
+    DatabaseExists,
+    DatabaseNotEmpty,
+    DuplicateKeyInExport,
+    FileUnusable,
+    ImportIncomplete,
+    ImportLeftBehind,
+    InvalidDatabaseName,
+    InvalidRequest,
+    MalformedExport,
+    NoLeader,
+    NotAnExport,
+    QuiesceError,
+    RecordTooLarge,
+    TruncatedExport,
+    UnfinishedImport,
+    UnknownDatabase,
+)
 from quiesce.records import create
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexField, PropertyDefinition
 from quiesce.v1.records_pb2 import Operation, RecordKind
@@ -33,7 +49,6 @@ from tests.support.core.sample_database import (
     capture_database,
     lose_last_record_of_each_batch,
 )
-from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.sampling import choose_seeds, sample
 from tests.support.virtual_time import in_virtual_time
@@ -89,7 +104,7 @@ async def test_truncated_file_leaves_no_database(cluster: InProcessCluster, tmp_
     path = tmp_path / "cut"
     for end in sample(range(len(data)), 7):
         path.write_bytes(data[:end])
-        with raises_error(reasons.truncated_export, reasons.malformed_export, reasons.not_an_export):
+        with pytest.raises((TruncatedExport, MalformedExport, NotAnExport)):
             await import_database(cluster.async_client, path, "x")
     assert not cluster.calls["create_database"]
     path.write_bytes(data)
@@ -97,7 +112,7 @@ async def test_truncated_file_leaves_no_database(cluster: InProcessCluster, tmp_
 
 
 async def test_invalid_name_is_rejected_before_file_is_read(cluster: InProcessCluster, tmp_path: Path) -> None:
-    with raises_error(reasons.invalid_database_name):
+    with pytest.raises(InvalidDatabaseName):
         await import_database(cluster.async_client, tmp_path / "no such file", "a b")
     await cluster.async_client.create_database("x")
     with pytest.raises(DatabaseExists):
@@ -110,14 +125,14 @@ async def test_invalid_name_is_rejected_before_file_is_read(cluster: InProcessCl
 async def test_unfinished_import_is_discarded_on_request(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="x"))
     await cluster.async_client.raw.create_database("x", importing=True)
-    with raises_error(reasons.unfinished_import, match="--discard-unfinished"):
+    with pytest.raises(UnfinishedImport, match="--discard-unfinished"):
         await import_database(cluster.async_client, path, "x")
     assert (await import_database(cluster.async_client, path, "x", ImportOptions(discard_unfinished=True))).records == 1
 
 
 async def test_a_duplicate_key_is_reported_with_both_records(cluster: InProcessCluster, tmp_path: Path) -> None:
     records = [build_record_json(14, n, code=f"k{n % 1750}") for n in range(2000)]
-    with raises_error(reasons.duplicate_key_in_export) as caught:
+    with pytest.raises(DuplicateKeyInExport) as caught:
         await import_database(cluster.async_client, write_export(tmp_path / "x.json", *records), "x")
     assert caught.value.fields["index"] == "A.code"
     # Batches are in flight together, so any of the 250 may be the first.
@@ -188,7 +203,7 @@ async def test_discarded_import_does_not_drop_successors_database(
             cluster.apply(entries.new_database("x", importing=not published))
 
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="x"))
-    with raises_error(reasons.import_incomplete):
+    with pytest.raises(ImportIncomplete):
         await import_database(cluster.async_client, path, "x", progress=Overtaken())
     assert cluster.databases["x"].definition.id == 2
 
@@ -206,14 +221,14 @@ async def test_import_reports_that_its_database_was_dropped(cluster: InProcessCl
 
 async def test_failed_cleanup_is_reported(cluster: InProcessCluster, tmp_path: Path) -> None:
     cluster.fail = {"write": [NoLeader()], "drop_database": [NoLeader()]}
-    with raises_error(reasons.import_left_behind, match="--discard-unfinished"):
+    with pytest.raises(ImportLeftBehind, match="--discard-unfinished"):
         await import_database(cluster.async_client, write_export(tmp_path / "x.json", build_record_json(14, 0)), "x")
     assert cluster.databases["x"].definition.state == IMPORTING
 
 
 async def test_lost_record_is_detected(cluster: InProcessCluster, tmp_path: Path) -> None:
     cluster.log.before_apply = lose_last_record_of_each_batch
-    with raises_error(reasons.import_incomplete, match="contains 1 records, but 2 were expected"):
+    with pytest.raises(ImportIncomplete, match="contains 1 records, but 2 were expected"):
         await import_database(
             cluster.async_client,
             write_export(tmp_path / "x.json", build_record_json(14, 0), build_record_json(14, 1, code="x")),
@@ -251,7 +266,7 @@ async def test_oversized_record_is_rejected(
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(loader, "RECORD_BYTES", 100)
-    with raises_error(reasons.record_too_large):
+    with pytest.raises(RecordTooLarge):
         await import_database(
             cluster.async_client, write_export(tmp_path / "x.json", build_record_json(14, 0, text="x" * 101)), "x"
         )
@@ -285,7 +300,7 @@ async def test_oversized_preserved_section_is_rejected(
 async def test_malformed_sections_are_rejected(
     cluster: InProcessCluster, tmp_path: Path, sections: tuple[str, ...], says: str
 ) -> None:
-    with raises_error(reasons.malformed_export, match=says):
+    with pytest.raises(MalformedExport, match=says):
         await import_database(cluster.async_client, write_export(tmp_path / "x.json", sections=sections), "x")
     assert not cluster.calls["create_database"]
 
@@ -295,7 +310,7 @@ async def test_duplicate_rid_is_rejected(cluster: InProcessCluster, tmp_path: Pa
         [build_record_json(14, 0), build_record_json(14, 0)],
         [build_record_json(14, 0), build_record_json(14, 1), build_record_json(15, 0), build_record_json(14, 1)],
     ):
-        with raises_error(reasons.malformed_export, match=r"record #14:. appears twice"):
+        with pytest.raises(MalformedExport, match=r"record #14:. appears twice"):
             await import_database(cluster.async_client, write_export(tmp_path / "x.json", *records), "x")
 
 
@@ -441,7 +456,7 @@ async def test_an_empty_database_is_replaced_when_the_import_is_complete(
     report = await import_database(cluster.async_client, path, "x", REPLACE, progress=Seen())
     assert (report.database, list(cluster.databases)) == ("x", ["x"])
     assert [one.name for one in cluster.databases["x"].definition.classes] == ["A", "B"]
-    with raises_error(reasons.database_not_empty):
+    with pytest.raises(DatabaseNotEmpty):
         await import_database(cluster.async_client, path, "x", REPLACE)
     assert len(cluster.databases["x"].records) == 1
 
@@ -458,7 +473,7 @@ async def test_a_failed_import_leaves_the_empty_database(cluster: InProcessClust
         cluster.fail["write"] = [NoLeader()]
     else:
         cluster.fail["publish_database"] = [NoLeader()]
-    with raises_error(NoLeader, reasons.not_an_export):
+    with pytest.raises((NoLeader, NotAnExport)):
         await import_database(cluster.async_client, path, "x", REPLACE)
     assert list(cluster.databases) == ["x"]
     assert cluster.databases["x"].definition == before

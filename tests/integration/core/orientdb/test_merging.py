@@ -8,8 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import ErrorKind, NoLeader, UnknownDatabase
+from quiesce.errors import (
+    DuplicateKeyInExport,
+    ImportIncomplete,
+    MergeConflict,
+    NoLeader,
+    QuiesceError,
+    UnfinishedImport,
+    UnfitRecordInExport,
+    UnknownDatabase,
+)
 from quiesce.v1.databases_pb2 import ClassDefinition, RecordCluster, SchemaChange
 from quiesce_core.orientdb import (
     ImportOptions,
@@ -27,7 +35,6 @@ from tests.support.core.sample_database import (
     capture_database,
     lose_last_record_of_each_batch,
 )
-from tests.support.errors import raises_error
 from tests.support.nodes import entries
 
 MERGE = ImportOptions(merge=True)
@@ -135,7 +142,7 @@ async def test_keys_of_records_without_an_id_are_checked(cluster: InProcessClust
     path = write_export(
         tmp_path / "x.json", *(build_record_without_rid(**{"@class": "A"}, code=code) for code in ("one", "n", "n"))
     )
-    with raises_error(reasons.duplicate_key_in_export) as caught:
+    with pytest.raises(DuplicateKeyInExport) as caught:
         await import_database(cluster.async_client, path, "x", MERGE)
     assert (caught.value.fields["count"], caught.value.fields["other"]) == ("2", "#-1:-1")
     report = await import_database(cluster.async_client, path, "x", ImportOptions(merge=True, on_error=OnError.SKIP))
@@ -152,7 +159,7 @@ async def test_all_conflicts_with_existing_keys_are_reported(
     before = capture_database(cluster, "x")
     # Limit each response to one record, so that the result for the other key is truncated.
     monkeypatch.setattr("quiesce_node.api.records.READ_RESPONSE_BYTES", 1)
-    with raises_error(reasons.duplicate_key_in_export) as caught:
+    with pytest.raises(DuplicateKeyInExport) as caught:
         await import_database(cluster.async_client, path, "x", MERGE)
     assert caught.value.fields["count"] == "3"
     assert capture_database(cluster, "x") == before
@@ -188,7 +195,7 @@ async def test_link_keys_are_compared_after_remapping(cluster: InProcessCluster,
         build_record_json(14, 1, next="#14:5"),
         sections=(CLUSTERS, SCHEMA, linked),
     )
-    with raises_error(reasons.duplicate_key_in_export):
+    with pytest.raises(DuplicateKeyInExport):
         await import_database(cluster.async_client, path, "x", MERGE)
 
 
@@ -215,7 +222,7 @@ async def test_conflicting_definitions_are_rejected(
         sections=(CLUSTERS, f'"schema":{{"classes":[{schema}]}}', indexes),
     )
     before = capture_database(cluster, "x")
-    with raises_error(reasons.merge_conflict, match=says):
+    with pytest.raises(MergeConflict, match=says):
         await import_database(cluster.async_client, path, "x", MERGE)
     assert capture_database(cluster, "x") == before
 
@@ -241,7 +248,7 @@ async def test_failed_merge_leaves_database_unchanged(cluster: InProcessCluster,
 
     path = write_export(tmp_path / "x.json", *(build_record_json(14, n, code=str(n)) for n in range(3000)))
     before = capture_database(cluster, "x")
-    error: ErrorKind = reasons.import_incomplete if how == "count" else NoLeader
+    error: type[QuiesceError] = ImportIncomplete if how == "count" else NoLeader
     if how == "write":
         cluster.fail["write"] = [None, NoLeader()]
     elif how == "publish":
@@ -249,7 +256,7 @@ async def test_failed_merge_leaves_database_unchanged(cluster: InProcessCluster,
     elif how == "count":
         cluster.log.before_apply = lose_last_record_of_each_batch
     task = asyncio.ensure_future(import_database(cluster.async_client, path, "x", MERGE, progress=Stop()))
-    with pytest.raises(asyncio.CancelledError) if how == "cancel" else raises_error(error):
+    with pytest.raises(asyncio.CancelledError) if how == "cancel" else pytest.raises(error):
         await task
     assert capture_database(cluster, "x") == before
 
@@ -268,7 +275,7 @@ async def test_unfinished_merge_is_discarded_on_request(cluster: InProcessCluste
     await cluster.async_client.raw.alter_schema(
         "x", [SchemaChange(create_cluster=RecordCluster(name="a_1", importing=True))]
     )
-    with raises_error(reasons.unfinished_import):
+    with pytest.raises(UnfinishedImport):
         await import_database(cluster.async_client, path, "x", MERGE)
     await import_database(cluster.async_client, path, "x", ImportOptions(merge=True, discard_unfinished=True))
     assert [one.id for one in cluster.databases["x"].definition.clusters] == [0, 14, 15, 17]
@@ -309,33 +316,38 @@ async def test_records_without_schema_create_a_missing_class(cluster: InProcessC
 @pytest.mark.parametrize(
     ("second", "sections", "error", "says"),
     [
-        (build_record_json(11, 1, code="one"), (), reasons.duplicate_key_in_export, "#14:0 in the database"),
+        (build_record_json(11, 1, code="one"), (), DuplicateKeyInExport, "#14:0 in the database"),
         (
             build_record_json(11, 1, code="z", next=5),
             (),
-            reasons.unfit_record_in_export,
+            UnfitRecordInExport,
             "property `next` of class `A`: 5 is not of type",
         ),
         (
             build_record_json(11, 1, **{"@class": "B"}),
             (),
-            reasons.unfit_record_in_export,
+            UnfitRecordInExport,
             "cluster 11 in the file does not belong to a single class",
         ),
         (
             build_record_json(12, 0, code="one"),
             ('"schema":{"classes":[{"name":"C","cluster-ids":[12]}]}',),
-            reasons.unfit_record_in_export,
+            UnfitRecordInExport,
             "its @class is `A`, but record cluster 12 in the file belongs to `C`",
         ),
     ],
 )
 async def test_records_that_do_not_fit_their_class_are_refused(
-    cluster: InProcessCluster, tmp_path: Path, second: str, sections: tuple[str, ...], error: ErrorKind, says: str
+    cluster: InProcessCluster,
+    tmp_path: Path,
+    second: str,
+    sections: tuple[str, ...],
+    error: type[QuiesceError],
+    says: str,
 ) -> None:
     before = capture_database(cluster, "x")
     path = write_export(tmp_path / "x.json", build_record_json(11, 0, code="new"), second, sections=sections)
-    with raises_error(error, match=says):
+    with pytest.raises(error, match=says):
         await import_database(cluster.async_client, path, "x", MERGE)
     assert capture_database(cluster, "x") == before
 

@@ -8,8 +8,16 @@ from typing import Any
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import FailedAfterChange, InvalidRequest, NoLeader
+from quiesce.errors import (
+    AtomicWriteContended,
+    FailedAfterChange,
+    InvalidRequest,
+    NoLeader,
+    OutsideRecoveryWindow,
+    SchemaChangeNotUndone,
+    UndoConflict,
+    UnknownStatement,
+)
 from quiesce.records import RID, LinkBag, create, update
 from quiesce.records.changes import format_statement_id
 from quiesce.v1.jobs_pb2 import Job
@@ -20,7 +28,6 @@ from quiesce_cli.terminal.part_recovery import format_planned_record
 from quiesce_core.recovery import checks, undo_selection, worksheet, writer
 from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
 from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, limit_writes
-from tests.support.errors import raises_error
 from tests.support.nodes.changes import set_change_log, trim
 
 pytestmark = pytest.mark.extended
@@ -75,7 +82,7 @@ def test_a_conflict_fails_the_undo_or_is_listed(
     statement_id = site.run(wrong)
     site.sql(later)
     live = site.read_all()
-    with raises_error(reasons.undo_conflict, match=reason):
+    with pytest.raises(UndoConflict, match=reason):
         site.undo(statement_id)
     assert site.read_all() == live
     result = Job(recovery=Recovery(report=site.undo(statement_id, rule), request=site.last_request))
@@ -121,7 +128,7 @@ def test_contended_undo_is_split_into_steps_only_on_request(site: ArchivedSite) 
     assert site.undo(site.run("UPDATE Person SET age = 1"), allow_steps=True).part.atomic
     wrong = site.run("UPDATE Person SET age = 0")
     site.cluster.hooks["write"] = lose_each_large_write
-    with raises_error(reasons.atomic_write_contended, match="--allow-steps"):
+    with pytest.raises(AtomicWriteContended, match="--allow-steps"):
         site.undo(wrong)
     assert read_ages(site) == [0, 0, 0]
     result = Job(recovery=Recovery(report=site.undo(wrong, allow_steps=True), request=site.last_request))
@@ -216,7 +223,7 @@ def test_a_script_is_undone_from_the_newest_statement(site: ArchivedSite, monkey
         ("script", f"DELETE VERTEX {ADA}"),
     ):
         site.sql(statement)
-    with raises_error(reasons.undo_conflict, match="changed `age`"):
+    with pytest.raises(UndoConflict, match="changed `age`"):
         undo_script()
     undo_script("skip")
     assert (read_ages(site), site.write_count) == ([2, 40, 30], 1)
@@ -224,9 +231,9 @@ def test_a_script_is_undone_from_the_newest_statement(site: ArchivedSite, monkey
     undo_script("overwrite")
     site.undo(earlier)
     assert (read_ages(site), site.find_problems()) == ([30, 30, 30], set())
-    with raises_error(reasons.unknown_statement):
+    with pytest.raises(UnknownStatement):
         undo_script(user="nobody")
-    with raises_error(reasons.outside_recovery_window, match="The archive begins at"):
+    with pytest.raises(OutsideRecoveryWindow, match="The archive begins at"):
         undo_script(since_ms=1)
     monkeypatch.setattr(undo_selection, "UNDO_STATEMENTS", 2)
     with pytest.raises(InvalidRequest, match="more than 2 statements"):
@@ -249,7 +256,7 @@ def test_undo_of_a_graph_reload_restores_unique_keys_in_steps(
 
 def test_schema_change_in_a_script_is_refused_or_listed_as_skipped(site: ArchivedSite) -> None:
     ids = [site.run("UPDATE Person SET age = 0"), site.run("CREATE CLASS Note"), site.run("INSERT INTO Note SET n = 1")]
-    with raises_error(reasons.schema_change_not_undone, match=f"{format_statement_id(ids[1])}.*--on-conflict skip"):
+    with pytest.raises(SchemaChangeNotUndone, match=f"{format_statement_id(ids[1])}.*--on-conflict skip"):
         site.undo(ids)
     result = Job(recovery=Recovery(report=site.undo(ids, "skip"), request=site.last_request))
     assert f"Skipped schema changes: {format_statement_id(ids[1])}" in describe_result(result)
@@ -295,14 +302,14 @@ def test_a_later_write_of_the_old_value_is_a_conflict(site: ArchivedSite) -> Non
 
     wrong = site.run(partial(transfer, ADA, BOB))
     transfer(BOB, CY)
-    with raises_error(reasons.undo_conflict, match=str(BOB)):
+    with pytest.raises(UndoConflict, match=str(BOB)):
         site.undo(wrong)
 
 
 def test_a_record_with_too_many_keys_is_a_conflict(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
     wrong = site.run(f"DELETE VERTEX {CY}")
     monkeypatch.setattr(checks, "STORED_KEYS_WORK", 1)
-    with raises_error(reasons.undo_conflict, match="drop some indexes"):
+    with pytest.raises(UndoConflict, match="drop some indexes"):
         site.undo(wrong)
 
 

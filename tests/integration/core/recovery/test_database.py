@@ -8,8 +8,14 @@ from unittest import mock
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, JobTakenOver, UnknownDatabase
+from quiesce.errors import (
+    DamagedObject,
+    DatabaseIncomplete,
+    JobTakenOver,
+    RecoveredDatabaseDiffers,
+    RecoveryTargetExists,
+    UnknownDatabase,
+)
 from quiesce.internal.v1 import database_recovery_pb2
 from quiesce.internal.v1.peer_pb2 import Command, FormerDatabases
 from quiesce.limits import FORMER_DATABASES
@@ -27,7 +33,6 @@ from quiesce_node.store import keys
 from quiesce_node.store.engine import INDEXES, META, RECORDS
 from tests.support.cluster import InProcessCluster
 from tests.support.core.site import RecordingAttempt, recover_whole
-from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes import original_and_restored as histories
 from tests.support.nodes.entries import Replica, alter, body, command, create, dump_store, new_class, update
@@ -214,7 +219,7 @@ def test_dry_run_and_taken_name_change_nothing(site: Site) -> None:
     before = dump_store(site.replica.state.store)
     report = site.run(replace=True, dry_run=True)
     assert (report.records, report.whole_database.replaced_database) == (3, "people")
-    with raises_error(reasons.recovery_target_exists):
+    with pytest.raises(RecoveryTargetExists):
         site.run()
     assert dump_store(site.replica.state.store) == before
 
@@ -223,7 +228,7 @@ def test_concurrently_created_target_database_is_not_overwritten(site: Site) -> 
     site.log.before_apply = lambda proposed: (
         proposed.HasField("publish_recovered") and site.replica(entries.new_database("new"))
     )
-    with raises_error(reasons.recovery_target_exists):
+    with pytest.raises(RecoveryTargetExists):
         site.run(target_database="new")
     assert "Person" not in [definition.name for definition in site.databases["new"].definition.classes]
 
@@ -240,7 +245,7 @@ def test_database_that_differs_from_the_snapshot_is_not_published(site: Site, fa
             owner.position = {"owner without the key": 2, "missing owner": 99}.get(fault, owner.position)
 
     site.log.before_apply = spoil
-    with raises_error(reasons.recovered_database_differs):
+    with pytest.raises(RecoveredDatabaseDiffers):
         site.run(replace=True)
     assert site.list_names() == ["people"]
 
@@ -259,7 +264,7 @@ def test_damaged_page_publishes_nothing(site: Site) -> None:
 
 def test_unfinished_import_in_a_snapshot_is_refused(site: Site) -> None:
     site.replica.apply_ok(entries.new_database("half", importing=True))
-    with raises_error(reasons.database_incomplete):
+    with pytest.raises(DatabaseIncomplete):
         recover_whole(
             site,
             RecoveryPoint(site.repository, back_up(site.replica, site.repository, "s2")),

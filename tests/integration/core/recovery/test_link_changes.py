@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import reasons
 from quiesce.client.watch import RawWatchEvent
-from quiesce.errors import InvalidRequest
+from quiesce.errors import ChangesDoNotFit, InvalidRequest
 from quiesce.records import RID, RawRecord, Record, create_edge, delete, update
 from quiesce.records.changes import WatchToken
 from quiesce.v1.changes_pb2 import WatchResponse
@@ -19,7 +18,6 @@ from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema.system import SYSTEM
 from tests.support.core.archived_site import ArchivedSite, site
 from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, NAME
-from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.changes import read_changes
 from tests.support.nodes.standby import StandbyReplica
@@ -81,7 +79,7 @@ def test_link_change_for_a_different_record_body_is_refused(
     site.flush()
     database = RecoveryPoint(site.repository, snapshot, until=site.position).open_database(NAME)
     for read in (database.list_pages, lambda: database.get_records([BOB.parts]), lambda: site.history(BOB)):
-        with raises_error(reasons.changes_do_not_fit):
+        with pytest.raises(ChangesDoNotFit):
             read()
 
 

@@ -11,8 +11,19 @@ from typing import Any
 import msgspec
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, FailedAfterChange, InvalidRequest, InvalidSchemaChange, StaleVersion
+from quiesce.errors import (
+    AtomicWriteContended,
+    DamagedObject,
+    FailedAfterChange,
+    InvalidRequest,
+    InvalidSchemaChange,
+    NotInSnapshot,
+    PartOfOtherDatabase,
+    RecordsConflict,
+    RecoveryContended,
+    RecoveryTooLarge,
+    StaleVersion,
+)
 from quiesce.records import RID, LinkBag, create, create_blob, delete, update
 from quiesce.v1 import databases_pb2 as db
 from quiesce.v1.history_pb2 import FieldChange
@@ -23,7 +34,6 @@ from quiesce_core.schema import write_budget
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.pages import DATABASE_PAGE, PAGE_POSITIONS, SegmentRow
 from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, Site, limit_writes
-from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.restored import restore_replica
 from tests.support.repository.manifests import OLD_SOURCE
@@ -128,7 +138,7 @@ def test_links_are_followed_to_their_depth_and_only_to_missing_records(site: Sit
 def test_a_wrong_update_is_a_conflict_and_the_condition_is_tested_on_the_snapshot(site: Site) -> None:
     point = site.back_up()
     site.sql("UPDATE Person SET age = 0")
-    with raises_error(reasons.records_conflict, match="3 records"):
+    with pytest.raises(RecordsConflict, match="3 records"):
         site.recover(point, "Person")
     options: dict[str, Any] = {"where": "age = 30 AND name <> 'Cy' -- not Cy", "on_conflict": "overwrite"}
     site.recover(point, "person", **options, dry_run=True)
@@ -252,7 +262,7 @@ def test_current_schema_is_checked_first_and_errors_leak_no_values(site: Site, a
     point = site.back_up()
     site.sql(f"DELETE VERTEX {ADA}", accident)
     for dry_run in (True, False):
-        with raises_error(reasons.records_conflict, match=problem) as error:
+        with pytest.raises(RecordsConflict, match=problem) as error:
             site.recover(point, ADA, dry_run=dry_run)
         assert ("Ada" in str(error.value), site.write_count) == (False, 0)
 
@@ -308,7 +318,7 @@ def test_vertex_with_mandatory_edges_requires_an_atomic_recovery(site: Site, mon
     site.sql("DELETE VERTEX Person", "CREATE PROPERTY Person.out_Knows LINKBAG (MIN 1)")
     assert site.recover(point, "Person", dry_run=True).atomic
     limit_writes(monkeypatch, 3)
-    with raises_error(reasons.records_conflict, match="`out_Knows` needs its edges in the same write"):
+    with pytest.raises(RecordsConflict, match="`out_Knows` needs its edges in the same write"):
         site.recover(point, "Person")
     assert not site.write_count
 
@@ -318,7 +328,7 @@ def test_insufficient_disk_space_fails_before_any_change(site: Site, monkeypatch
     point = site.back_up()
     site.sql("DROP CLASS Person UNSAFE")
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=200_000))
-    with raises_error(reasons.recovery_too_large, match="disk space"):
+    with pytest.raises(RecoveryTooLarge, match="disk space"):
         site.recover(point, "Person")
     assert site.schema.find_class("Person") is None
 
@@ -356,8 +366,8 @@ def test_recovery_fails_on_persistent_contention_or_a_new_conflict(
     site.sql(f"DELETE VERTEX {ADA}")
     site.sql(f"UPDATE {CY} SET age = 0")
     site.before_write = lambda: site.sql(accident)
-    contended = (reasons.recovery_contended, reasons.atomic_write_contended)
-    with raises_error(reasons.records_conflict) if "Ada" in accident else raises_error(*contended) as error:
+    contended = (RecoveryContended, AtomicWriteContended)
+    with pytest.raises(RecordsConflict) if "Ada" in accident else pytest.raises(contended) as error:
         site.recover(point, ADA) if "Ada" in accident else site.recover(point, ADA, CY, on_conflict="overwrite")
     assert ("Ada" in str(error.value), site.get([ADA])) == (False, [])
 
@@ -422,7 +432,7 @@ def test_a_selection_must_be_in_the_snapshot(site: Site) -> None:
     point = site.back_up()
     later = site.sql("CREATE CLASS Later", "INSERT INTO Later SET n = 1")
     for part in ("Later", later, RID(6, 3)):
-        with raises_error(reasons.not_in_snapshot):
+        with pytest.raises(NotInSnapshot):
             site.recover(point, ADA, part)
     for parts, where in (((), ""), ((ADA,), "age = 30"), ((RID(70_000, 0),), "")):
         with pytest.raises(InvalidRequest):
@@ -432,13 +442,13 @@ def test_a_selection_must_be_in_the_snapshot(site: Site) -> None:
 def test_partial_recovery_requires_a_snapshot_of_the_same_database(site: Site) -> None:
     point = site.back_up()
     site.sql("DROP CLASS Knows UNSAFE", "CREATE CLUSTER again ID 7", "CREATE CLASS Other CLUSTER 7")
-    with raises_error(reasons.part_of_other_database, match="record cluster 7 belonged to class `Knows`"):
+    with pytest.raises(PartOfOtherDatabase, match="record cluster 7 belonged to class `Knows`"):
         site.recover(point, "Knows")
     site.replica.apply_ok(entries.command(drop_database=db.DropDatabaseRequest(name="people")))
-    with raises_error(reasons.part_of_other_database, match="has no database `people`"):
+    with pytest.raises(PartOfOtherDatabase, match="has no database `people`"):
         site.recover(point, ADA)
     site.replica.apply_ok(entries.new_database())
-    with raises_error(reasons.part_of_other_database, match=r"created or replaced after the snapshot.*--as"):
+    with pytest.raises(PartOfOtherDatabase, match=r"created or replaced after the snapshot.*--as"):
         site.recover(point, ADA)
 
 
@@ -452,17 +462,17 @@ def test_partial_recovery_accepts_ancestor_snapshots_only_up_to_the_restore(site
     abandoned = site.back_up()
     site.replace_cluster(restore_replica(tmp_path / "restored", site.repository, restored.manifest.snapshot_id))
     # A cluster that was rolled back by restoring its disks keeps its id.
-    with raises_error(reasons.part_of_other_database, match="it was rolled back"):
+    with pytest.raises(PartOfOtherDatabase, match="it was rolled back"):
         site.recover(abandoned, ADA_KNOWS_BOB)
     site.cluster.lineage = Lineage("c2", "c2")
-    with raises_error(reasons.part_of_other_database, match="belongs to another cluster"):
+    with pytest.raises(PartOfOtherDatabase, match="belongs to another cluster"):
         site.recover(earlier, ADA)
     site.cluster.lineage = Lineage("c1", "c1").derive_successor("c2", restored.manifest.log_position.index)
     site.sql("CREATE VERTEX Person SET name = 'Eve'")
-    with raises_error(reasons.part_of_other_database, match="newer than the one from which this cluster was restored"):
+    with pytest.raises(PartOfOtherDatabase, match="newer than the one from which this cluster was restored"):
         site.recover(abandoned, "Person", on_conflict="overwrite")
     site.recover(earlier, ADA)
     assert site.read(ADA).version > seen_version
     earlier.manifest = msgspec.structs.replace(earlier.manifest, source=OLD_SOURCE)
-    with raises_error(reasons.part_of_other_database, match="does not record which ids were used"):
+    with pytest.raises(PartOfOtherDatabase, match="does not record which ids were used"):
         site.recover(earlier, ADA)

@@ -11,8 +11,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, event, given, settings
 from hypothesis import strategies as st
 
-from quiesce import reasons
-from quiesce.errors import NotApplied, QuiesceError, is_error
+from quiesce.errors import NotApplied, QuiesceError, RecordsConflict, UndoConflict
 from quiesce.records import RID, LinkBag, RawRecord, update
 from quiesce.v1.recovery_job_pb2 import (
     RECORD_ACTION_OMIT,
@@ -173,9 +172,9 @@ def recover_and_check(site: Site, point: RecoveryPoint, old: Records, case: Case
         try:
             return site.recover(point, *case.classes, *named, on_conflict=case.on_conflict, dry_run=dry_run, **options)
         except NotApplied as error:
-            if not is_error(error, reasons.records_conflict, reasons.undo_conflict):
+            if not isinstance(error, RecordsConflict | UndoConflict):
                 raise
-            return error.kind, error.fields
+            return type(error), error.fields
 
     planned = recover(dry_run=True)
     changes = site.changes

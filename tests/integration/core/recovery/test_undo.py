@@ -7,8 +7,18 @@ from typing import Any
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, FailedAfterChange, NoLeader
+from quiesce.errors import (
+    AmbiguousStatement,
+    ArchiveGap,
+    DamagedObject,
+    DatabaseNotInHistory,
+    DatabaseReplacedSince,
+    FailedAfterChange,
+    NoLeader,
+    SchemaChangeNotUndone,
+    UndoConflict,
+    UnknownStatement,
+)
 from quiesce.records import RID, LinkBag, create, create_blob, delete, update
 from quiesce.records.changes import format_statement_id
 from quiesce.sql.writes import changes as sql_changes
@@ -24,7 +34,6 @@ from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.part import recover_part
 from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
 from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, NAME, RecordingAttempt, count_links, limit_writes
-from tests.support.errors import raises_error
 from tests.support.nodes import entries
 
 __all__ = ["site"]
@@ -44,10 +53,10 @@ def test_later_writes_to_other_fields_stay_and_are_listed(site: ArchivedSite, mo
 
 def test_a_later_write_is_a_conflict_even_with_the_same_value_unless_it_is_undone(site: ArchivedSite) -> None:
     first, second, third = (site.run(f"UPDATE {ADA} SET age = {age}") for age in (1, 2, 1))
-    with raises_error(reasons.undo_conflict, match=f"statement {format_statement_id(third)} changed `age`"):
+    with pytest.raises(UndoConflict, match=f"statement {format_statement_id(third)} changed `age`"):
         site.undo(first)
     redo = site.undo(site.undo(third).statement_id).statement_id
-    with raises_error(reasons.undo_conflict):
+    with pytest.raises(UndoConflict):
         site.undo(first)
     for statement_id, age in ((redo, 2), (second, 1), (first, 30)):
         site.undo(statement_id)
@@ -128,9 +137,10 @@ def test_undo_of_a_vertex_replacement_restores_edges_and_unique_key(
         update(CY, {**before[CY], "age": 0}),
     ]
     wrong = site.run(lambda: site.write(operations))
-    with monkeypatch.context() as patch, raises_error(reasons.undo_conflict, match="until its edges are removed"):
+    with monkeypatch.context() as patch:
         limit_writes(patch, 4)
-        site.undo(wrong)
+        with pytest.raises(UndoConflict, match="until its edges are removed"):
+            site.undo(wrong)
     site.undo(wrong)
     assert read_documents(site) == before
     assert not site.find_problems()
@@ -152,7 +162,7 @@ def test_a_newer_key_or_constraint_refuses_the_undo(site: ArchivedSite, later: s
     wrong = site.run("UPDATE Person SET name = name.append('!'), age = 0")
     site.sql(later)
     before = site.read_all()
-    with raises_error(reasons.undo_conflict):
+    with pytest.raises(UndoConflict):
         site.undo(wrong)
     assert site.read_all() == before
 
@@ -215,7 +225,7 @@ def test_undo_does_not_revert_a_later_drop(site: ArchivedSite) -> None:
     site.sql("DROP CLASS Knows UNSAFE")
     assert (site.undo(wrong, "skip").part.skipped, site.write_count) == (1, 0)
     site.replica.apply_ok(entries.command(drop_database=DropDatabaseRequest(name=NAME)), entries.new_database())
-    with raises_error(reasons.database_replaced_since):
+    with pytest.raises(DatabaseReplacedSince):
         site.undo(wrong)
 
 
@@ -228,16 +238,16 @@ def test_undo_of_a_schema_change_suggests_a_recovery_command(site: ArchivedSite)
         site.run(lambda: site.replica.apply_ok(entries.new_database())): "databases drop people`",
     }
     for statement_id, remedy in remedies.items():
-        with raises_error(reasons.schema_change_not_undone, match=remedy.format(format_statement_id(statement_id))):
+        with pytest.raises(SchemaChangeNotUndone, match=remedy.format(format_statement_id(statement_id))):
             site.undo(statement_id)
 
 
 def test_another_user_cannot_join_a_statement_by_its_id(site: ArchivedSite) -> None:
     for site.user, rid in (("ada", ADA), ("eve", BOB), ("ada", CY)):
         site.write([update(rid, {**site.read(rid), "age": 0})], 7)
-    with raises_error(reasons.ambiguous_statement, match="--user eve"):
+    with pytest.raises(AmbiguousStatement, match="--user eve"):
         site.undo(7)
-    with raises_error(reasons.unknown_statement):
+    with pytest.raises(UnknownStatement):
         site.undo(7, database="other")
     site.undo(7, user="ada")
     assert read_ages(site) == [30, 0, 30]
@@ -248,7 +258,7 @@ def test_undo_is_refused_after_an_archive_gap(site: ArchivedSite) -> None:
     site.flush()
     site.sql(f"UPDATE {ADA} SET age = 1", f"UPDATE {ADA} SET age = 0")
     site.flush(gap="the change log was full")
-    with raises_error(reasons.archive_gap):
+    with pytest.raises(ArchiveGap):
         site.undo(wrong)
     assert "the change log was full" in site.history().warnings[0]
     site.repository.objects.delete(site.archive.format_name(2))
@@ -280,7 +290,7 @@ def test_the_history_finds_statements(site: ArchivedSite, monkeypatch: pytest.Mo
     hurried = read_history(site.open_chain(), GetHistoryRequest(database=NAME), search_s=-1)
     assert [statement.id for statement in hurried.statements] == [newest]
     assert "went back only to" in hurried.warnings[0]
-    with raises_error(reasons.database_not_in_history):
+    with pytest.raises(DatabaseNotInHistory):
         site.history(database="peple")
 
 

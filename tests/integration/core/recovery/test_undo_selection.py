@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quiesce import reasons
+from quiesce.errors import ArchiveGap, SchemaChangeNotUndone, UndoConflict, UndoInSelection, UnknownStatement
 from quiesce.records import update
 from quiesce.records.changes import format_statement_id
 from quiesce.sql.writes import changes as sql_changes
@@ -12,7 +12,6 @@ from quiesce.v1.databases_pb2 import DropDatabaseRequest
 from quiesce_node.offline import restore
 from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
 from tests.support.core.site import ADA, BOB, CY, NAME, limit_writes
-from tests.support.errors import raises_error
 from tests.support.nodes import entries
 
 pytestmark = pytest.mark.extended
@@ -30,7 +29,7 @@ def test_statement_interrupted_by_a_failover_is_undone(site: ArchivedSite, monke
     assert read_ages(site) == [0, 0, 30]
     history = site.history()
     assert (history.statements[0].id, history.statements[0].updated, history.warnings) == (cut, 2, [])
-    with raises_error(reasons.unknown_statement):
+    with pytest.raises(UnknownStatement):
         site.undo(lost)
     site.sql(f"UPDATE {CY} SET age = 0")
     site.undo(cut)
@@ -64,9 +63,9 @@ def test_missing_changes_after_a_promotion_refuse_the_undo(site: ArchivedSite) -
     wrong = site.run("UPDATE Person SET age = 0")
     site.fail_over()
     site.sql(f"UPDATE {ADA} SET age = 1", f"UPDATE {ADA} SET age = 0")
-    with raises_error(reasons.archive_gap, match="does not reach back to its promotion"):
+    with pytest.raises(ArchiveGap, match="does not reach back to its promotion"):
         site.undo(wrong, flush=False)
-    with raises_error(reasons.undo_conflict):
+    with pytest.raises(UndoConflict):
         site.undo(wrong)
 
 
@@ -79,7 +78,7 @@ def test_copy_without_the_last_files_of_the_old_primary_refuses_the_undo(site: A
     site.repository.objects.delete(old_archive.format_name(2))
     for name, _ in old_archive.open_end_markers(0).list_names():
         site.repository.objects.delete(name)
-    with raises_error(reasons.archive_gap, match="old primary's last change files"):
+    with pytest.raises(ArchiveGap, match="old primary's last change files"):
         site.undo(wrong)
     assert "old primary's last change files" in site.history().warnings[0]
 
@@ -91,7 +90,7 @@ def test_database_that_is_newer_than_the_promotion_needs_no_snapshot(site: Archi
     note = site.sql("CREATE CLASS Note", "INSERT INTO Note SET n = 1")
     site.undo(site.run("UPDATE Note SET n = 2"))
     assert site.read(note)["n"] == 1
-    with raises_error(reasons.schema_change_not_undone, match="as it was at the promotion"):
+    with pytest.raises(SchemaChangeNotUndone, match="as it was at the promotion"):
         site.undo(drop)
 
 
@@ -106,7 +105,7 @@ def test_selection_by_time_never_reverts_an_undo(site: ArchivedSite, monkeypatch
     assert not site.undo([], user="ada", since_ms=first_ms).records
     # The last of these times has only a step of the undo that does not list its statements.
     for since_ms in (first_ms + 1, site.time_ms):
-        with raises_error(reasons.undo_in_selection, match=format_statement_id(first)):
+        with pytest.raises(UndoInSelection, match=format_statement_id(first)):
             site.undo([], user="ada", since_ms=since_ms)
     assert read_documents(site) == before
     assert site.undo(undo_id).records == 3
@@ -122,7 +121,7 @@ def test_statement_that_was_undone_together_with_others_stays_undone(site: Archi
 def test_undo_in_an_older_archive_is_a_later_write(site: ArchivedSite, old_undo_id: int) -> None:
     wrong = site.run(f"UPDATE {ADA} SET age = 0")
     site.write([update(ADA, {**site.read(ADA), "age": 30})], old_undo_id)
-    with raises_error(reasons.undo_conflict):
+    with pytest.raises(UndoConflict):
         site.undo(wrong)
     # Any writer can choose such an id, so it must not keep a selection by time from undoing the write.
     assert site.undo([], user="ada", since_ms=site.time_ms).records == 1

@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.archives import START_MS, get_position, make_change, read_timeline, write_archive
-from quiesce import reasons
-from quiesce.errors import DamagedObject
+from quiesce.errors import AmbiguousStatement, ArchiveAdvanced, ArchiveGap, ChangesNotArchived, DamagedObject
 from quiesce.limits import CHANGE_BYTES
 from quiesce.records.changes import ChangePosition, derive_statement_id, generate_statement_id
 from quiesce.v1.changes_pb2 import Change
@@ -26,7 +25,6 @@ from quiesce_core.repository.archive.history import (
     read_record_changes,
 )
 from quiesce_core.repository.archive.outline import describe_archive, summarize_full_groups
-from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost", "small_groups")
 CLUSTER = "c0ffee"
@@ -75,7 +73,7 @@ def test_a_time_selects_the_changes_up_to_it(repository: Repository) -> None:
 
 
 def test_targets_outside_the_archive_are_refused_before_any_change(repository: Repository) -> None:
-    with raises_error(reasons.changes_not_archived, match="no change files"):
+    with pytest.raises(ChangesNotArchived, match="no change files"):
         next(Archive(repository, CLUSTER).read_changes(ORIGIN))
     archive = write_archive(repository, CLUSTER, make_changes(9)[3:], after=ChangePosition(3))
     for read, text in (
@@ -85,7 +83,7 @@ def test_targets_outside_the_archive_are_refused_before_any_change(repository: R
         (lambda: archive.find_position(START_MS + 2999), "it begins at"),
         (lambda: archive.find_position(START_MS + 10_000), "it ends at"),
     ):
-        with raises_error(reasons.changes_not_archived, match=text):
+        with pytest.raises(ChangesNotArchived, match=text):
             read()
 
 
@@ -94,10 +92,10 @@ def test_stale_writer_is_fenced(repository: Repository) -> None:
     frozen = Archive(repository, CLUSTER)
     successor = Archive(repository, CLUSTER)
     old_end = frozen.start(ORIGIN, START_MS)
-    with raises_error(reasons.archive_advanced):
+    with pytest.raises(ArchiveAdvanced):
         successor.start(ORIGIN, START_MS)
     successor.append(old_end, changes[:2], ChangePosition(2), 0)
-    with raises_error(reasons.archive_advanced):
+    with pytest.raises(ArchiveAdvanced):
         frozen.append(old_end, changes[:3], ChangePosition(3), 0)
     end = frozen.read_end()
     assert end is not None
@@ -137,7 +135,7 @@ def test_gap_is_reported_and_reads_across_it_fail(repository: Repository) -> Non
             lambda: list(read_record_changes([ChangeRange(archive, ORIGIN, None)], 1, [(9, 0)])),
             lambda: archive.find_position(START_MS + 7000),
         ):
-            with raises_error(reasons.archive_gap, match="was trimmed"):
+            with pytest.raises(ArchiveGap, match="was trimmed"):
                 read()
         assert list(archive.read_changes(ORIGIN, ChangePosition(5))) == changes[:5]
         assert list(archive.read_changes(ChangePosition(10))) == changes[10:]
@@ -217,7 +215,7 @@ def test_a_later_copy_of_an_id_does_not_hide_the_statement(
     if kind in ("derived", "generated"):
         # These ids bound the search, so it does not reach this damage.
         repository.objects.replace(archive.format_name(2), archive.read_file(2).data[:-1] + b"!")
-    with raises_error(reasons.ambiguous_statement, match=r"eve.*--at 69999.*ann.*--at 49999"):
+    with pytest.raises(AmbiguousStatement, match=r"eve.*--at 69999.*ann.*--at 49999"):
         find_statements(read_timeline(archive), {statement_id}, "db1")
 
 
@@ -232,7 +230,7 @@ def test_a_predicted_id_does_not_move_the_start_of_a_statement(repository: Repos
     assert statement
     assert statement.first == ChangePosition(3, 0)
     for index, database in ((3, ""), (4, "db1")):
-        with raises_error(reasons.ambiguous_statement):
+        with pytest.raises(AmbiguousStatement):
             find_statements(read_timeline(archive), {derive_statement_id(index, 0)}, database)
 
 

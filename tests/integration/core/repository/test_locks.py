@@ -14,8 +14,7 @@ from hypothesis import strategies as st
 
 from dev.harness.archives import make_change, write_archive
 from dev.harness.s3_server import LOCKED_BUCKET, S3Server
-from quiesce import reasons
-from quiesce.errors import QuiesceError, RepositoryUnusable, UnsupportedAddress
+from quiesce.errors import QuiesceError, RepositoryUnusable, SnapshotNotLocked, UnsupportedAddress
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce_cli.terminal.main import run
@@ -37,7 +36,6 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.bucket_connection import BucketConnection
 from quiesce_core.repository.storage.versions import BucketVersions
 from quiesce_node.offline.restore import restore_node
-from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import overwrite_object
 from tests.support.repository.locked import back_up, capture_time_between_changes
@@ -140,7 +138,7 @@ def test_the_check_of_locks_covers_the_change_files_of_a_snapshot(s3: S3Server, 
     for number in range(4):
         repository.objects.put_if_absent(source.format_name(number), source.read_file(number).data)
     for number in (1, 2):
-        with raises_error(reasons.snapshot_not_locked, match=source.format_name(number)):
+        with pytest.raises(SnapshotNotLocked, match=source.format_name(number)):
             check_locks(repository, manifest, lambda _done, _total: None)
         Archive(repository, manifest.cluster_id).lock_file(number)
     check_locks(repository, manifest, lambda _done, _total: None)
@@ -217,7 +215,7 @@ def test_lock_is_extended_once_per_quarter_period(address: str, monkeypatch: pyt
     assert locked.count(stored) == 1
     # A replaced object is not locked yet.
     overwrite_object(repository, name, data)
-    with raises_error(reasons.snapshot_not_locked, match=stored):
+    with pytest.raises(SnapshotNotLocked, match=stored):
         check_locks(repository, repository.read_manifest("s2"), lambda _done, _total: None)
     back_up(store, repository, "s3")
     assert locked.count(stored) == 2
@@ -243,7 +241,7 @@ def test_manifest_is_locked_after_publisher_crash(address: str, monkeypatch: pyt
     with monkeypatch.context() as patch:
         patch.setattr(Repository, "lock_manifest", lambda *_: None)
         manifest = back_up(build_sample_store(pages=1), repository, "s1")
-    with raises_error(reasons.snapshot_not_locked, match=r"s1\.manifest"):
+    with pytest.raises(SnapshotNotLocked, match=r"s1\.manifest"):
         check_locks(repository, manifest, lambda _done, _total: None)
     # The next coordinator finds out that the snapshot is published.
     assert not repository.withdraw_snapshot("s1", "test")

@@ -12,8 +12,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.s3_server import LOCKED_BUCKET, S3Server
-from quiesce import reasons
-from quiesce.errors import DamagedObject, RepositoryMissing
+from quiesce.errors import DamagedObject, RepositoryChanged, RepositoryMissing, RepositoryNotEncrypted
 from quiesce_cli.terminal.main import run
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
@@ -21,7 +20,6 @@ from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE, Protection
 from quiesce_core.snapshot.containers import seal_json
-from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.verification import verify_snapshot
 
@@ -65,14 +63,14 @@ def run_remedy(message: str) -> None:
 )
 @pytest.mark.usefixtures("site")
 def test_commands_refuse_a_plain_repository_if_a_key_is_configured(command: str, capsys: Capture) -> None:
-    assert run(command.split()) == reasons.repository_not_encrypted.exit_code
+    assert run(command.split()) == RepositoryNotEncrypted.exit_code
     assert "RepositoryNotEncrypted" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("content", [None, ""])
 def test_a_missing_or_empty_key_file_does_not_disable_encryption(site: Path, content: str | None) -> None:
     (site / "key").unlink() if content is None else (site / "key").write_text(content)
-    with raises_error(reasons.repository_not_encrypted):
+    with pytest.raises(RepositoryNotEncrypted):
         open_repository("plain")
     with pytest.raises(RepositoryMissing, match="--recovery-key-file"):
         open_repository("new", create=True)
@@ -83,7 +81,7 @@ def test_an_exemption_applies_to_one_address(site: Path, monkeypatch: pytest.Mon
     monkeypatch.setenv(PLAIN_VARIABLE, f"s3://other/place, file://{site}/plain/")
     assert not open_repository("plain").protection.encrypted
     shutil.copy(site / "plain/format.json", site / "sealed")
-    with raises_error(reasons.repository_not_encrypted):
+    with pytest.raises(RepositoryNotEncrypted):
         open_repository("sealed")
 
 
@@ -100,7 +98,7 @@ def test_the_remedy_creates_an_encrypted_repository(site: Path, command: str, ca
 def test_another_repository_with_the_same_key_is_not_the_expected_one() -> None:
     actual = open_repository("sealed").protection
     for expected in (actual._replace(id="other"), actual._replace(lock_days=1), Protection(lock_days=1)):
-        with raises_error(reasons.repository_changed):
+        with pytest.raises(RepositoryChanged):
             open_repository("sealed", expected=expected)
     for expected in (actual, Protection(encrypted=True)):
         open_repository("sealed", expected=expected)

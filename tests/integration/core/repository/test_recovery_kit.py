@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.s3_server import LOCKED_BUCKET, S3Server
-from quiesce import reasons
-from quiesce.errors import DamagedObject, ExitCode, FileUnusable, RepositoryUnusable
+from quiesce.errors import DamagedObject, ExitCode, FileUnusable, RepositoryKeyRequired, RepositoryUnusable
 from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_cli.terminal.main import run
 from quiesce_coordinator.health.conditions import Condition, ConditionKind
@@ -29,7 +28,6 @@ from quiesce_core.repository.maintenance.recovery_kit import (
 )
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
 from quiesce_core.server.certificates import issue_certificate
-from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.verification import verify_snapshot
 from tests.support.sampling import sample
@@ -129,7 +127,7 @@ def test_kit_reads_a_repository_without_format_file_and_keys(repository: str) ->
 )
 def test_key_file_option_overrides_the_variable(command: str) -> None:
     assert run_with_key(f"{command} --key-file {KIT}", "copy.key") == 0
-    assert run_with_key(f"{command} --key-file copy.key", KIT) == reasons.repository_key_required.exit_code
+    assert run_with_key(f"{command} --key-file copy.key", KIT) == RepositoryKeyRequired.exit_code
 
 
 @pytest.mark.parametrize("loss", ["format.json", "keys", "both", "damaged format.json"])
@@ -215,7 +213,7 @@ def test_new_kit_has_the_rotated_keys() -> None:
     run_ok("repository repair main", KIT)
     back_up("s3", key_file="new.key")
     verify_with_kit("s2")
-    with raises_error(reasons.repository_key_required):
+    with pytest.raises(RepositoryKeyRequired):
         back_up("s4")
 
 

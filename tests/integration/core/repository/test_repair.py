@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.s3_server import LOCKED_BUCKET, S3Server
-from quiesce import reasons
-from quiesce.errors import DamagedObject
+from quiesce.errors import DamagedObject, SnapshotObjectGone
 from quiesce.text import clock_ms
 from quiesce_cli.terminal.main import run
 from quiesce_core.base.paths import build_past_address
@@ -22,7 +21,6 @@ from quiesce_core.repository.maintenance.lock_check import check_locks
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.containers import COMPRESSIONS, Compression
-from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.contents import list_object_names, overwrite_object
 from tests.support.repository.fixtures import LOCAL_STORAGE_KINDS
@@ -144,7 +142,7 @@ def test_no_snapshot_is_published_with_a_pack_that_is_known_to_be_damaged(
     pack = storage.format_pack_name(late.packs[0].digest)
     corrupt_object(repository, pack)
     assert len(report_damage(repository, 1, 1).damages) == 1
-    with raises_error(reasons.snapshot_object_gone, match=pack):
+    with pytest.raises(SnapshotObjectGone, match=pack):
         repository.publish_manifest(late)
     # A copy of another snapshot that needs the pack replaces it.
     assert copy_snapshot(other, repository, other.read_manifest("s4"), lambda _done, _total: None)

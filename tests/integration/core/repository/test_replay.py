@@ -15,8 +15,7 @@ from typing import Any
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, InvalidRequest
+from quiesce.errors import ChangesDoNotFit, DamagedObject, DatabaseNotAtPoint, InvalidRequest, NoSpaceOnDevice
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.limits import BATCH_BYTES
 from quiesce.records.changes import ChangePosition
@@ -42,7 +41,6 @@ from quiesce_node.store.engine import INDEXES, RECORDS
 from quiesce_node.worker.walk import compute_store_content_id, compute_store_table
 from tests.support.cluster import InProcessCluster
 from tests.support.core.site import recover_whole
-from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.entries import Replica, alter, body, command, create, new_class, new_database, new_index, write
 from tests.support.nodes.restored import new_replica
@@ -216,7 +214,7 @@ def test_snapshot_inside_an_import_restores_after_it(source: ArchivedReplica) ->
     # Its changes have another name than the one that the reader asks for.
     only_shop = RecoveryPoint(source.repository, snapshot, until=until, only_database="shop")
     assert len(only_shop.open_database("shop").get_records([(9, 1), (9, 5)])) == 2
-    with raises_error(reasons.database_not_at_point, match=f"`hidden` at log position {until}"):
+    with pytest.raises(DatabaseNotAtPoint, match=f"`hidden` at log position {until}"):
         point.open_database("hidden")
     with pytest.raises(InvalidRequest, match="taken after that position"):
         RecoveryPoint(source.repository, snapshot, until=ChangePosition(1))
@@ -305,7 +303,7 @@ def test_changes_with_a_checksum_mismatch_are_refused(source: ArchivedReplica, t
     source.back_up("s1")
     source.apply_ok(*(write(entries.update(6, position, body("A", k="new"))) for position in (1, 2)))
     until = archive_with_fault(source, fault)
-    with raises_error(reasons.changes_do_not_fit, match="snapshot s1"):
+    with pytest.raises(ChangesDoNotFit, match="snapshot s1"):
         restore_node(tmp_path / "node", source.repository, "s1", 1, "c2", MEMBERS, until=until)
     assert not list((tmp_path / "node").iterdir())
 
@@ -314,7 +312,7 @@ def test_database_whose_changes_do_not_fit_can_be_left_out(source: ArchivedRepli
     source.back_up("s1")
     source.apply_ok(new_database("other"), write(entries.delete(6, 1)), write(entries.delete(6, 2)))
     until = archive_with_fault(source, lambda changes: changes.pop(-2))
-    with raises_error(reasons.changes_do_not_fit, match="--without-database people"):
+    with pytest.raises(ChangesDoNotFit, match="--without-database people"):
         restore_node(tmp_path / "node", source.repository, "s1", 1, "c2", MEMBERS, until=until)
     exclusions = RestoreExclusions(databases=["people"])
     restore_node(tmp_path / "node", source.repository, "s1", 1, "c2", MEMBERS, until=until, exclusions=exclusions)
@@ -327,7 +325,7 @@ def test_proof_finds_a_lost_last_change(source: ArchivedReplica, last: Command) 
     source.apply_ok(write(entries.delete(6, 0)), last)
     snapshot = source.back_up("s2")
     archive_with_fault(source, list.pop)
-    with raises_error(reasons.changes_do_not_fit, match="next snapshot, s2"):
+    with pytest.raises(ChangesDoNotFit, match="next snapshot, s2"):
         prove_snapshot(source.repository, snapshot, lambda: None)
 
 
@@ -356,7 +354,7 @@ async def test_proof_process_returns_its_result_or_error(source: ArchivedReplica
     good, bad = (ProofTask(source.repository.location, Protection(), name) for name in ("s2", "s3"))
     result = await cluster.prove_archive(good, lambda _: None)
     assert (result.base_id, ResolvedTarget.FromString(result.end).snapshot_id) == ("s1", "s3")
-    with raises_error(reasons.changes_do_not_fit, match="next snapshot, s3"):
+    with pytest.raises(ChangesDoNotFit, match="next snapshot, s3"):
         await cluster.prove_archive(bad, lambda _: None)
     await cluster.clean()
 
@@ -394,9 +392,10 @@ def test_missing_file_and_full_disk_stop_a_restore(
     def refuse(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    with monkeypatch.context() as patch, raises_error(reasons.no_space_on_device, match="sorting archived changes"):
+    with monkeypatch.context() as patch:
         patch.setattr("tempfile.SpooledTemporaryFile.write", refuse)
-        RecoveryPoint(source.repository, snapshot, until=until)
+        with pytest.raises(NoSpaceOnDevice, match="sorting archived changes"):
+            RecoveryPoint(source.repository, snapshot, until=until)
     (Path(source.repository.location) / source.archive.format_name(2)).unlink()
     with pytest.raises(DamagedObject, match="missing"):
         restore_node(tmp_path / "node", source.repository, "s1", 1, "c2", MEMBERS, until=until)

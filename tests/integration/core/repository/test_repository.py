@@ -7,13 +7,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quiesce import reasons
 from quiesce.errors import (
     DamagedObject,
     LeaseLost,
     QuiesceError,
     RepositoryMissing,
     RepositoryUnusable,
+    SeveralClusters,
+    SnapshotExists,
     UnknownSnapshot,
 )
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
@@ -25,7 +26,6 @@ from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.containers import MalformedObject, compute_digest, seal_json, unseal_json_as
-from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, check_byte_flips, take_snapshot, take_snapshot_with_delta
 from tests.support.repository.contents import list_object_names, overwrite_object
 from tests.support.repository.verification import verify_snapshot
@@ -73,7 +73,7 @@ def test_a_manifest_is_published_once(address: str) -> None:
     assert repository.list_snapshots() == []
     repository.publish_manifest(manifest)
     repository.publish_manifest(manifest)
-    with raises_error(reasons.snapshot_exists):
+    with pytest.raises(SnapshotExists):
         repository.publish_manifest(msgspec.structs.replace(manifest, node_id=3))
     assert repository.read_manifest("s1") == manifest
 
@@ -125,11 +125,11 @@ def test_latest_is_the_newest_complete_snapshot_of_one_cluster(address: str) -> 
     repository.publish_manifest(late)
     assert find_snapshot(repository, "latest") == late
     other, _ = take_snapshot(store, repository, "other", cluster_id="abc2")
-    with raises_error(
-        reasons.several_clusters, match=r"--source-cluster abc1 .*, or --source-cluster abc2 .* snapshot other\)"
+    with pytest.raises(
+        SeveralClusters, match=r"--source-cluster abc1 .*, or --source-cluster abc2 .* snapshot other\)"
     ):
         find_snapshot(repository, "latest")
-    with raises_error(reasons.several_clusters):
+    with pytest.raises(SeveralClusters):
         find_snapshot(repository, "latest", "abc")
     assert find_snapshot(repository, "latest", "abc1") == late
     assert find_snapshot(repository, "latest", "abc2") == find_snapshot(repository, "other") == other

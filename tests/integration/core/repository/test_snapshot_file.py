@@ -16,8 +16,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, FileUnusable, InvalidRequest, QuiesceError, RepositoryUnusable
+from quiesce.errors import (
+    DamagedObject,
+    DamagedSnapshotFile,
+    FileExists,
+    FileUnusable,
+    InvalidRequest,
+    OrientDbBackupFile,
+    QuiesceError,
+    RepositoryUnusable,
+    SnapshotFileLocked,
+)
 from quiesce.v1.databases_pb2 import DATABASE_STATE_ONLINE, Database
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
@@ -33,7 +42,6 @@ from quiesce_core.repository.snapshots.snapshot_file import (
 )
 from quiesce_core.snapshot.manifest import Manifest, PolicyDocument, ProtectionDocument
 from quiesce_core.snapshot.pages import SegmentRow
-from tests.support.errors import raises_error
 from tests.support.nodes.restored import restore_replica
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta
 from tests.support.repository.verification import verify_snapshot
@@ -135,8 +143,8 @@ def test_any_truncation_or_changed_byte_is_reported(point: RecoveryPoint, tmp_pa
     for data in damage(original):
         path.write_bytes(data)
         # Without its first bytes, it is no snapshot file.
-        errors = (reasons.damaged_snapshot_file, DamagedObject) if original.startswith(data[:4]) else (FileUnusable,)
-        with raises_error(*errors, match=str(path)):
+        errors = (DamagedSnapshotFile, DamagedObject) if original.startswith(data[:4]) else (FileUnusable,)
+        with pytest.raises(errors, match=str(path)):
             open_snapshot_file(path, passphrase)
 
 
@@ -162,7 +170,7 @@ def test_missing_wrong_or_unexpected_passphrase_is_refused(point: RecoveryPoint,
     save(point, tmp_path / "encrypted", PASSPHRASE)
     save(point, tmp_path / "plain")
     for passphrase, reason in (("", "no passphrase"), ("x", "wrong"), (keys.generate_key(), "wrong")):
-        with raises_error(reasons.snapshot_file_locked, match=reason):
+        with pytest.raises(SnapshotFileLocked, match=reason):
             open_snapshot_file(tmp_path / "encrypted", passphrase)
     with pytest.raises(FileUnusable, match="not encrypted"):
         open_snapshot_file(tmp_path / "plain", PASSPHRASE)
@@ -172,7 +180,7 @@ def test_forged_file_cannot_bring_policies(point: RecoveryPoint, tmp_path: Path)
     [world] = select_databases_to_save(point, ["world"])
     forged = world._replace(manifest=replace(world.manifest, policies=point.manifest.policies))
     save_snapshot_file(tmp_path / "file", [forged])
-    with raises_error(reasons.damaged_snapshot_file, match="policies"):
+    with pytest.raises(DamagedSnapshotFile, match="policies"):
         open_snapshot_file(tmp_path / "file")
 
 
@@ -189,7 +197,7 @@ def test_failed_save_leaves_no_file_and_keeps_the_old_one(point: RecoveryPoint, 
 
     save_snapshot_file(path, [world._replace(segments=watch_directory())])
     saved = path.read_bytes()
-    with raises_error(reasons.file_exists):
+    with pytest.raises(FileExists):
         save(point, path)
     with pytest.raises(InvalidRequest, match="shorter than 12"):
         save(point, path, "short", overwrite=True)
@@ -202,7 +210,7 @@ def test_failed_save_leaves_no_file_and_keeps_the_old_one(point: RecoveryPoint, 
 def test_other_file_types_are_refused_with_a_remedy(tmp_path: Path) -> None:
     with zipfile.ZipFile(tmp_path / "backup.zip", "w") as archive:
         archive.writestr("database.ocf", b"")
-    with raises_error(reasons.orient_db_backup_file, match="EXPORT DATABASE"):
+    with pytest.raises(OrientDbBackupFile, match="EXPORT DATABASE"):
         open_snapshot_file(tmp_path / "backup.zip")
     (tmp_path / "export").write_text("{}")
     os.mkfifo(tmp_path / "fifo")

@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import RepositoryUnusable, is_error
+from quiesce.errors import ObjectsNotDeleted, RepositoryUnusable
 from quiesce.text import DAY_MS
 from quiesce_cli.terminal.main import run
 from quiesce_core.base.event_log import DEBUG_VARIABLE
@@ -57,7 +56,7 @@ def test_collection_continues_past_a_pack_that_cannot_be_deleted(repository: Rep
     stuck_names = [PACK_NAMES[0], PACK_NAMES[7]]
     immutable.update(Path(name).name for name in stuck_names)
     error = fail_repeatedly(lambda: collect_garbage(repository, DAY_MS, grace_ms=0))
-    assert is_error(error, reasons.objects_not_deleted)
+    assert isinstance(error, ObjectsNotDeleted)
     assert error.fields["count"] == "2"
     assert stuck_names[0] in error.message()
     assert list_names(repository, storage.PACKS) == stuck_names

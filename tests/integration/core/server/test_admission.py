@@ -11,17 +11,19 @@ import grpc.aio
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import reasons
 from quiesce.errors import (
     DeadlineExceeded,
     InvalidRequest,
+    MaxResponseBytesExceeded,
+    NodeOverloaded,
     NoLeader,
     NotAllowed,
     NotAuthenticated,
     NotLeader,
     QuiesceError,
+    RequestTooLarge,
     ServerOverloaded,
-    is_error,
+    UserThrottled,
 )
 from quiesce.limits import BATCH_OPERATIONS, CHANNEL_OPTIONS, MESSAGE_BYTES, REQUEST_BYTES, REQUEST_ELEMENTS
 from quiesce.rpc import from_rpc_error, open_channel
@@ -33,7 +35,6 @@ from quiesce_core.server import access, admission, receiving
 from quiesce_core.server.access import Caller
 from quiesce_core.server.measurements import get_cancellation_code
 from quiesce_core.server.server import RpcServer
-from tests.support.errors import raises_error
 
 MIB = 1 << 20
 
@@ -105,7 +106,7 @@ class ServerFixture:
 
 
 def _refusal(_pool: object, detail: str) -> QuiesceError:
-    return reasons.node_overloaded(node_id=1, detail=detail, retry_ms=100)
+    return NodeOverloaded(node_id=1, detail=detail, retry_ms=100)
 
 
 async def refusal(call: Any) -> QuiesceError:
@@ -132,7 +133,7 @@ async def test_calls_within_limits_pass_unchanged() -> None:
 class CatchAllHandler(grpc.GenericRpcHandler):
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         async def refuse(_request: Any, _context: Any) -> None:
-            raise reasons.node_overloaded(node_id=1, detail="busy", retry_ms=100)
+            raise NodeOverloaded(node_id=1, detail="busy", retry_ms=100)
 
         return grpc.unary_unary_rpc_method_handler(refuse)
 
@@ -184,7 +185,7 @@ async def test_call_above_limit_is_refused_unread_until_slot_is_free() -> None:
         waiting = [asyncio.ensure_future(served.stub.Get(get())) for _ in range(2)]
         await async_until(lambda: served.records.entered == 2)
         for call in (served.stub.Get(get()), _first(served.stub.Scan(records_pb2.ScanRequest()))):
-            assert is_error(await refusal(call), reasons.node_overloaded, reasons.user_throttled)
+            assert isinstance(await refusal(call), NodeOverloaded | UserThrottled)
         served.records.hold.set()
         await asyncio.gather(*waiting)
         await served.empty()
@@ -311,7 +312,7 @@ async def test_a_request_is_measured_before_it_is_parsed() -> None:
         ids = [records_pb2.RecordId(cluster=32_767, position=1 << 62)] * 10_000
         assert (await served.stub.Get(records_pb2.GetRequest(database="d", ids=ids))).index == 10_000
         error = await refusal(served.stub.Get(records_pb2.GetRequest(database="d" * REQUEST_BYTES)))
-        assert is_error(error, reasons.request_too_large)
+        assert isinstance(error, RequestTooLarge)
         assert error.fields == {"method": "/quiesce.v1.Records/Get", "limit": str(REQUEST_BYTES), "unit": "bytes"}
         error = await refusal(served.stub.Get(records_pb2.GetRequest(database="d" * 5_000)))
         assert error.fields["unit"] == "characters in `database`"
@@ -355,7 +356,7 @@ def test_elements_are_counted_at_every_level() -> None:
         records_pb2.WriteRequest(operations=[records_pb2.Operation(fill=positions)]).SerializeToString(),
         unknown,
     ):
-        with raises_error(reasons.request_too_large) as raised:
+        with pytest.raises(RequestTooLarge) as raised:
             parse(request)
         assert raised.value.fields["unit"] == "elements"
 
@@ -409,7 +410,7 @@ async def test_a_response_has_at_most_the_size_that_the_request_allows() -> None
         served.records.answer_bytes = 4 * MIB
         for allowed in (0, 4 * MIB):
             error = await refusal(served.stub.Get(records_pb2.GetRequest(max_response_bytes=allowed)))
-            assert is_error(error, reasons.max_response_bytes_exceeded)
+            assert isinstance(error, MaxResponseBytesExceeded)
         await served.stub.Get(records_pb2.GetRequest(max_response_bytes=5 * MIB))
 
 
@@ -459,7 +460,7 @@ async def test_latencies_exclude_refused_calls() -> None:
         # A call that its caller gave up counts. A call that was refused at once does not.
         given_up = [served.stub.Get(get(), timeout=2) for _ in range(2)]
         await async_until(lambda: served.records.entered == 6)
-        assert is_error(await refusal(served.stub.Get(get())), reasons.node_overloaded, reasons.user_throttled)
+        assert isinstance(await refusal(served.stub.Get(get())), NodeOverloaded | UserThrottled)
         for call in given_up:
             await refusal(call)
         await async_until(lambda: len(waits) == 4)

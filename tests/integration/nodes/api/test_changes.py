@@ -10,11 +10,12 @@ from typing import Any
 
 import pytest
 
-from quiesce import reasons
 from quiesce.client import WatchEvent
 from quiesce.errors import (
+    ChangeLogOff,
     ChangesTrimmed,
     InvalidRequest,
+    NodeOverloaded,
     NoLeader,
     OutOfService,
     Unavailable,
@@ -38,7 +39,6 @@ from quiesce_node.api.views import ReadScheduler
 from quiesce_node.raft.peers import DiskState
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.gate import CaughtUp, LeaseGranted, ServingGate, Stopping
-from tests.support.errors import raises_error
 from tests.support.nodes.changes import LIMIT_BYTES, LoggingReplica, set_change_log, trim
 from tests.support.nodes.checksums import record_verification
 from tests.support.nodes.entries import (
@@ -302,7 +302,7 @@ async def test_invalid_watch_requests_get_typed_errors(replica: LoggingReplica, 
         people.watch(after="12")
     token = token_of(replica)
     replica.apply_ok(set_change_log(enabled=False), write(create("Person")))
-    with raises_error(reasons.change_log_off, match="--continuous"):
+    with pytest.raises(ChangeLogOff, match="--continuous"):
         await take(people.watch(), 1)
     replica.apply_ok(set_change_log())
     with pytest.raises(ChangesTrimmed):
@@ -319,7 +319,7 @@ async def test_watches_are_limited_and_end_with_their_node(
     calls = [FakeCallContext(), FakeCallContext()]
     watch = asyncio.create_task(service.Watch(request, calls[0]))
     await calls[0].answered.wait()
-    with raises_error(reasons.node_overloaded):
+    with pytest.raises(NodeOverloaded):
         await service.Watch(request, FakeCallContext())
     archiver = asyncio.create_task(service.WatchAll(WatchRequest(), calls[1]))
     await calls[1].answered.wait()

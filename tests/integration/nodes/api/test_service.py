@@ -9,9 +9,19 @@ import grpc
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import reasons
 from quiesce.client.connections import CLUSTER_ID_KEY
-from quiesce.errors import DamagedStore, DiskFailed, InvalidRequest, NoLeader, OutOfService, WrongCluster, is_error
+from quiesce.errors import (
+    AwaitingRestore,
+    DamagedStore,
+    DiskFailed,
+    InvalidRequest,
+    MaxResponseBytesExceeded,
+    NodeOverloaded,
+    NoLeader,
+    OutOfService,
+    UserThrottled,
+    WrongCluster,
+)
 from quiesce.internal.v1 import checkpoints_pb2, checkpoints_pb2_grpc, node_restore_pb2_grpc
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1 import databases_pb2, node_pb2, node_pb2_grpc, records_pb2, records_pb2_grpc, users_pb2, users_pb2_grpc
@@ -31,7 +41,6 @@ from quiesce_node.serving.gate import CaughtUp, GateState, LeaseGranted, Serving
 from quiesce_node.store.keys import RECORD, RECORD_HEADER
 from quiesce_node.store.view import pack_record_range
 from tests.robustness.simulation.engine import SimulatedIterator, Table
-from tests.support.errors import raises_error
 from tests.support.nodes.records_node import new_scheduler
 
 REQUEST = records_pb2.OpenSessionRequest()
@@ -106,7 +115,7 @@ async def test_call_for_another_cluster_is_refused():
 async def test_scan_limit_does_not_block_reads():
     calls, gate = make_calls(max_scans=1)
     async with calls.admit_scan(FakeContext()):
-        with raises_error(reasons.node_overloaded):
+        with pytest.raises(NodeOverloaded):
             async with calls.admit_scan(FakeContext()):
                 pass
         async with calls.admit_read(FakeContext()):
@@ -220,7 +229,7 @@ def test_messages_of_a_scan_are_no_larger_than_the_request_allows():
         messages = scan({3: sizes}, max_response_bytes=limit)
         assert [len(record.body) for message in messages for record in message.records] == sizes
         assert all(message.ByteSize() <= limit for message in messages)
-    with raises_error(reasons.max_response_bytes_exceeded):
+    with pytest.raises(MaxResponseBytesExceeded):
         scan({3: [10, 4_000]}, max_response_bytes=4_000)
 
 
@@ -348,7 +357,7 @@ async def test_node_awaiting_restore(tmp_path):
     service = RestoringService(parse_node_config({"node_id": 2, "data": tmp_path}), load, authorizer=None)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
     node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(service, server.grpc)
-    await start_rejecting_server(server, lambda: reasons.awaiting_restore(node_id=2))
+    await start_rejecting_server(server, lambda: AwaitingRestore(node_id=2))
     async with open_channel(f"127.0.0.1:{port}") as channel:
         node = node_pb2_grpc.NodeStub(channel)
         records = records_pb2_grpc.RecordsStub(channel)
@@ -363,7 +372,7 @@ async def test_node_awaiting_restore(tmp_path):
         ):
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await call
-            assert is_error(from_rpc_error(caught.value, addresses=""), reasons.awaiting_restore)
+            assert isinstance(from_rpc_error(caught.value, addresses=""), AwaitingRestore)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             _ = [report async for report in restore.Restore(restore_request(snapshot_id="bad"))]
         assert isinstance(from_rpc_error(caught.value, addresses=""), NoLeader)
@@ -390,9 +399,7 @@ async def test_leaked_views_are_evicted_for_other_users():
     await asyncio.sleep(0)
     for tasks in views.values():
         assert sum(not task.done() for task in tasks) in (3, 4)
-        assert all(
-            is_error(task.exception(), reasons.node_overloaded, reasons.user_throttled) for task in tasks if task.done()
-        )
+        assert all(isinstance(task.exception(), NodeOverloaded | UserThrottled) for task in tasks if task.done())
     running = [daemon, *(task for tasks in views.values() for task in tasks)]
     for task in running:
         task.cancel()

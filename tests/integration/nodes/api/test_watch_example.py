@@ -14,10 +14,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from quiesce import reasons
 from quiesce.client.results import Scan
 from quiesce.client.watch import WatchEvent, build_watch_request, stream_events
-from quiesce.errors import QuiesceError, UnknownClass, UnknownDatabase, is_error
+from quiesce.errors import DatabaseImporting, QuiesceError, UnknownClass, UnknownDatabase
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, WatchToken
@@ -85,7 +84,7 @@ class StoreClient:
         try:
             return {record.rid: record for record in self.scan(**target)}
         except QuiesceError as error:
-            if not is_error(error, UnknownDatabase, reasons.database_importing, UnknownClass):
+            if not isinstance(error, UnknownDatabase | DatabaseImporting | UnknownClass):
                 raise
             return {}
 

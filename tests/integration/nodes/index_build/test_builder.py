@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import reasons
-from quiesce.errors import DamagedStore, OutcomeUnknown, QuiesceError
+from quiesce.errors import DamagedStore, DiskFull, IndexNotBuilt, OutcomeUnknown, QuiesceError, build_error_from_reason
 from quiesce.internal.v1.peer_pb2 import BuildIndex
 from quiesce_node.daemon import run_until_first_completes
 from quiesce_node.index_build import builder
@@ -97,12 +96,12 @@ async def test_lost_step_is_repeated(leader: Leader, stays_leader: bool, monkeyp
 
 async def test_build_that_keeps_filling_the_disk_fails(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse_step() -> None:
-        raise reasons.build_error_from_reason(reasons.disk_full.reason, {})
+        raise build_error_from_reason(DiskFull.reason, {})
 
     monkeypatch.setattr(builder, "MAX_FAILED_SORTS", 2)
     leader.fault = refuse_step
     await leader.build()
-    assert leader.get_failure("A.name") == reasons.index_not_built.reason
+    assert leader.get_failure("A.name") == IndexNotBuilt.reason
 
 
 async def test_damaged_leader_proposes_no_entries(leader: Leader) -> None:

@@ -7,8 +7,14 @@ import asyncio
 import grpc.aio
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import InvalidConfiguration, WrongCluster
+from quiesce.errors import (
+    DirectoryLost,
+    InvalidConfiguration,
+    NodeBelowLevel,
+    NodeRemoved,
+    PeersUnreachable,
+    WrongCluster,
+)
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.lineage import Lineage
@@ -19,7 +25,6 @@ from quiesce_node.membership.join import build_identity_if_added, check_join_con
 from quiesce_node.membership.members import build_member_message
 from quiesce_node.raft.log import LogPosition
 from quiesce_node.raft.startup import recover_log
-from tests.support.errors import raises_error
 
 
 @pytest.fixture
@@ -77,23 +82,23 @@ def test_node_waits_until_leader_lists_it(tmp_path):
         (build_member_list(learner("other:4")), InvalidConfiguration, r"d:4.* other:4"),
         # The other nodes would call a port at which this one does not listen.
         (build_member_list(learner("d:4@9")), InvalidConfiguration, r"d:4.* d:4@9"),
-        (build_member_list(removed_node_ids=[4]), reasons.node_removed, "Node 4 was removed from cluster x"),
+        (build_member_list(removed_node_ids=[4]), NodeRemoved, "Node 4 was removed from cluster x"),
         (
             build_member_list(member(4, "d:4", match_index=0)),
-            reasons.directory_lost,
+            DirectoryLost,
             "contains no data for node 4",
         ),
-        (build_member_list(learner(match=7)), reasons.directory_lost, "contains no data for node 4"),
+        (build_member_list(learner(match=7)), DirectoryLost, "contains no data for node 4"),
         # Refused even before it is added, because it would receive a store that it must not use.
         (
             build_member_list(level=node_pb2.ClusterLevel(level=99, version="9.9")),
-            reasons.node_below_level,
+            NodeBelowLevel,
             r"level .* is 99,.* version 9\.9",
         ),
     ],
 )
 def test_invalid_join_is_refused(tmp_path, said, error, words):
-    with raises_error(error, match=words):
+    with pytest.raises(error, match=words):
         build_identity_if_added(config(tmp_path), said)
 
 
@@ -147,14 +152,14 @@ def test_join_restarts_after_crash_before_identity(data):
 
 
 def test_failed_join_writes_nothing(data):
-    with raises_error(reasons.node_removed):
+    with pytest.raises(NodeRemoved):
         asyncio.run(run_join(data, build_member_list(removed_node_ids=[4])))
     assert [entry.name for entry in data.path.iterdir()] == ["lock"]
 
 
 def test_join_times_out_without_leader(data):
     no_leader = node_pb2.MemberList(members=[node_pb2.Member(node_id=1, address="127.0.0.1:1")], cluster_id="x")
-    with raises_error(reasons.peers_unreachable):
+    with pytest.raises(PeersUnreachable):
         asyncio.run(run_join(data, no_leader, require_leader_within="200ms"))
 
 

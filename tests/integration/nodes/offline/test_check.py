@@ -12,8 +12,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.reference_segments import encode_segments
-from quiesce import reasons
-from quiesce.errors import DamagedStore, FileUnusable, QuiesceError, Scope
+from quiesce.errors import DamagedLog, DamagedStore, DirectoryInUse, FileUnusable, QuiesceError, Scope
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, RecordCluster
 from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core.orientdb.sections import sort_super_classes_first
@@ -28,7 +27,6 @@ from quiesce_node.store.provenance import PROVENANCE_FILE, read_provenance
 from quiesce_node.store.rocksdb_files import check_manifest
 from quiesce_node.store.store import StoreFileSystem, find_current_directory
 from quiesce_node.worker.walk import compute_store_content_id
-from tests.support.errors import raises_error
 from tests.support.nodes.damages import INCONSISTENCIES, alter_store, flip_bit, set_row
 from tests.support.nodes.directories import KilledNode, make_killed_node, start_state
 from tests.support.nodes.entries import dump_store
@@ -108,7 +106,7 @@ def test_all_damage_is_listed_not_only_the_first(node: Path) -> None:
     missed = {path for path in damaged if str(path) not in places}
     # If the keys of two damaged tables overlap, RocksDB reports one of them.
     assert missed < set(tables[:3])
-    assert {finding.reason for finding in seen.findings.listed} == {reasons.damaged_log.reason, DamagedStore.reason}
+    assert {finding.reason for finding in seen.findings.listed} == {DamagedLog.reason, DamagedStore.reason}
 
 
 def test_many_findings_are_counted_and_some_listed(node: Path) -> None:
@@ -159,7 +157,7 @@ def test_check_command(node: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert facts["content"]["records"] == 119
     last = min((node / "raft").glob("*.log"))
     last.write_bytes(last.read_bytes()[:-1])
-    assert check_node.main([str(node)], standalone_mode=False, obj=_output()) == reasons.damaged_log.exit_code
+    assert check_node.main([str(node)], standalone_mode=False, obj=_output()) == DamagedLog.exit_code
     text = capsys.readouterr().out
     assert f"DAMAGED: {last} at byte" in text
     assert "quiesce nodes replace" in text
@@ -168,7 +166,7 @@ def test_check_command(node: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert (facts["intact"], facts["findings"]["listed"][0]["reason"]) == (False, "DAMAGED_LOG")
     holder = DataDirectory(node)
     holder.lock()
-    with raises_error(reasons.directory_in_use):
+    with pytest.raises(DirectoryInUse):
         check_node.main([str(node)], standalone_mode=False, obj=_output())
     holder.unlock()
     with pytest.raises(FileUnusable):

@@ -16,14 +16,15 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from quiesce import reasons
 from quiesce.errors import (
     DamagedObject,
     DamagedStore,
+    DirectoryInUse,
+    DirectoryNotEmpty,
     DiskFailed,
-    ErrorKind,
     QuiesceError,
     RepositoryMissing,
+    RestoreWorkerFailed,
     Unavailable,
     UnknownSnapshot,
 )
@@ -40,7 +41,6 @@ from quiesce_node.offline.cluster_layout import build_layout, read_layout
 from quiesce_node.offline.restore import SnapshotLoad, restore_local_cluster, restore_node
 from quiesce_node.store import Store, restore_workers
 from quiesce_node.worker.walk import compute_store_content_id
-from tests.support.errors import raises_error
 from tests.support.nodes.entries import scan_cluster
 from tests.support.nodes.snapshots import (
     MemoryStore,
@@ -109,11 +109,11 @@ def test_restore_creates_node_of_new_cluster_with_old_records(repository: Reposi
 def test_non_empty_directory_is_refused(repository: Repository, tmp_path: Path) -> None:
     (tmp_path / "n1").mkdir()
     (tmp_path / "n1" / "thesis.odt").touch()
-    with raises_error(reasons.directory_not_empty):
+    with pytest.raises(DirectoryNotEmpty):
         restore_node(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
     restore_node(tmp_path / "n2", repository, "s1", 2, "new", MEMBERS)
     before = contents(tmp_path / "n2")
-    with raises_error(reasons.directory_not_empty):
+    with pytest.raises(DirectoryNotEmpty):
         restore_node(tmp_path / "n2", repository, "s1", 2, "newer", MEMBERS)
     assert contents(tmp_path / "n2") == before
     assert names(tmp_path / "n1") == ["thesis.odt"]
@@ -204,9 +204,7 @@ def test_workers_give_the_same_store_or_an_error(
                 process.kill()
 
     monkeypatch.setattr(subprocess, "Popen", record_process)
-    with (
-        contextlib.nullcontext() if killed_in is None else raises_error(reasons.restore_worker_failed, match="code -9")
-    ):
+    with contextlib.nullcontext() if killed_in is None else pytest.raises(RestoreWorkerFailed, match="code -9"):
         restore_node(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS, kill_worker, workers=2)
     assert [process.poll() for process in processes] == [-9]
     if killed_in is None:
@@ -301,13 +299,13 @@ def test_restore_refuses_existing_cluster_and_concurrent_restore(repository: Rep
     layout = build_layout(directory, host="127.0.0.1", first_port=7200, nodes=1, repository="")
 
     def again(_: RestoreProgress) -> None:
-        with raises_error(reasons.directory_in_use):
+        with pytest.raises(DirectoryInUse):
             restore_local_cluster(directory, repository, "s1", layout)
 
     restore_local_cluster(directory, repository, "s1", layout, again)
     # As after a crash between the cluster file and the removal of the marker.
     (directory / "restore.unfinished").touch()
-    with raises_error(reasons.directory_not_empty):
+    with pytest.raises(DirectoryNotEmpty):
         restore_local_cluster(directory, repository, "s1", layout)
     assert contents(directory / "node-1") == expected(build_sample_store())
 
@@ -344,7 +342,7 @@ def test_restore_command(repository: Repository, tmp_path: Path) -> None:
     [
         (["s9", "--repository", "{r}", "--data", "{d}"], UnknownSnapshot),
         (["s1", "--repository", "/nonexistent", "--data", "{d}"], RepositoryMissing),
-        (["s1", "--repository", "{r}", "--data", "{r}"], reasons.directory_not_empty),
+        (["s1", "--repository", "{r}", "--data", "{r}"], DirectoryNotEmpty),
         (["s1", "--data", "{d}"], click.UsageError),
         (["s1", "--repository", "{r}", "--data", "{d}", "--member", "1=a:1"], click.UsageError),
         (["s1", "--coordinator", "127.0.0.1:1", "--member", "1=a"], click.UsageError),
@@ -356,13 +354,13 @@ def test_restore_command_refuses_invalid_usage(
     repository: Repository,
     tmp_path: Path,
     arguments: list[str],
-    error: ErrorKind | type[click.UsageError],
+    error: type[QuiesceError] | type[click.UsageError],
 ) -> None:
     monkeypatch.setattr("quiesce_cli.terminal.commands.backups.restore.LONG_TIMEOUT_S", 0.2)
     given = [argument.format(r=repository.location, d=tmp_path / "new") for argument in arguments]
     with pytest.raises((QuiesceError, click.UsageError)) as caught:
         cli.main(["restore", *given], obj=Output(), standalone_mode=False)
-    assert (caught.value.kind if isinstance(caught.value, QuiesceError) else caught.type) is error
+    assert caught.type is error
     assert not (tmp_path / "new").exists()
 
 

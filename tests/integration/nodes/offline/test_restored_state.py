@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import ExitCode, InvalidRequest
+from quiesce.errors import ExitCode, IndexNotRestored, InvalidRequest
 from quiesce.v1 import databases_pb2 as db
 from quiesce.v1.node_pb2 import RestoreExclusions
 from quiesce_cli.terminal.main import run
@@ -24,7 +23,6 @@ from quiesce_node.state.pending import PendingChanges
 from quiesce_node.store import keys
 from quiesce_node.store.engine import INDEXES, META, RECORDS
 from quiesce_node.worker.walk import TallyMismatch
-from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.directories import list_open_files
 from tests.support.nodes.entries import Replica, alter, body, command, create, new_class, new_database, new_index
@@ -192,7 +190,7 @@ def test_an_index_that_cannot_be_built_is_named_with_its_option(
     back_up(people, repository, "s1")
 
     # The exception and its frames still exist, but the store must be closed.
-    with raises_error(reasons.index_not_restored) as failure:
+    with pytest.raises(IndexNotRestored) as failure:
         restore_replica(people.directory.parent / "failed", repository, "s1")
     assert list_open_files(people.directory.parent / "failed") == [], failure
 

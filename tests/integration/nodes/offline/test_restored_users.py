@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, ExitCode
+from quiesce.errors import DamagedObject, DirectoryNotEmpty, ExitCode, StagingSharesAuthority
 from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions
 from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce_cli.terminal.main import run
@@ -26,7 +25,6 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 from quiesce_node.offline.restore import restore_node
 from quiesce_node.offline.salvage import read_survivor, salvage_node
-from tests.support.errors import raises_error
 from tests.support.nodes.accounts import (
     HASHES,
     KEY,
@@ -234,7 +232,7 @@ def test_a_dry_run_fails_like_the_restore(replica: Replica, encrypted: Repositor
     next((tmp_path / "encrypted").rglob("*.pack")).unlink()
     assert run_restore(encrypted, "--dry-run") == DamagedObject.exit_code
     (tmp_path / "new/other").mkdir(parents=True)
-    assert run_restore(encrypted, "--dry-run") == run_restore(encrypted) == reasons.directory_not_empty.exit_code
+    assert run_restore(encrypted, "--dry-run") == run_restore(encrypted) == DirectoryNotEmpty.exit_code
 
 
 def test_salvage_keeps_the_users(tmp_path: Path) -> None:
@@ -267,5 +265,5 @@ def test_all_nodes_load_the_users_or_none(
 @pytest.mark.parametrize("is_configured", [False, True])
 def test_staging_must_not_trust_an_authority_of_production(production: Manifest, is_configured: bool) -> None:
     statuses = [NodeStatus(staging=is_configured), NodeStatus(node_id=2, authority_fingerprints=["own", "old"])]
-    with raises_error(reasons.staging_shares_authority, match="node 2"):
+    with pytest.raises(StagingSharesAuthority, match="node 2"):
         plan_restore(RestoreSnapshotRequest(staging=not is_configured), production, statuses)

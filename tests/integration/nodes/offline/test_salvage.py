@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore, DiskFailed, FileUnusable
+from quiesce.errors import DamagedLog, DamagedStore, DirectoryNotEmpty, DiskFailed, FileUnusable
 from quiesce.internal.v1 import peer_pb2
 from quiesce.v1 import records_pb2
 from quiesce_core.snapshot.lineage import Lineage
@@ -19,7 +18,6 @@ from quiesce_node.offline.salvage import salvage_node as salvage_function
 from quiesce_node.raft.applier import CommittedEntry
 from quiesce_node.raft.startup import recover_log
 from quiesce_node.state import ReplicatedState
-from tests.support.errors import raises_error
 from tests.support.nodes.directories import MEMBERS, make_survivor_node, read_tree
 from tests.support.nodes.entries import (
     acquire_lease,
@@ -228,9 +226,9 @@ def test_tables_are_copied_where_they_cannot_be_linked(
 def test_non_empty_directory_is_refused(old: Path, tmp_path: Path) -> None:
     (tmp_path / "new").mkdir()
     (tmp_path / "new" / "thesis.odt").touch()
-    with raises_error(reasons.directory_not_empty):
+    with pytest.raises(DirectoryNotEmpty):
         salvage_and_open(old, tmp_path / "new")
-    with raises_error(reasons.directory_not_empty):
+    with pytest.raises(DirectoryNotEmpty):
         salvage_and_open(old, old)
     assert [entry.name for entry in (tmp_path / "new").iterdir()] == ["thesis.odt"]
 
@@ -255,7 +253,7 @@ def test_damaged_log_is_reported(old: Path) -> None:
     content = bytearray(log.read_bytes())
     content[-1] ^= 1
     log.write_bytes(content)
-    with raises_error(reasons.damaged_log, match=log.name):
+    with pytest.raises(DamagedLog, match=log.name):
         read_survivor(old)
     assert log.read_bytes() == content
 

@@ -8,18 +8,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dev.harness.waiting import async_until
-from quiesce import reasons
 from quiesce.addresses import to_client_address
 from quiesce.errors import (
     BatchTooLarge,
     DeadlineExceeded,
     DiskFailed,
+    NodeOverloaded,
     NoLeader,
     NotLeader,
     OutcomeUnknown,
     Unavailable,
+    UnknownNode,
+    UserThrottled,
     WrongCluster,
-    is_error,
 )
 from quiesce.internal.v1.peer_pb2 import Command, LogEntry
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
@@ -27,7 +28,6 @@ from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, CallerClass, Princip
 from quiesce_node.raft.applier import CommittedEntry
 from quiesce_node.raft.disk import Disk
 from quiesce_node.raft.node import AppendedProposals, Proposal, RaftNode, pack_proposals
-from tests.support.errors import raises_error
 from tests.support.nodes.raft_group import CLUSTER_ID, RaftGroup, command, send
 
 SMALL = {"segment_bytes": 4096, "compact_bytes": 16384, "keep_bytes": 4096, "is_space_low": lambda: True}
@@ -73,7 +73,7 @@ async def test_a_follower_names_the_leader_and_a_transfer_changes_it(tmp_path):
         with pytest.raises(NotLeader) as caught:
             await follower.consensus.propose(command("a"), timeout_s=1)
         assert caught.value.fields["leader_address"] == to_client_address(group.members[leader.id])
-        with raises_error(reasons.unknown_node):
+        with pytest.raises(UnknownNode):
             await leader.consensus.transfer_leadership(9, timeout_s=1)
 
         done = asyncio.create_task(leader.consensus.transfer_leadership(follower.id, timeout_s=5))
@@ -278,10 +278,10 @@ async def test_user_who_floods_the_proposals_leaves_capacity_for_others(tmp_path
                 propose_as(OWN_WORK, "c", 0),
                 return_exceptions=True,
             )
-            assert [getattr(answer, "kind", answer) for answer in flood] == [None] * accepted + [
-                reasons.node_overloaded
-            ] * (70 - accepted)
-            assert is_error(refused_early, reasons.node_overloaded, reasons.user_throttled) == (not padding)
+            assert [getattr(answer, "kind", answer) for answer in flood] == [None] * accepted + [NodeOverloaded] * (
+                70 - accepted
+            )
+            assert isinstance(refused_early, NodeOverloaded | UserThrottled) == (not padding)
             assert (other_check, other_answer, daemon_answer, consensus.proposal_bytes.used) == (None, None, None, 0)
 
 
@@ -344,9 +344,9 @@ async def test_abandoned_proposals_count_against_the_limit(tmp_path: Path) -> No
         disk.free.clear()
         refused = 0
         for _ in range(200):
-            with raises_error(DeadlineExceeded, reasons.node_overloaded) as caught:
+            with pytest.raises((DeadlineExceeded, NodeOverloaded)) as caught:
                 await node.consensus.propose(command("b"), timeout_s=0.002)
-            refused += caught.value.kind is reasons.node_overloaded
+            refused += type(caught.value) is NodeOverloaded
         disk.free.set()
         # The node accepts up to 50 waiting proposals, plus any that the Raft thread took before the disk hung.
         assert 100 <= refused < 200

@@ -5,13 +5,18 @@ from contextlib import suppress
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import reasons
-from quiesce.errors import OutcomeUnknown, is_error
+from quiesce.errors import (
+    MembershipChangeRefused,
+    MembershipChanging,
+    NodeIdTaken,
+    NodeRemoved,
+    OutcomeUnknown,
+    UnknownNode,
+)
 from quiesce.internal.v1.peer_pb2 import Command, Membership, MembershipChange
 from quiesce_node.membership.checks import MAX_LEARNER_LAG, check_learner_caught_up, check_majority_reachable
 from quiesce_node.raft import PeerProgress, peers
 from quiesce_node.raft.node import RaftNode
-from tests.support.errors import raises_error
 from tests.support.nodes.raft_group import (
     CLUSTER_ID,
     DictStateMachine,
@@ -108,7 +113,7 @@ async def test_a_node_that_joins_gets_a_checkpoint_and_can_be_started_before_it_
         # A learner serves reads through the leader's read barrier, but cannot become the leader.
         await node.consensus.await_read_barrier(timeout_s=10)
         assert group.nodes[1].consensus.get_status().peers[2].learner
-        with raises_error(reasons.unknown_node):
+        with pytest.raises(UnknownNode):
             await group.nodes[1].consensus.transfer_leadership(2, timeout_s=1)
         await group.stop(2)
         again = await group.start(2)
@@ -164,7 +169,7 @@ async def test_node_removed_while_down_learns_it_without_disruption(tmp_path, mo
         await wait_for_configuration(group, stays)
         term = leader.consensus.get_status().term
 
-        with raises_error(reasons.node_removed) as caught:
+        with pytest.raises(NodeRemoved) as caught:
             await send(leader, away)
         assert caught.value.fields == {"node_id": str(away), "cluster_id": CLUSTER_ID}
 
@@ -288,8 +293,8 @@ async def test_refused_change_leaves_core_unchanged(tmp_path):
         await group.adopt()
         # The Raft core would treat this as demoting node 1 to a learner.
         outcome = await group.change(add=Membership.Node(node_id=1, address="h:1"))
-        assert outcome.failure.reason == reasons.node_id_taken.reason
-        assert (await group.change(remove=9)).failure.reason == reasons.unknown_node.reason
+        assert outcome.failure.reason == NodeIdTaken.reason
+        assert (await group.change(remove=9)).failure.reason == UnknownNode.reason
         await wait_for_configuration(group, [1, 2, 3])
         for node in list(group.nodes):
             await group.stop(node)
@@ -309,7 +314,7 @@ async def test_one_of_two_concurrent_changes_is_refused(tmp_path):
             *(leader.propose(change, timeout_s=10) for change in changes),
             return_exceptions=True,
         )
-        assert [is_error(answer, reasons.membership_changing) for answer in answers[1:]] == [True, True]
+        assert [isinstance(answer, MembershipChanging) for answer in answers[1:]] == [True, True]
         # The first change is complete when its caller gets the answer. So the next one can follow at once.
         assert (await leader.propose(changes[1], timeout_s=10)).HasField("membership")
         await wait_for_configuration(group, [1, 2, 3], [4, 5])
@@ -338,16 +343,16 @@ async def test_moved_node_is_reached_at_reported_address(tmp_path):
 
 def test_only_caught_up_learner_is_promoted() -> None:
     check_learner_caught_up(4, PeerProgress(5_000 - MAX_LEARNER_LAG, True), 5_000)
-    with raises_error(reasons.membership_change_refused) as refused:
+    with pytest.raises(MembershipChangeRefused) as refused:
         check_learner_caught_up(4, PeerProgress(7, True), 5_000)
     # The CLI relies on these errors to decide whether to wait, and to show progress.
     assert (refused.value.fields["match_index"], refused.value.fields["last_index"]) == ("7", "5000")
-    with raises_error(reasons.membership_change_refused, match=f"{MAX_LEARNER_LAG + 1} log entries"):
+    with pytest.raises(MembershipChangeRefused, match=f"{MAX_LEARNER_LAG + 1} log entries"):
         check_learner_caught_up(4, PeerProgress(4_999 - MAX_LEARNER_LAG, True), 5_000)
-    with raises_error(reasons.membership_change_refused, match="a copy of the store"):
+    with pytest.raises(MembershipChangeRefused, match="a copy of the store"):
         check_learner_caught_up(4, PeerProgress(0, True), 7)
     for silent in (None, PeerProgress(5_000, False)):
-        with raises_error(reasons.membership_change_refused, match="is not responding"):
+        with pytest.raises(MembershipChangeRefused, match="is not responding"):
             check_learner_caught_up(4, silent, 5_000)
 
 
@@ -370,5 +375,5 @@ def test_change_requires_active_majority_of_new_voters(after: list[int], answeri
     if enough:
         check_majority_reachable(after, seen)
         return
-    with raises_error(reasons.membership_change_refused, match="are not responding"):
+    with pytest.raises(MembershipChangeRefused, match="are not responding"):
         check_majority_reachable(after, seen)

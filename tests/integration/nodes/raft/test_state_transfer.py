@@ -13,8 +13,7 @@ import pytest
 import structlog
 
 from dev.harness.waiting import async_until
-from quiesce import reasons
-from quiesce.errors import DamagedStore, is_error
+from quiesce.errors import DamagedStore, NodeOverloaded
 from quiesce_node.raft.applier import CheckpointMetadata
 from tests.support.nodes.raft_group import FILE_CHECKS, DictStateMachine, RaftGroup, command
 
@@ -318,7 +317,7 @@ async def test_leader_with_stalled_store_respects_log_limit(tmp_path):
         released.set()
         outcomes = await asyncio.gather(*tasks, return_exceptions=True)
         refused = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
-        assert any(is_error(outcome, reasons.node_overloaded) for outcome in refused)
+        assert any(isinstance(outcome, NodeOverloaded) for outcome in refused)
         # Then the log shrinks again without further help.
         await async_until(
             lambda: leader.consensus.get_status().log_bytes < options["compact_bytes"] + 4 * options["segment_bytes"]

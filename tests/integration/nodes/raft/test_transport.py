@@ -15,9 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dev.harness.waiting import async_until
-from quiesce import reasons
 from quiesce.addresses import to_internal_address
-from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable
+from quiesce.errors import DeadlineExceeded, DiskFull, InvalidRequest, QuiesceError, Unavailable
 from quiesce.internal.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello, RaftBatch, StateChunk, StateInstalled
 from quiesce_core.server import certificates
 from quiesce_core.server.certificates import create_authority, issue_certificate
@@ -33,7 +32,6 @@ from quiesce_node.raft.transport import (
     encode_frame,
     open_peer_call,
 )
-from tests.support.errors import raises_error
 from tests.support.nodes.raft_group import free_address
 
 CALLER = PeerHello(cluster_id="c", from_node_id=1)
@@ -86,7 +84,7 @@ class FakeHandlers:
                 await self.released.wait()
                 return StateInstalled()
             if self.received > 1 << 20:
-                raise reasons.disk_full(node_id=2, path="/data", free=1, reserve=2)
+                raise DiskFull(node_id=2, path="/data", free=1, reserve=2)
         raise AssertionError("the transfer has ended early")
 
 
@@ -176,7 +174,7 @@ async def test_a_refusal_reaches_a_caller_that_still_sends(server: PeerServer) -
             while True:
                 await call.send(StateChunk(data=bytes(1 << 18)), timeout_s=10)
 
-    with raises_error(reasons.disk_full) as caught:
+    with pytest.raises(DiskFull) as caught:
         await send()
     assert caught.value.fields["path"] == "/data"
 

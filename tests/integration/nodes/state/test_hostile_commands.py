@@ -69,7 +69,9 @@ def test_no_command_crashes_a_replica(sent: list[peer_pb2.Command], keys: list[b
         patch.setattr(index_entries, "BATCH_RECORDS", 1)
         patch.setattr(replicated_state, "FLUSH_INDEX_BYTES", 1)
         # The catch-all for unexpected exceptions would hide gaps in validation, so make it fail the test.
-        patch.setattr("quiesce.reasons.unexpected_fault", lambda detail: pytest.fail(f"a command raised {detail}"))
+        patch.setattr(
+            "quiesce_node.state.commands.UnexpectedFault", lambda detail: pytest.fail(f"a command raised {detail}")
+        )
         single = ReplicatedState(Path(directory, "single"), 1)
         everything = [*prelude(), *sent]
         outcomes: list[peer_pb2.Outcome] = []

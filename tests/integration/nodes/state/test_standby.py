@@ -10,8 +10,14 @@ from pathlib import Path
 import pytest
 from hypothesis.stateful import precondition, rule, run_state_machine_as_test
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, InvalidRequest
+from quiesce.errors import (
+    DamagedObject,
+    InvalidRequest,
+    ReadOnlyCluster,
+    RoleChangeRefused,
+    StandbyOutdated,
+    StandbyStopped,
+)
 from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest, ChangeRoleRequest
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import databases_pb2 as db
@@ -23,7 +29,6 @@ from quiesce_core.repository.archive import archive_format
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.snapshot.containers import compute_digest
 from quiesce_node.state.used_ids import VERSION_JUMP
-from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.accounts import create_user
 from tests.support.nodes.changes import set_change_log
@@ -108,7 +113,7 @@ def test_wrong_checksum_stops_before_the_change(
     request = build_request(standby)
     request.data = request.data.replace(b"right", b"wrong")
     [outcome] = standby(command(apply_changes=request))
-    assert outcome.failure.reason == reasons.standby_stopped.reason
+    assert outcome.failure.reason == StandbyStopped.reason
     standby.reopen()
     assert entries.extract_field(standby.read_bodies(cluster), "k") == ["a", "good"]
     assert ChangePosition.from_message(standby.replication.cursor.position) == (end.log_index, 0)
@@ -145,7 +150,7 @@ def test_change_of_a_newer_version_is_not_applied(primary: ArchivedReplica, stan
     # The unknown field 2047, with the value 1.
     message.changes[0].MergeFromString(b"\xf8\x7f\x01")
     request.data = message.SerializeToString()
-    with raises_error(reasons.standby_outdated):
+    with pytest.raises(StandbyOutdated):
         standby(command(apply_changes=request))
 
 
@@ -183,7 +188,7 @@ def test_standby_takes_no_database_id(primary: ArchivedReplica, standby: Standby
     """cockroachdb/cockroach#152909."""
     drop_system = command(drop_database=db.DropDatabaseRequest(name=SYSTEM))
     for refused in (new_database("local"), drop_system, write(create("A")), alter(new_class("B")), set_change_log()):
-        assert standby.apply_refused(refused)[0] == reasons.read_only_cluster.reason
+        assert standby.apply_refused(refused)[0] == ReadOnlyCluster.reason
     primary.apply_ok(new_database("later"))
     standby.compare()
 
@@ -230,10 +235,10 @@ def test_demoted_cluster_answers_retries_and_refuses_new_writes(primary: Archive
     session_id = replica(command(open_session=OpenSessionRequest()))[0].open_session.session_id
     first, second = (write(create("A"), session_id=session_id, sequence=sequence) for sequence in (1, 2))
     written, demoted, repeated, refused = replica(first, demote(), first, second)
-    assert (repeated, refused.failure.reason) == (written, reasons.read_only_cluster.reason)
+    assert (repeated, refused.failure.reason) == (written, ReadOnlyCluster.reason)
     cancel = command(change_role=ChangeRoleRequest(cancel_demotion=demoted.replication))
     replica.apply_ok(cancel, write(create("A")), demote())
-    assert replica.apply_refused(cancel)[0] == reasons.role_change_refused.reason, "a late copy of the request"
+    assert replica.apply_refused(cancel)[0] == RoleChangeRefused.reason, "a late copy of the request"
 
 
 def test_user_whose_change_lacks_its_secret_is_removed(primary: ArchivedReplica, standby: StandbyReplica) -> None:
@@ -246,7 +251,7 @@ def test_user_whose_change_lacks_its_secret_is_removed(primary: ArchivedReplica,
 def test_gap_stops_the_standby(primary: ArchivedReplica, standby: StandbyReplica) -> None:
     primary.apply_ok(write(create("A")))
     primary.lose_changes()
-    with raises_error(reasons.standby_stopped, match="gap"):
+    with pytest.raises(StandbyStopped, match="gap"):
         standby.follow()
 
 
@@ -257,9 +262,9 @@ def test_replaced_file_stops_the_standby(primary: ArchivedReplica, standby: Stan
     primary.end, position = earlier_end, primary.end.position
     primary.now_ms += 1
     primary.write_file(position)
-    with raises_error(reasons.standby_stopped, match="differs from the file"):
+    with pytest.raises(StandbyStopped, match="differs from the file"):
         read_source_end(primary.repository, standby.replication)
-    with raises_error(reasons.standby_stopped, match="does not continue"):
+    with pytest.raises(StandbyStopped, match="does not continue"):
         standby.follow()
 
 
@@ -273,5 +278,5 @@ def test_lost_and_pruned_files_are_not_the_end(primary: ArchivedReplica, standby
         read_source_end(primary.repository, standby.replication)
     markers.open_archive_starts(objects, archive.folder).add("1", markers.ArchiveStart(1, "test", 0))
     assert archive.start(primary.replica.position, primary.now_ms).number == archive_format.GROUP_FILES
-    with raises_error(reasons.standby_stopped, match="retention"):
+    with pytest.raises(StandbyStopped, match="retention"):
         read_source_end(primary.repository, standby.replication)

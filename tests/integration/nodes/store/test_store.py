@@ -19,8 +19,20 @@ from hypothesis import strategies as st
 from dev.harness.paths import ROOT
 from dev.harness.reference_segments import encode_segments
 from dev.harness.waiting import until
-from quiesce import reasons
-from quiesce.errors import DamagedStore, ErrorKind, InvalidRequest, ReadTooLarge, UnknownDatabase
+from quiesce.errors import (
+    DamagedStore,
+    DatabaseImporting,
+    DirectoryInUse,
+    DirectoryNotEmpty,
+    IndexNotMaintained,
+    InvalidRequest,
+    QuiesceError,
+    ReadTooLarge,
+    StoreClosed,
+    UnknownDatabase,
+    UnknownIndex,
+    UnknownRecordCluster,
+)
 from quiesce.limits import MEBIBYTE
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1 import databases_pb2 as db
@@ -31,7 +43,6 @@ from quiesce_node.store.engine import META, PAGES, RECORDS, Engine
 from quiesce_node.store.store import encode_current_file
 from quiesce_node.store.view import pack_record_range
 from tests.robustness.simulation.engine import SimulatedIterator, Table
-from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
     Replica,
     alter,
@@ -104,15 +115,15 @@ def test_closed_view_refuses_reads(people: Replica, monkeypatch: pytest.MonkeyPa
     next(scan)
     view.close()
     view.close()
-    with raises_error(reasons.store_closed):
+    with pytest.raises(StoreClosed):
         next(scan)
-    with raises_error(reasons.store_closed):
+    with pytest.raises(StoreClosed):
         view.get("people", [RecordId(cluster=6)])
     other = people.state.store.open_view()
     people.state.close()
     assert len(other.get("people", [RecordId(cluster=6)]).records) == 1
     other.close()
-    with raises_error(reasons.store_closed):
+    with pytest.raises(StoreClosed):
         people.state.store.open_view()
     # A closed view holds nothing: neither the memory nor the lock of the store.
     del scan
@@ -156,23 +167,23 @@ def test_scan_steps_are_bounded_in_bytes(people: Replica) -> None:
     ("ask", "error"),
     [
         (lambda view: view.get_database("none"), UnknownDatabase),
-        (lambda view: scan_cluster(view, "people", 99), reasons.unknown_record_cluster),
-        (lambda view: view.lookup("people", "none", [b"[]"], 1), reasons.unknown_index),
+        (lambda view: scan_cluster(view, "people", 99), UnknownRecordCluster),
+        (lambda view: view.lookup("people", "none", [b"[]"], 1), UnknownIndex),
         (lambda view: view.lookup("people", "Person.name", [b"[]"], 1), InvalidRequest),
         (lambda view: view.lookup("people", "Person.name", [b"x"], 1), InvalidRequest),
         (lambda view: view.lookup("people", "Person.name", [b"[[1]]"], 1), InvalidRequest),
-        (lambda view: view.lookup("importing", "f", [b"[]"], 1), reasons.database_importing),
-        (lambda view: view.get("importing", []), reasons.database_importing),
-        (lambda view: view.list_class_clusters("importing", "A"), reasons.database_importing),
-        (lambda view: view.scan_index("other", "f"), reasons.index_not_maintained),
+        (lambda view: view.lookup("importing", "f", [b"[]"], 1), DatabaseImporting),
+        (lambda view: view.get("importing", []), DatabaseImporting),
+        (lambda view: view.list_class_clusters("importing", "A"), DatabaseImporting),
+        (lambda view: view.scan_index("other", "f"), IndexNotMaintained),
     ],
 )
-def test_invalid_reads_are_refused(people: Replica, ask: Callable[..., object], error: ErrorKind) -> None:
+def test_invalid_reads_are_refused(people: Replica, ask: Callable[..., object], error: type[QuiesceError]) -> None:
     fulltext = db.SchemaChange(create_index=db.IndexDefinition(name="f", type="FULLTEXT"))
     people.apply_ok(new_database("importing", importing=True), new_database("other", importing=True))
     people.apply_ok(alter(fulltext, database="other"))
     people.apply_ok(command(publish_database=db.PublishDatabaseRequest(name="other")))
-    with people.state.store.open_view() as view, raises_error(error):
+    with people.state.store.open_view() as view, pytest.raises(error):
         ask(view)
 
 
@@ -216,7 +227,7 @@ def update_to(cluster: int, position: int, n: int) -> records_pb2.Operation:
 
 
 def test_a_second_opener_is_refused(people: Replica, tmp_path: Path) -> None:
-    with raises_error(reasons.directory_in_use):
+    with pytest.raises(DirectoryInUse):
         Store(tmp_path / "data" / "store")
 
 
@@ -421,11 +432,11 @@ def test_loader_refuses_unordered_records(tmp_path: Path) -> None:
     loader.add_database(db.Database(id=3, name="d", state=db.DATABASE_STATE_ONLINE, clusters=[db.RecordCluster(id=1)]))
     with pytest.raises(DamagedStore, match="ascending order"):
         loader.load_records(3, 1, encode_segments([(5000, 1, 2, b""), (4, 1, 2, b"")]))
-    with raises_error(reasons.unknown_record_cluster):
+    with pytest.raises(UnknownRecordCluster):
         loader.load_records(3, 2, [])
     with pytest.raises(InvalidRequest):
         loader.add_database(db.Database(id=3, name="again"))
-    with raises_error(reasons.directory_not_empty):
+    with pytest.raises(DirectoryNotEmpty):
         StoreLoader(tmp_path)
 
 

@@ -19,8 +19,17 @@ from msgspec.structs import replace
 from dev.harness.paths import ROOT
 from dev.harness.reference_segments import decode_segment, encode_page
 from dev.harness.waiting import until
-from quiesce import __version__, reasons
-from quiesce.errors import DamagedStore, ErrorKind, LeaseLost, RepositoryMissing, Unavailable, UnknownDatabase
+from quiesce import __version__
+from quiesce.errors import (
+    DamagedStore,
+    LeaseLost,
+    QuiesceError,
+    RepositoryChanged,
+    RepositoryMissing,
+    SnapshotWorkerFailed,
+    Unavailable,
+    UnknownDatabase,
+)
 from quiesce.internal.v1.checkpoints_pb2 import ComputeContentIdRequest, ContentIdProgress, SnapshotProgress
 from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce_core.base.throttle import Throttle
@@ -35,7 +44,6 @@ from quiesce_node.worker.process import WorkerProgram, run_worker
 from quiesce_node.worker.runner import SNAPSHOT, VERIFICATION, CheckpointDigests, CheckpointWorkers
 from tests.support.children import is_dead
 from tests.support.cleanup import set_python_path
-from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_worker_task, list_object_files, make_checkpoint
 from tests.support.repository.verification import verify_snapshot
 
@@ -120,15 +128,15 @@ async def test_worker_produces_a_draft_whose_pages_the_next_worker_reuses(checkp
         ({"checkpoint": Path("/nonexistent/checkpoint")}, {}, DamagedStore),
         ({}, {"databases": ["moon"]}, UnknownDatabase),
         ({}, {"repository": "/nonexistent/repository"}, RepositoryMissing),
-        ({}, {"protection": {"encrypted": True}}, reasons.repository_changed),
-        ({}, {"protection": {"id": "another"}}, reasons.repository_changed),
+        ({}, {"protection": {"encrypted": True}}, RepositoryChanged),
+        ({}, {"protection": {"id": "another"}}, RepositoryChanged),
     ],
 )
 async def test_errors_keep_their_type(
-    checkpoint: Path, repository: Path, task_fields: Any, request_fields: Any, error: ErrorKind
+    checkpoint: Path, repository: Path, task_fields: Any, request_fields: Any, error: type[QuiesceError]
 ) -> None:
     task = build_worker_task(checkpoint, **{"repository": repository} | request_fields)
-    with raises_error(error):
+    with pytest.raises(error):
         await collect_reports(replace(task, **task_fields))
     assert not list((repository / "packs").rglob("*"))
 
@@ -291,8 +299,8 @@ async def test_cancelled_waiter_does_not_cancel_termination(
     assert [is_dead(pid) for pid in pids] == [True, True]
     assert has_no_leftovers(repository)
     late = workers.create_snapshot(request)
-    for reports, error in ((replaced, reasons.snapshot_worker_failed), (stopped, Unavailable), (late, Unavailable)):
-        with raises_error(error):
+    for reports, error in ((replaced, SnapshotWorkerFailed), (stopped, Unavailable), (late, Unavailable)):
+        with pytest.raises(error):
             [report async for report in reports]
 
 
@@ -302,5 +310,5 @@ async def test_cancelled_waiter_does_not_cancel_termination(
 )
 async def test_error_of_a_failed_worker_has_the_cause(monkeypatch, running, detail):
     monkeypatch.setattr("quiesce_node.worker.process.__version__", running)
-    with raises_error(reasons.snapshot_worker_failed, match=rf"node 2 failed: {detail}.*required"):
+    with pytest.raises(SnapshotWorkerFailed, match=rf"node 2 failed: {detail}.*required"):
         await collect_reports({})

@@ -13,9 +13,8 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from quiesce import reasons
 from quiesce.contexts import read_contexts
-from quiesce.errors import FileUnusable, InvalidConfiguration, RepositoryMissing
+from quiesce.errors import FileUnusable, InvalidConfiguration, RepositoryKeyRequired, RepositoryMissing
 from quiesce_cli.host_directories import parse_hosts
 from quiesce_cli.terminal.main import run
 from quiesce_cli.terminal.policy_file import read_policy_file
@@ -31,7 +30,6 @@ from quiesce_core.server.signed_tokens import compute_authority_fingerprints
 from quiesce_node.config import KEYS, NodeConfig, parse_node_config
 from quiesce_node.data_directory import DataDirectory
 from quiesce_node.restore_mode import needs_restore
-from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 
 INIT = ["init", "shop", "--host", "db1", "--repository", "./first", "--repositories", "offsite=./second"]
@@ -299,7 +297,7 @@ def test_new_node_waits_only_for_snapshots_of_its_cluster(tmp_path: Path) -> Non
 def test_new_node_does_not_start_without_its_encrypted_repository(monkeypatch: pytest.MonkeyPatch) -> None:
     assert run(INIT) == 0
     config = read_node_config("shop/db1")
-    with raises_error(reasons.repository_key_required):
+    with pytest.raises(RepositoryKeyRequired):
         asyncio.run(needs_restore(config, DataDirectory(config.data)))
     monkeypatch.setenv("QUIESCE_KEY_FILE", str(config.key_file))
     assert not asyncio.run(needs_restore(config, DataDirectory(config.data)))

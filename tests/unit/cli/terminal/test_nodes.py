@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import NoLeader
+from quiesce.errors import MembershipChangeRefused, NoLeader
 from quiesce.rpc.conversion import to_model
 from quiesce.v1.node_pb2 import Member, MemberList, NodeStatus
 from quiesce_cli.node_report import build_node_reports
@@ -33,7 +32,7 @@ def script_cluster(monkeypatch: pytest.MonkeyPatch, steps: list[tuple[int, dict[
             if match == LEADERLESS:
                 now[0] += 1
                 raise NoLeader
-            raise reasons.membership_change_refused(detail="node 4 does not answer", match_index=match, last_index=30)
+            raise MembershipChangeRefused(detail="node 4 does not answer", match_index=match, last_index=30)
         return members
 
     def get_status(_node: int) -> object:

@@ -14,7 +14,7 @@ import click
 import pytest
 
 from dev.harness.paths import PACKAGE_DIRECTORIES, ROOT
-from quiesce import reasons
+from quiesce.errors import ChecksumMismatch, list_error_classes
 from quiesce_cli.terminal.main import cli
 
 # Between backticks, or after a colon until the end of the sentence.
@@ -45,10 +45,10 @@ def iter_texts(node: ast.AST) -> Iterator[str]:
 
 def iter_offered_commands() -> Iterator[tuple[str, str]]:
     """Yield each command with its origin."""
-    texts = [(kind.name, re.sub(r"\{[\w:]+\}", _VALUE, kind.template)) for kind in reasons.list_error_kinds()]
+    texts = [(kind.name, re.sub(r"\{[\w:]+\}", _VALUE, kind.template)) for kind in list_error_classes()]
     for path in (path for directory in PACKAGE_DIRECTORIES for path in directory.rglob("*.py")):
         # Their templates are in the list already, with the fields replaced.
-        if path.parent in (ROOT / "client" / "quiesce" / "errors", ROOT / "client" / "quiesce" / "reasons"):
+        if path.parent == ROOT / "client" / "quiesce" / "errors":
             continue
         if re.search(r"(`|: |\")quiesce [a-z]", source := path.read_text()):
             texts += [(str(path.relative_to(ROOT)), text) for text in iter_texts(ast.parse(source))]
@@ -116,10 +116,7 @@ def test_incomplete_command_is_found(line: str) -> None:
 
 
 def test_path_in_a_command_is_quoted() -> None:
-    assert (
-        "`quiesce nodes check '/my data'`"
-        in reasons.checksum_mismatch(node_id=1, detail="x", path="/my data").message()
-    )
+    assert "`quiesce nodes check '/my data'`" in ChecksumMismatch(node_id=1, detail="x", path="/my data").message()
 
 
 def test_offered_commands_are_complete() -> None:

@@ -15,8 +15,7 @@ import yaml
 from rich.console import Console
 
 from dev.harness.paths import PACKAGE_DIRECTORIES, ROOT
-from quiesce import reasons
-from quiesce.errors import UnknownDatabase
+from quiesce.errors import ConfirmationRequired, UnknownDatabase
 from quiesce.v1.backup_job_pb2 import ClientImpact, ClientWait
 from quiesce_cli.terminal.formatting import build_impact_properties
 from quiesce_cli.terminal.main import run
@@ -25,7 +24,6 @@ from quiesce_cli.terminal.progress_bar import BarProgress
 from quiesce_coordinator.jobs.backup.impact import describe_impact
 from quiesce_core.base.client_impact import impact_to_json
 from quiesce_core.daemon.process import configure_logs
-from tests.support.errors import raises_error
 from tests.support.tools.output import Terminal
 
 
@@ -201,7 +199,7 @@ def test_data_loss_prompts_for_confirmation(
 def test_data_loss_requires_yes_without_a_terminal(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     said = CapturedOutput(clock)
     monkeypatch.setattr("sys.stdin", Terminal("y\n"))
-    with raises_error(reasons.confirmation_required, match=r"This deletes 12 records\. .* `--yes`"):
+    with pytest.raises(ConfirmationRequired, match=r"This deletes 12 records\. .* `--yes`"):
         said.output.confirm_change(lambda: "This deletes 12 records.")
     said.output.confirmed = True
     said.output.confirm_change(lambda: pytest.fail("--yes needs no numbers"))

@@ -7,15 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import ExitCode, RepositoryUnusable
+from quiesce.errors import ExitCode, RepositoryUnusable, SnapshotDeleted
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce_cli.terminal.console.session import SnapshotSession
 from quiesce_cli.terminal.main import run
 from quiesce_cli.terminal.source.point import Source
 from quiesce_core.repository import open_repository, removal
 from quiesce_core.repository.removal import read_pin_reasons
-from tests.support.errors import raises_error
 from tests.support.nodes.entries import alter, create, delete, new_class, update, write
 from tests.support.nodes.restored import back_up, new_replica
 from tests.support.repository.points import fill_replica
@@ -107,7 +105,7 @@ def test_console_without_a_pin_names_the_deletion_of_its_snapshot(
     session = SnapshotSession(Source(str(copy), snapshot="s1"), "shop")
     for name in ("snapshots", "packs"):
         shutil.rmtree(copy / name)
-    with raises_error(reasons.snapshot_deleted):
+    with pytest.raises(SnapshotDeleted):
         session.script.execute(parse_statement("SELECT FROM City"))
     session.close()
 

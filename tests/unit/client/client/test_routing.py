@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quiesce import reasons
-from quiesce.client.calls import RetryState
+from quiesce.client.retries import RetryState
 from quiesce.client.routing import (
     BLOCK_S,
     DrainReported,
@@ -27,6 +26,7 @@ from quiesce.client.writes import ClientSession
 from quiesce.errors import (
     DeadlineExceeded,
     NoAnswer,
+    NodeOverloaded,
     NoLeader,
     NotLeader,
     OutcomeUnknown,
@@ -290,7 +290,7 @@ async def measure_backoff(monkeypatch: pytest.MonkeyPatch, seed: int, *, timeout
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
     these = RetryState("the test", Idempotency.IDEMPOTENT, time.monotonic(), timeout_s, 2.0, Random(seed))
-    record_failure(these, reasons.node_overloaded(node_id=1, detail="busy", retry_ms=1000))
+    record_failure(these, NodeOverloaded(node_id=1, detail="busy", retry_ms=1000))
     await these.back_off()
     [seconds] = slept
     return seconds

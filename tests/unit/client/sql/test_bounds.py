@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import InvalidStatement
+from quiesce.errors import InvalidStatement, StatementTooLarge
 from quiesce.records import RID
 from quiesce.sql import rows
 from quiesce.sql.expressions import link_cache
@@ -16,7 +15,6 @@ from quiesce.sql.scripts import run_script
 from quiesce.sql.syntax import Select
 from quiesce.sql.writes import changes
 from tests.support.cluster.database import SqlDatabase, run_before_next_write
-from tests.support.errors import raises_error
 
 TEXT = f"'{'x' * 1_000}'"
 
@@ -48,7 +46,7 @@ def memory(monkeypatch: pytest.MonkeyPatch) -> SqlDatabase:
     ids=range(9),
 )
 def test_values_of_a_row_are_limited(memory: SqlDatabase, script: str) -> None:
-    with raises_error(reasons.statement_too_large, match="values of one row"):
+    with pytest.raises(StatementTooLarge, match="values of one row"):
         run_script(memory, parse_script(script))
 
 
@@ -85,7 +83,7 @@ def test_large_results_are_delivered_before_the_batch_is_complete() -> None:
 def test_computed_values_count_for_the_memory_of_a_query(memory: SqlDatabase, text: str) -> None:
     select = parse_statement(text)
     assert isinstance(select, Select)
-    with raises_error(reasons.statement_too_large, match="ordering, grouping"):
+    with pytest.raises(StatementTooLarge, match="ordering, grouping"):
         list(QueryExecutor(memory.hold_view(), MemoryLimits(body_bytes=10_000)).execute_select(select))
 
 
@@ -109,7 +107,7 @@ def test_deepest_statement_runs(opening: str, closing: str) -> None:
 
 
 def test_depth_of_a_value_is_limited() -> None:
-    with raises_error(reasons.statement_too_large, match="levels"):
+    with pytest.raises(StatementTooLarge, match="levels"):
         SqlDatabase().run("insert into V set a = 1" + f", a = {'[' * 50}a{']' * 50}" * 5)
 
 

@@ -7,11 +7,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from quiesce import reasons
-from quiesce.errors import UnfitValue
+from quiesce.errors import CoreDistributionMissing, UnfitValue
 from quiesce.sql.expressions.patterns import RegexMatcher
 from quiesce.sql.expressions.values import matches_like_pattern
-from tests.support.errors import raises_error
 from tests.support.sampling import examples
 
 
@@ -47,7 +45,7 @@ def test_unusable_patterns_are_refused() -> None:
 
 def test_matches_names_the_missing_distribution(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "quiesce_core.schema.patterns", None)
-    with raises_error(reasons.core_distribution_missing, match="quiesce-core"):
+    with pytest.raises(CoreDistributionMissing, match="quiesce-core"):
         RegexMatcher().matches("a", "a")
     assert matches_like_pattern("a", "?")
 

@@ -6,13 +6,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from quiesce import reasons
+from quiesce.errors import DatabaseImporting, IndexNotInSnapshot, SnapshotReadOnly, UnknownRecordCluster
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.point_queries import PointScriptSession, query_point_database
 from quiesce.v1.databases_pb2 import DATABASE_STATE_IMPORTING
 from tests.support.client.memory_point import MemoryPointDatabase
 from tests.support.cluster.database import SqlDatabase, row_to_dict
-from tests.support.errors import raises_error
 
 
 @pytest.fixture(scope="module")
@@ -71,17 +70,17 @@ def test_limit_reads_only_the_pages_that_it_needs(point: MemoryPointDatabase) ->
     ],
 )
 def test_change_is_refused_even_without_an_effect(point: MemoryPointDatabase, text: str) -> None:
-    with raises_error(reasons.snapshot_read_only):
+    with pytest.raises(SnapshotReadOnly):
         query_point_database(point, text)
     session = PointScriptSession(point)
     session.execute(parse_statement("BEGIN"))
-    with raises_error(reasons.snapshot_read_only):
+    with pytest.raises(SnapshotReadOnly):
         session.execute(parse_statement(text))
 
 
 @pytest.mark.parametrize("text", ["SELECT FROM index:City.n", "SELECT FROM (SELECT FROM index:City.n) LIMIT 0"])
 def test_index_target_is_refused(point: MemoryPointDatabase, text: str) -> None:
-    with raises_error(reasons.index_not_in_snapshot):
+    with pytest.raises(IndexNotInSnapshot):
         list(query_point_database(point, text))
 
 
@@ -95,8 +94,8 @@ def test_records_of_unfinished_imports_are_hidden(point: MemoryPointDatabase) ->
     [cluster] = [cluster for cluster in point.definition.clusters if cluster.name == "capital"]
     cluster.importing = True
     assert not list(query_point_database(point, f"SELECT FROM #{cluster.id}:0"))
-    with raises_error(reasons.unknown_record_cluster):
+    with pytest.raises(UnknownRecordCluster):
         list(query_point_database(point, "SELECT FROM cluster:capital"))
     point.definition.state = DATABASE_STATE_IMPORTING
-    with raises_error(reasons.database_importing):
+    with pytest.raises(DatabaseImporting):
         query_point_database(point, "SELECT FROM City")

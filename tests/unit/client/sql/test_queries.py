@@ -9,8 +9,7 @@ from typing import Any
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue, UnknownClass
+from quiesce.errors import InvalidStatement, StatementNotSupported, StatementTooLarge, UnfitValue, UnknownClass
 from quiesce.records import RID, Float, Long, create
 from quiesce.sql.expressions.link_cache import LinkCache
 from quiesce.sql.parsing.parser import parse_statement
@@ -18,7 +17,6 @@ from quiesce.sql.reads.planner import CountRecords, ReadRecords, plan_query
 from quiesce.sql.reads.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.rows import SizeMeter
 from tests.support.cluster.database import SqlDatabase
-from tests.support.errors import raises_error
 
 
 def create_people() -> SqlDatabase:
@@ -193,7 +191,7 @@ def test_memory_is_bounded(people: SqlDatabase) -> None:
         "select name, count(*) from Person group by name",
         "select from Person where name in (select name from Person)",
     ):
-        with raises_error(reasons.statement_too_large):
+        with pytest.raises(StatementTooLarge):
             list(queries.execute_select(parse_statement(text)))  # type: ignore[arg-type]
     limited = list(
         QueryExecutor(people.hold_view(), MemoryLimits(rows=2000)).execute_select(
@@ -372,7 +370,7 @@ def test_traverse_reads_no_record_beyond_its_depth(roads: SqlDatabase) -> None:
 
 def test_traverse_keeps_a_limited_number_of_records(roads: SqlDatabase) -> None:
     queries = QueryExecutor(roads.hold_view(), MemoryLimits(rows=3))
-    with raises_error(reasons.statement_too_large):
+    with pytest.raises(StatementTooLarge):
         list(queries.execute_select(parse_statement("traverse out() from Town")))
 
 

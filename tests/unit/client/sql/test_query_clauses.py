@@ -9,9 +9,15 @@ from typing import Any
 
 import pytest
 
-from quiesce import reasons
 from quiesce.client.sql.statements import ClientView
-from quiesce.errors import ErrorKind, InvalidRequest, InvalidStatement, StatementNotSupported, UnfitValue
+from quiesce.errors import (
+    InvalidRequest,
+    InvalidStatement,
+    QuiesceError,
+    StatementNotSupported,
+    StatementTooLarge,
+    UnfitValue,
+)
 from quiesce.sql.expressions import evaluation
 from quiesce.sql.formatting import format_select
 from quiesce.sql.parsing.parser import parse_script, parse_statement, split_script
@@ -19,7 +25,6 @@ from quiesce.sql.reads.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.scripts import build_plan_row, check_script, run_script
 from quiesce.sql.syntax import Select
 from tests.support.cluster.database import SqlDatabase
-from tests.support.errors import raises_error
 
 LATER = "(select from P where k > $parent.$current.k)"
 COUNT_LATER = "(select count(*) from P where k > $parent.$current.k)"
@@ -110,7 +115,7 @@ def test_query_gives_its_values(memory: SqlDatabase, text: str, values: list[Any
         (f"update P set x = {LATER}", StatementNotSupported),
         ("select distinct a from P unwind a", StatementNotSupported),
         ("select a from P order by k desc unwind a", StatementNotSupported),
-        ("select from P unwind " + ", ".join(["a"] * 100), reasons.statement_too_large),
+        ("select from P unwind " + ", ".join(["a"] * 100), StatementTooLarge),
         ("select from metadata:storage", StatementNotSupported),
         ("update metadata:schema set x = 1", InvalidRequest),
         ("select format('%x', 1)", StatementNotSupported),
@@ -121,8 +126,8 @@ def test_query_gives_its_values(memory: SqlDatabase, text: str, values: list[Any
         (f"select max(k) from P let $v = {LATER} group by k order by $v", UnfitValue),
     ],
 )
-def test_statement_is_refused(memory: SqlDatabase, text: str, error: ErrorKind) -> None:
-    with raises_error(error):
+def test_statement_is_refused(memory: SqlDatabase, text: str, error: type[QuiesceError]) -> None:
+    with pytest.raises(error):
         memory.run(text)
 
 
@@ -145,7 +150,7 @@ def test_variables_and_rows_of_the_outer_query_are_index_keys(
     ],
 )
 def test_memory_is_bounded(memory: SqlDatabase, text: str, limits: MemoryLimits) -> None:
-    with raises_error(reasons.statement_too_large):
+    with pytest.raises(StatementTooLarge):
         list(QueryExecutor(memory.hold_view(), limits).execute_select(parse_select(text)))
 
 

@@ -8,15 +8,21 @@ from unittest.mock import Mock
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import DuplicateKey, InvalidRequest, PartlyApplied, QuiesceError, StatementNotSupported, UnfitValue
+from quiesce.errors import (
+    DuplicateKey,
+    InvalidRequest,
+    PartlyApplied,
+    QuiesceError,
+    StatementNotSupported,
+    StatementTooLarge,
+    UnfitValue,
+)
 from quiesce.sql.execution import run_command
 from quiesce.sql.parsing.parser import parse_script, parse_statement
 from quiesce.sql.reads.queries import MemoryLimits
 from quiesce.sql.scripts import run_script
 from quiesce.sql.writes import changes, returning
 from tests.support.cluster.database import SqlDatabase, run_before_next_write
-from tests.support.errors import raises_error
 
 COUNT_HIT = "update Page set hits = hits + 1 upsert return after hits where url = 'a'"
 
@@ -141,7 +147,7 @@ def test_return_stops_before_the_write_that_its_answer_cannot_hold(
 ) -> None:
     memory.run("insert into Page (url) values ('a'), ('b'), ('c')")
     monkeypatch.setattr(returning, "MemoryLimits", partial(MemoryLimits, rows=2))
-    with raises_error(reasons.statement_too_large, match="RETURN"):
+    with pytest.raises(StatementTooLarge, match="RETURN"):
         memory.run("update Page set hits = 1 return after")
     monkeypatch.setattr(changes, "BATCH_RECORDS", 2)
     with pytest.raises(PartlyApplied, match="records changed: 2"):

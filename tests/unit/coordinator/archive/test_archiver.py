@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from dev.harness.archives import read_timeline
 from dev.harness.waiting import async_until
-from quiesce import delete, errors, reasons
+from quiesce import delete, errors
 from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.records.changes import ChangePosition
@@ -41,7 +41,6 @@ from quiesce_node.store.change_log import build_change_log_status
 from tests.support.cluster import CLUSTER_ID, InProcessCluster
 from tests.support.coordinator.parts import make_draft
 from tests.support.coordinator.specs import make_spec
-from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.changes import read_changes, set_change_log, trim
 from tests.support.virtual_time import ThreadGate
@@ -236,7 +235,7 @@ async def test_frozen_archiver_is_fenced(busy_cluster: LoggingCluster, monkeypat
         async with archiving(busy_cluster) as new:
             await new.catch_up()
             may_continue.set()
-            with raises_error(reasons.archive_advanced):
+            with pytest.raises(errors.ArchiveAdvanced):
                 await old.wait_for_end()
             busy_cluster.write(2)
             await new.catch_up()
@@ -405,7 +404,7 @@ async def test_tie_archives_nothing_until_the_third_node_returns(three_nodes: Lo
     await archive_all(three_nodes)
     write_with_divergence(three_nodes, 3, "wrong")
     three_nodes.disconnect(2)
-    with raises_error(reasons.no_majority_agrees):
+    with pytest.raises(errors.NoMajorityAgrees):
         await archive_all(three_nodes)
     assert three_nodes.read_archived() == []
     three_nodes.listeners[2].is_reachable = True
@@ -426,7 +425,7 @@ async def test_copy_of_a_wrong_replica_confirms_nothing(three_nodes: LoggingClus
     mark_as_copies(three_nodes, 1, 3)
     right, wrong = (entries.write(entries.create("V", text=text)) for text in ("right", "wrong"))
     three_nodes.log.append(right, diverged={1: [wrong], 3: [wrong]})
-    with raises_error(reasons.no_majority_agrees):
+    with pytest.raises(errors.NoMajorityAgrees):
         await archive_all(three_nodes)
     assert three_nodes.read_archived() == []
 

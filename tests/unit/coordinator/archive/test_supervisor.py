@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from quiesce import reasons
+from quiesce.errors import ArchiverFailed
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log
@@ -70,7 +70,7 @@ async def test_archiver_follows_its_policy(tmp_path: Path, monkeypatch: pytest.M
 
     position = ChangePosition(cluster.replica.state.applied[0])
     progress = ArchiveProgress(ArchiveEnd(1, position, 0, 0, ""), clock_ms())
-    assert await observe(ArchiverReport(progress), reasons.archiver_failed(detail="it was killed")) == (1, True, True)
+    assert await observe(ArchiverReport(progress), ArchiverFailed(detail="it was killed")) == (1, True, True)
     assert alive[0].last_end == progress.end
     assert await observe(ArchiverReport(), None) == (1, True, True), "only a new file ends the error"
     assert await observe(ArchiverReport(progress)) == (1, False, True)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dev.harness.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
-from quiesce import reasons
+from quiesce.errors import OutsideRecoveryWindow
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.changes_pb2 import Change, LogEvent
 from quiesce.v1.conditions_pb2 import ArchiveStatus
@@ -22,7 +22,6 @@ from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.snapshot.manifest import Ancestor, Takeover
 from tests.support.coordinator.specs import make_rules
-from tests.support.errors import raises_error
 
 HOUR_MS = 3_600_000
 OWNER = SnapshotOwner("c1", make_rules(keep_last=1, continuous_ms=HOUR_MS))
@@ -120,7 +119,7 @@ def test_stop_restores_the_state_in_which_the_cluster_stopped(repository: Reposi
 @pytest.mark.parametrize("clock_error", ["is_measured", "were_nodes_behind"])
 def test_stop_with_a_clock_error_stays_a_gap(repository: Repository, clock_error: str) -> None:
     assert list_gaps(archive_stop(repository, **{clock_error: True}))
-    with raises_error(reasons.outside_recovery_window, match="clocks jumped"):
+    with pytest.raises(OutsideRecoveryWindow, match="clocks jumped"):
         resolve_target(repository, DURING_STOP)
 
 
@@ -144,7 +143,7 @@ def test_stop_is_a_gap_if_another_history_covers_it(
     assert bool(list_gaps(archive)) == is_gap
     for snapshot_id in ("latest", "c1-2"):
         if is_gap:
-            with raises_error(reasons.outside_recovery_window, match="c2 has a different history"):
+            with pytest.raises(OutsideRecoveryWindow, match="c2 has a different history"):
                 resolve_target(repository, DURING_STOP, snapshot_id=snapshot_id, source_cluster="id:c1")
         else:
             assert resolve_target(repository, DURING_STOP, snapshot_id=snapshot_id, source_cluster="id:c1")

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from quiesce import errors, reasons
+from quiesce import errors
 from quiesce.rpc.conversion import to_model
 from quiesce.v1 import node_pb2
 from quiesce.v1.node_pb2 import (
@@ -23,7 +23,6 @@ from quiesce.v1.node_pb2 import (
 from quiesce_coordinator.jobs.backup.cluster import survey_cluster
 from quiesce_coordinator.jobs.restore import NewMembers, check_members, restore_waiting_nodes, survey_new_members
 from quiesce_core.server.daemon_client import DaemonAdmin
-from tests.support.errors import raises_error
 
 
 class FakeAdmin:
@@ -121,23 +120,25 @@ async def test_restore_ends_with_done_for_each_node() -> None:
 @pytest.mark.parametrize(
     ("failed", "error", "text"),
     [
-        (["n:2"], reasons.restore_incomplete, "Nodes 1, 3 have finished. That is a quorum.*Node 2 failed"),
-        (["n:2", "n:3"], reasons.restore_incomplete, "Node 1 has finished. That is not a quorum"),
+        (["n:2"], errors.RestoreIncomplete, "Nodes 1, 3 have finished. That is a quorum.*Node 2 failed"),
+        (["n:2", "n:3"], errors.RestoreIncomplete, "Node 1 has finished. That is not a quorum"),
         (["n:1", "n:2", "n:3"], errors.DamagedObject, "is damaged"),
     ],
 )
-async def test_other_nodes_continue_after_a_failure(failed: list[str], error: errors.ErrorKind, text: str) -> None:
+async def test_other_nodes_continue_after_a_failure(
+    failed: list[str], error: type[errors.QuiesceError], text: str
+) -> None:
     nodes = FakeNodes()
     nodes.hang.set()
     nodes.fail = dict.fromkeys(failed, errors.DamagedObject(object="o", repository="/r", detail="x"))
-    with raises_error(error, match=text):
+    with pytest.raises(error, match=text):
         await collect(nodes)
 
 
 async def test_restore_stops_if_another_command_has_a_node() -> None:
     nodes = FakeNodes()
-    nodes.fail["n:3"] = reasons.restore_running(node_id=3)
-    with raises_error(reasons.restore_running):
+    nodes.fail["n:3"] = errors.RestoreRunning(node_id=3)
+    with pytest.raises(errors.RestoreRunning):
         await asyncio.wait_for(collect(nodes), 5)
     assert nodes.left == nodes.started == {"n:1", "n:2", "n:3"}
 
@@ -174,14 +175,14 @@ async def test_restore_fails_if_disconnected_node_is_not_in_new_cluster(
     cluster_id: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quiesce_coordinator.jobs.restore.CONFIRM_TIMEOUT_S", 0.5)
-    with raises_error(reasons.restore_incomplete, match="Broken pipe"):
+    with pytest.raises(errors.RestoreIncomplete, match="Broken pipe"):
         await collect(DisconnectingNodes(cluster_id))
 
 
 async def test_restore_checks_all_members_first() -> None:
     nodes = FakeNodes()
     nodes.holding.add("n:3")
-    with raises_error(reasons.not_awaiting_restore):
+    with pytest.raises(errors.NotAwaitingRestore):
         await survey_new_members(nodes, MEMBERS)
     with pytest.raises(errors.InvalidRequest, match="has the id 2"):
         await survey_new_members(nodes, [Member(node_id=1, address="n:2")])

@@ -6,8 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import ClusterDegraded, ErrorKind
+from quiesce.errors import ClusterDegraded, QuiesceError, UnknownNode
 from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, DRAIN_NEVER
 from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce_coordinator.jobs.backup.replicas import (
@@ -18,7 +17,6 @@ from quiesce_coordinator.jobs.backup.replicas import (
     choose_replica,
     rank_candidates,
 )
-from tests.support.errors import raises_error
 
 
 def cluster(**changes: dict[str, object]) -> ClusterSurvey:
@@ -103,7 +101,7 @@ def test_chooses_best_replica(survey: ClusterSurvey, arguments: dict[str, object
 @pytest.mark.parametrize(
     ("survey", "arguments", "error", "said"),
     [
-        (cluster(), {"node_id": 9}, reasons.unknown_node, "1, 2, 3"),
+        (cluster(), {"node_id": 9}, UnknownNode, "1, 2, 3"),
         (cluster(n3={"healthy": False, "detail": "does not answer"}), {}, ClusterDegraded, "node 3 does not answer"),
         (cluster(n2={"healthy": False}), {"node_id": 3}, ClusterDegraded, "node 2"),
         (
@@ -130,9 +128,9 @@ def test_chooses_best_replica(survey: ClusterSurvey, arguments: dict[str, object
     ],
 )
 def test_choice_fails_without_eligible_replica(
-    survey: ClusterSurvey, arguments: dict[str, object], error: ErrorKind, said: str
+    survey: ClusterSurvey, arguments: dict[str, object], error: type[QuiesceError], said: str
 ) -> None:
-    with raises_error(error, match=said):
+    with pytest.raises(error, match=said):
         choose_replica(survey, ReplicaCriteria(drain=DRAIN_ALWAYS, **arguments))  # type: ignore[arg-type]
 
 

@@ -9,8 +9,7 @@ from unittest import mock
 import msgspec
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import ArchiveDiverged, NotAllowed, UnknownSnapshot, is_error
+from quiesce.errors import ArchiveDiverged, LineageConflict, NotAllowed, UnknownSnapshot
 from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
 from quiesce.v1.node_pb2 import NodeStatus
@@ -39,7 +38,6 @@ from tests.support.coordinator.parts import (
     new_repository,
 )
 from tests.support.coordinator.specs import make_rules
-from tests.support.errors import raises_error
 from tests.support.repository.manifests import (
     FIRST_LINEAGE,
     LATER_INDEX,
@@ -107,7 +105,7 @@ async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
     lineage_checker = make_lineage_checker(InProcessCluster())
     publish(repository, "old", cluster_id, 5_000)
     assert (await lineage_checker.confirm_new_lineage(AnyRepositories().get(repository), dry_run=True))[0]
-    with raises_error(reasons.lineage_conflict, match=f"{words}.*quiesce restore old .*snapshots accept-loss"):
+    with pytest.raises(LineageConflict, match=f"{words}.*quiesce restore old .*snapshots accept-loss"):
         await lineage_checker.check_lineage_conflicts(AnyRepositories().get(repository))
     await lineage_checker.confirm_new_lineage(AnyRepositories().get(repository), dry_run=False)
     await lineage_checker.check_lineage_conflicts(AnyRepositories().get(repository))
@@ -119,7 +117,7 @@ async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
         for decision in plan_repository_retention(open_repository(repository), owner, CopyConstraints(), 0)
     ] == ["new"]
     publish(repository, "third", "another", 5)
-    with raises_error(reasons.lineage_conflict, match="third"):
+    with pytest.raises(LineageConflict, match="third"):
         await lineage_checker.check_lineage_conflicts(AnyRepositories().get(repository))
 
 
@@ -134,7 +132,7 @@ async def test_a_refused_job_fails_before_it_drains_a_replica(tmp_path: Path) ->
         await coordinator.wait_for_end(runner.job.id)
     finally:
         await coordinator.stop()
-    assert is_error(build_job_error(runner.job), reasons.lineage_conflict)
+    assert isinstance(build_job_error(runner.job), LineageConflict)
     assert not cluster.calls["acquire_backup_lease"]
 
 

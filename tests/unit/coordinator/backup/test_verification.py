@@ -12,8 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore, Unavailable, is_error
+from quiesce.errors import ChecksumMismatch, DamagedStore, NoCheckpoint, ReplicaDiverged, Unavailable
 from quiesce.internal.v1.checkpoints_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.v1.backup_job_pb2 import BackupReport, CreateBackupRequest
@@ -169,7 +168,7 @@ async def test_a_refused_replica_is_named_and_another_takes_over(tmp_path: Path)
 
 async def test_requested_diverged_replica_fails_backup(tmp_path: Path) -> None:
     job, manifests = await back_up_with_wrong_node(tmp_path, 2, 2)
-    assert is_error(build_job_error(job), reasons.replica_diverged)
+    assert isinstance(build_job_error(job), ReplicaDiverged)
     assert (job.backup.failed_nodes, manifests) == ([2], [])
 
 
@@ -204,7 +203,7 @@ class NodesWithChecksums:
         self.readers.append(node_id)
         await asyncio.sleep(READING_S)
         if not held.content_id:
-            raise reasons.checksum_mismatch(node_id=node_id, detail="differs", path="p")
+            raise ChecksumMismatch(node_id=node_id, detail="differs", path="p")
         yield ContentIdProgress(**held._asdict(), diverged=node_id in self.diverged)
 
     async def verify(self, held: Held, timeout_s: float = 5.0) -> tuple[bool, tuple[int, ...], tuple[int, ...]]:
@@ -235,7 +234,7 @@ async def collect_content_ids(
 
 async def test_verification_returns_the_error_of_each_node(cluster: BackupCluster) -> None:
     damage = DamagedStore(path="p", detail="checksum")
-    cluster.fail["compute_content_id"] = [damage, reasons.no_checkpoint(node_id=3, epoch=1), KeyError("mistake")]
+    cluster.fail["compute_content_id"] = [damage, NoCheckpoint(node_id=3, epoch=1), KeyError("mistake")]
     results = await collect_content_ids(cluster)
     assert results[1] == ReplicaContentId(1, reason=damage.message(), damaged=True)
     assert not results[3].damaged

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import errors, reasons
+from quiesce import errors
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.backups import AsyncDrills
 from quiesce.client.coordinator.jobs import is_unfinished
@@ -41,7 +41,6 @@ from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.drills import FakeTemporaryCluster, put_snapshot
 from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_context, new_repository
 from tests.support.coordinator.specs import make_spec
-from tests.support.errors import raises_error
 
 HOUR = 3_600_000
 START = 1_795_000_000_000 // HOUR * HOUR
@@ -151,8 +150,8 @@ async def test_a_failed_drill_raises_its_error_and_unverifies_a_damaged_snapshot
     temporary = coordinator.temporary
     async with serving(coordinator) as client:
         await run_drill(client, "s1")
-        temporary.fail = {"start": reasons.no_space_for_drill(snapshot_id="s1", needed="9", path="/", free="1")}
-        with raises_error(reasons.no_space_for_drill):
+        temporary.fail = {"start": errors.NoSpaceForDrill(snapshot_id="s1", needed="9", path="/", free="1")}
+        with pytest.raises(errors.NoSpaceForDrill):
             await run_drill(client, "s1")
         # The machine's fault, not the snapshot's.
         assert coordinator.verified()
@@ -163,7 +162,7 @@ async def test_a_failed_drill_raises_its_error_and_unverifies_a_damaged_snapshot
         assert coordinator.verified() == {}
         temporary.fail = {}
         temporary.check_result = replace(temporary.check_result, content_id="another")
-        with raises_error(reasons.drill_failed, match="content id is another"):
+        with pytest.raises(errors.DrillFailed, match="content id is another"):
             await run_drill(client, "s1")
         with pytest.raises(errors.UnknownSnapshot):
             await run_drill(client, "s9")
@@ -173,7 +172,7 @@ async def test_a_failed_drill_raises_its_error_and_unverifies_a_damaged_snapshot
 async def test_only_one_drill_runs_across_coordinators(coordinator: Coordinator, repository: str) -> None:
     coordinator.temporary.gate.clear()
     drill_id = await coordinator.start_drill()
-    with raises_error(reasons.drill_running, match=drill_id):
+    with pytest.raises(errors.DrillRunning, match=drill_id):
         await coordinator.start_drill()
     other = Coordinator(coordinator.cluster, repository, "two")
     other.leading.start()
@@ -226,7 +225,7 @@ async def test_manual_drill_counts_for_its_policy(coordinator: Coordinator) -> N
         assert policy_to_message(await coordinator.policy(), UpkeepResults(), coordinator.time_ms).last_verified_ms
         with pytest.raises(errors.InvalidRequest):
             await run_drill(client, "s1", policy="hourly")
-        with raises_error(reasons.unknown_policy):
+        with pytest.raises(errors.UnknownPolicy):
             await run_drill(client, policy="nobody")
 
 
@@ -294,7 +293,7 @@ async def test_ambiguous_latest_is_rejected_without_failed_drill(coordinator: Co
             msgspec.structs.replace(manifest, snapshot_id=cluster_id, cluster_id=cluster_id, cluster_name=cluster_id)
         )
     async with serving(coordinator) as client:
-        with raises_error(reasons.several_clusters):
+        with pytest.raises(errors.SeveralClusters):
             await run_drill(client)
         assert await client.list() == []
         # With a snapshot of this cluster, `latest` means its history.

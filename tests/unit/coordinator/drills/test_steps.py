@@ -17,9 +17,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dev.harness.waiting import async_until
-from quiesce import errors, reasons
+from quiesce import errors
 from quiesce.client.coordinator.jobs import is_unfinished
-from quiesce.errors import ErrorKind, FileUnusable, is_error
+from quiesce.errors import (
+    DatabaseNotRestored,
+    DirectoryInUse,
+    DrillFailed,
+    FileUnusable,
+    IndexNotRestored,
+    NoSpaceForDrill,
+    QuiesceError,
+)
 from quiesce.v1.drill_job_pb2 import Assertion
 from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
@@ -45,7 +53,6 @@ from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.protection import Protection
 from tests.support.coordinator.drills import RECORDS, FakeTemporaryCluster, put_snapshot, release_file_locks
 from tests.support.coordinator.parts import new_repository
-from tests.support.errors import raises_error
 from tests.support.sampling import examples
 from tests.support.virtual_time import in_virtual_time
 
@@ -186,13 +193,13 @@ async def test_each_slow_step_is_stored_and_the_outcome_stays_open_until_the_las
         (fails, errors.QuiesceError),
         (hangs, errors.DeadlineExceeded),
         (is_damaged, errors.DamagedObject),
-        (ends_its_process, reasons.drill_failed),
+        (ends_its_process, DrillFailed),
         (has_a_bug, errors.QuiesceError),
     ],
 )
 @in_virtual_time
 async def test_a_failure_at_any_step_ends_the_drill_and_cleans_up(
-    location: str, at: DrillStep, how: Behaviour, error: ErrorKind
+    location: str, at: DrillStep, how: Behaviour, error: type[QuiesceError]
 ) -> None:
     steps = DrillHarness(location, {at: how})
     drill = await steps.run()
@@ -203,7 +210,7 @@ async def test_a_failure_at_any_step_ends_the_drill_and_cleans_up(
         assert drill.state == JOB_STATE_SUCCEEDED
         return
     assert drill.state == JOB_STATE_FAILED
-    assert build_job_error(drill).kind is error
+    assert type(build_job_error(drill)) is error
     # Only damage that the restore has met is the fault of the snapshot, and is recorded beside it.
     rejected = at is DrillStep.RESTORE and how is is_damaged
     assert (DrillStep.RECORD in steps.begun) is (rejected or at is DrillStep.RECORD)
@@ -241,7 +248,7 @@ async def test_mismatch_is_recorded_in_repository(
     drill = await steps.run()
     assert (drill.state, [record.verified for record in steps.records]) == (JOB_STATE_FAILED, [False])
     error = build_job_error(drill)
-    assert is_error(error, reasons.drill_failed)
+    assert isinstance(error, DrillFailed)
     assert text in error.message()
     assert error.fields["step"] == (DrillStep.CHECK if check else DrillStep.COUNT)
 
@@ -259,9 +266,7 @@ async def test_a_failed_assertion_fails_the_drill_but_does_not_hide_damage(locat
     assert (text in str(build_job_error(drill))) is not is_damaged
 
 
-@pytest.mark.parametrize(
-    "error", [reasons.index_not_restored(index="A.k"), reasons.database_not_restored(databases="a")]
-)
+@pytest.mark.parametrize("error", [IndexNotRestored(index="A.k"), DatabaseNotRestored(databases="a")])
 async def test_a_part_that_cannot_be_restored_fails_the_drill(location: str, error: errors.QuiesceError) -> None:
     async def refuses(_: DrillHarness) -> None:
         raise error
@@ -269,7 +274,7 @@ async def test_a_part_that_cannot_be_restored_fails_the_drill(location: str, err
     steps = DrillHarness(location, {DrillStep.RESTORE: refuses}, DrillTimeouts())
     drill = await steps.run()
     assert (drill.state, [record.verified for record in steps.records]) == (JOB_STATE_FAILED, [False])
-    assert build_job_error(drill).kind is error.kind
+    assert type(build_job_error(drill)) is type(error)
 
 
 def test_dangling_links_are_no_failure() -> None:
@@ -342,9 +347,9 @@ def test_directory_locked_by_another_coordinator_is_untouched(tmp_path: Path) ->
     one = ScratchDirectory(tmp_path / "drills")
     other = ScratchDirectory(tmp_path / "drills")
     under_way = one.create()
-    with raises_error(reasons.directory_in_use):
+    with pytest.raises(DirectoryInUse):
         other.remove_leftovers()
-    with raises_error(reasons.directory_in_use):
+    with pytest.raises(DirectoryInUse):
         other.create()
     assert under_way.exists()
     release_file_locks(one.path)
@@ -377,7 +382,7 @@ async def test_insufficient_free_space_is_rejected_before_writing(tmp_path: Path
     put_snapshot(location, "s1")
     manifest = open_repository(location).read_manifest("s1")
     totals = msgspec.structs.replace(manifest.totals, bytes_raw=shutil.disk_usage(tmp_path).free)
-    with raises_error(reasons.no_space_for_drill) as refused:
+    with pytest.raises(NoSpaceForDrill) as refused:
         await cluster.start(msgspec.structs.replace(manifest, totals=totals))
     assert refused.value.fields["snapshot_id"] == "s1"
     await cluster.clean()

@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError, Unavailable
+from quiesce.errors import NodeRepairing, QuiesceError, Unavailable
 from quiesce.limits import MEBIBYTE
 from quiesce.v1.node_pb2 import (
     SERVING_STATE_CATCHING_UP,
@@ -25,7 +24,7 @@ from tests.support.coordinator.health import find_problems
 LAGGING = ConditionKind.NODE_LAGGING
 NO_TOLERANCE = ConditionKind.NO_FAULT_TOLERANCE
 UNREACHABLE = Unavailable(addresses="x", seconds=1, detail="refused")
-REPAIRING = reasons.node_repairing(node_id=2, cause="a bad block", step="it is waiting")
+REPAIRING = NodeRepairing(node_id=2, cause="a bad block", step="it is waiting")
 
 
 def make_unready(apply_rate: int = 0, serving: int = SERVING_STATE_NOT_READY) -> dict[str, Any]:

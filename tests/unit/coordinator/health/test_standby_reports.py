@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from quiesce import reasons
+from quiesce.errors import SwitchoverNotReady
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, ArchiveCursor, ChangeLogStatus, Replication, StandbySource
 from quiesce.v1.node_pb2 import Member, NodeStatus
@@ -30,7 +30,6 @@ from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import HOUR, START
 from tests.support.coordinator.parts import make_context
 from tests.support.coordinator.specs import make_spec
-from tests.support.errors import raises_error
 
 LAST_CHANGE = ChangePosition(50)
 CHANGE_LOG = ChangeLogStatus(enabled=True, last=LAST_CHANGE.to_message())
@@ -130,11 +129,11 @@ async def test_demotion_needs_a_new_report_from_one_standby_that_has_caught_up(p
     primary.time_ms += 1
     check = SwitchoverCheck(primary.context, primary.queue, POLICY, LAST_CHANGE)
     await primary.advance()
-    with raises_error(reasons.switchover_not_ready, match="a has not sent a new report"):
+    with pytest.raises(SwitchoverNotReady, match="a has not sent a new report"):
         await check.wait_until_ready(0, allow_undeclared=False)
     primary.report("a", position=ChangePosition(49))
     await primary.advance()
-    with raises_error(reasons.switchover_not_ready, match="position 49 of 50"):
+    with pytest.raises(SwitchoverNotReady, match="position 49 of 50"):
         await check.wait_until_ready(0, allow_undeclared=False)
     primary.report("a")
     assert await check.wait_until_ready(60, allow_undeclared=False) == ["Standby b has stopped: A gap."]

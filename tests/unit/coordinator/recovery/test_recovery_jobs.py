@@ -13,8 +13,17 @@ from unittest.mock import AsyncMock
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import errors, reasons
-from quiesce.errors import ErrorKind, is_error
+from quiesce import errors
+from quiesce.errors import (
+    QuiesceError,
+    RecordsConflict,
+    RecoveryCancelled,
+    RecoveryInterrupted,
+    RecoveryRefused,
+    RecoveryUnfinished,
+    RequestIdReused,
+    UnknownJob,
+)
 from quiesce.v1 import jobs_pb2
 from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_MONITOR, RIGHT_READ, RIGHT_RESTORE
 from quiesce.v1.databases_pb2 import DATABASE_STATE_IMPORTING
@@ -34,7 +43,6 @@ from quiesce_core.recovery.hidden import format_hidden_name
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController
 from tests.support.cluster import InProcessCluster
-from tests.support.errors import raises_error
 from tests.support.nodes import entries
 
 PART: Any = {"classes": ["Order"]}
@@ -77,7 +85,7 @@ class World(InProcessCluster):
             )
             if isinstance(item, Job):
                 return
-        raise reasons.recovery_interrupted(detail="its process was killed by SIGKILL")
+        raise RecoveryInterrupted(detail="its process was killed by SIGKILL")
 
     async def direct(self, number: int, *items: Job | Recovery | JobProgress | None) -> None:
         """Wait for the process with this number, from 1, and let it report these items. None kills it."""
@@ -177,19 +185,19 @@ async def test_recovery_fails_after_too_many_takeovers() -> None:
     ("selection", "items", "cancel", "error"),
     [
         (None, [build_failure(errors.DamagedObject())], False, errors.DamagedObject),
-        (None, [Recovery(writing=True), None], False, reasons.recovery_interrupted),
-        (None, [Recovery(writing=True)], True, reasons.recovery_cancelled),
-        (PART, [None], False, reasons.recovery_interrupted),
-        (PART, [], True, reasons.recovery_cancelled),
-        (PART, [build_failure(errors.NoLeader())], False, reasons.recovery_interrupted),
-        (PART, [Recovery(writing=True), None], False, reasons.recovery_unfinished),
-        (PART, [Recovery(writing=True)], True, reasons.recovery_unfinished),
-        (PART, [Recovery(writing=True), build_failure(errors.NoAnswer())], False, reasons.recovery_unfinished),
+        (None, [Recovery(writing=True), None], False, RecoveryInterrupted),
+        (None, [Recovery(writing=True)], True, RecoveryCancelled),
+        (PART, [None], False, RecoveryInterrupted),
+        (PART, [], True, RecoveryCancelled),
+        (PART, [build_failure(errors.NoLeader())], False, RecoveryInterrupted),
+        (PART, [Recovery(writing=True), None], False, RecoveryUnfinished),
+        (PART, [Recovery(writing=True)], True, RecoveryUnfinished),
+        (PART, [Recovery(writing=True), build_failure(errors.NoAnswer())], False, RecoveryUnfinished),
         (PART, [Recovery(writing=True), build_failure(errors.StaleVersion())], False, errors.StaleVersion),
     ],
 )
 async def test_error_says_whether_anything_was_changed(
-    selection: Any, items: list[Job | Recovery | None], cancel: bool, error: ErrorKind
+    selection: Any, items: list[Job | Recovery | None], cancel: bool, error: type[QuiesceError]
 ) -> None:
     world = World()
     service, _ = await world.start_coordinator()
@@ -198,7 +206,7 @@ async def test_error_says_whether_anything_was_changed(
     if cancel:
         ended = await service.Cancel(jobs_pb2.JobRequest(job_id=world.attempts[0][0].id), NO_CONTEXT)
         assert ended.state == jobs_pb2.JOB_STATE_CANCELLED
-    with raises_error(error):
+    with pytest.raises(error):
         await call
     assert not world.hidden_names
 
@@ -211,7 +219,7 @@ async def test_only_the_same_request_continues_an_unfinished_part() -> None:
     await world.direct(1, Recovery(version_floor=7, start_index=9), Recovery(writing=True))
     leader.cancel()
     service, _ = await world.start_coordinator()
-    await world.direct(2, build_failure(reasons.records_conflict()))
+    await world.direct(2, build_failure(RecordsConflict()))
     message = (await list_jobs(service))[0].error.message
     assert ("may have written" in message, "Nothing was changed" in message) == (True, False)
     for number, snapshot_id in enumerate(["other", "s", "s"], 3):
@@ -262,9 +270,9 @@ async def test_requests_are_repeatable_and_exclude_each_other() -> None:
     service, _ = await world.start_coordinator()
     calls = [call_run(service, request_id="a"), call_run(service, request_id="a")]
     await world.direct(1)
-    with raises_error(reasons.request_id_reused):
+    with pytest.raises(RequestIdReused):
         await call_run(service, request_id="a", replace=True)
-    with raises_error(reasons.recovery_refused, match="is already writing to database `shop`"):
+    with pytest.raises(RecoveryRefused, match="is already writing to database `shop`"):
         await call_run(service, database="other", target_database="shop")
     await world.direct(1, SUCCESS)
     assert (await calls[0])[-1] == (await calls[1])[-1]
@@ -290,7 +298,7 @@ async def test_user_leaves_slots_for_another_user_and_an_administrator(dry_run: 
             for number in range(5)
         ]
         refused, running = await asyncio.wait(calls, timeout=1)
-        assert all(is_error(call.exception(), reasons.recovery_refused) for call in refused)
+        assert all(isinstance(call.exception(), RecoveryRefused) for call in refused)
         return len(running)
 
     assert await count_admitted("eve") == 2
@@ -343,7 +351,7 @@ async def test_only_readers_see_values_of_records(may_read: bool) -> None:
         assert ("secret" in text, HIDDEN_TEXT in text) == (may_read, not may_read)
     CALLER.set(Caller("other", frozenset({RIGHT_MONITOR, RIGHT_READ}), frozenset({"other"})))
     assert await list_jobs(service) == []
-    with raises_error(reasons.unknown_job):
+    with pytest.raises(UnknownJob):
         await service.Get(jobs_pb2.JobRequest(job_id=job.id), NO_CONTEXT)
 
 

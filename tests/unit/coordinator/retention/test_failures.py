@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from quiesce import reasons
+import pytest
+
+from quiesce.errors import ObjectsNotDeleted
 from quiesce.text import DAY_MS
 from quiesce_coordinator.upkeep.results import WorkKind
 from quiesce_core.repository import open_repository
@@ -12,7 +14,6 @@ from quiesce_core.repository.storage import storage
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import new_repository
 from tests.support.coordinator.retention import HOUR, START, Coordinator
-from tests.support.errors import raises_error
 
 
 async def make_coordinator(tmp_path: Path) -> Coordinator:
@@ -32,7 +33,7 @@ async def test_retention_continues_past_a_snapshot_that_cannot_be_deleted(tmp_pa
     [(key, result)] = (await coordinator.queue.load_results()).failed
     assert key.kind is WorkKind.RETENTION
     assert "s0.manifest" in result.error
-    with raises_error(reasons.objects_not_deleted):
+    with pytest.raises(ObjectsNotDeleted):
         await coordinator.keeper.apply_retention("nightly")
 
 
@@ -47,7 +48,7 @@ async def test_collection_that_fails_outside_of_the_queue_begins_and_ends_the_al
     coordinator.time_ms += DAY_MS // 2
     await coordinator.run_due_retention()
     coordinator.time_ms += DAY_MS // 2
-    with raises_error(reasons.objects_not_deleted):
+    with pytest.raises(ObjectsNotDeleted):
         await coordinator.keeper.collect_garbage("")
     await coordinator.run_due_retention()
     assert [key.kind for key, _ in (await coordinator.queue.load_results()).failed] == [WorkKind.GARBAGE]

@@ -10,8 +10,7 @@ from typing import Any
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import NotAllowed, QuiesceError
+from quiesce.errors import LastSnapshot, NotAllowed, QuiesceError
 from quiesce.text import DAY_MS
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_BACKUP, ROLE_PURGER
 from quiesce.v1.retention_pb2 import ApplyRetentionRequest, CollectGarbageRequest
@@ -25,7 +24,6 @@ from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller, get_required
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_snapshots_service, new_repository
 from tests.support.coordinator.retention import HOUR, START, Coordinator
-from tests.support.errors import raises_error
 
 ADMIN = Caller("admin", ROLE_RIGHTS[ROLE_ADMIN])
 PURGER = Caller("purger", ROLE_RIGHTS[ROLE_ADMIN] | ROLE_RIGHTS[ROLE_PURGER])
@@ -64,7 +62,7 @@ async def test_the_last_snapshot_needs_force_and_purge(coordinator: Coordinator,
     # The flag alone needs no right.
     await delete(coordinator, ADMIN, "old", force=True)
     for caller in (ADMIN, PURGER):
-        with raises_error(reasons.last_snapshot):
+        with pytest.raises(LastSnapshot):
             await delete(coordinator, caller, "last")
     with pytest.raises(NotAllowed, match="purge"):
         await delete(coordinator, ADMIN, "last", force=True)

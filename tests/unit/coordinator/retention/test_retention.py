@@ -20,7 +20,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dev.harness.waiting import async_until
-from quiesce import errors, reasons
+from quiesce import errors
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.policies import AsyncRetention
 from quiesce.limits import COPY_WAIT_DAYS
@@ -40,7 +40,6 @@ from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.parts import make_snapshots_service, new_repository
 from tests.support.coordinator.retention import HOUR, START, Coordinator, add_second_site
 from tests.support.coordinator.specs import make_rules, make_spec
-from tests.support.errors import raises_error
 
 
 @pytest.fixture
@@ -177,7 +176,7 @@ async def test_a_copy_stays_pinned_after_the_first_repository_is_lost(
     open_repository(coordinator.repository, create=True)
     await client.apply("nightly")
     assert open_repository(offsite).list_snapshot_ids() == {"s0", "s2"}
-    with raises_error(reasons.snapshot_pinned, match="legal hold"):
+    with pytest.raises(errors.SnapshotPinned, match="legal hold"):
         await coordinator.snapshots.delete("s0", repository=offsite)
     assert (await coordinator.snapshots.unpin("s0", repository=offsite)).pins == 1
     assert (await client.apply("nightly")).removed == ["s0"]
@@ -232,12 +231,12 @@ async def test_manual_snapshot_deletion(running: tuple[Coordinator, AsyncRetenti
     with pytest.raises(errors.UnknownSnapshot):
         await coordinator.snapshots.delete("s9")
     await coordinator.snapshots.pin("s0", "kept")
-    with raises_error(reasons.snapshot_pinned, match="kept"):
+    with pytest.raises(errors.SnapshotPinned, match="kept"):
         await coordinator.snapshots.delete("s0", force=True)
     await coordinator.snapshots.unpin("s0")
     await coordinator.snapshots.delete("s0")
     await coordinator.snapshots.delete("s1")
-    with raises_error(reasons.last_snapshot, match="nightly"):
+    with pytest.raises(errors.LastSnapshot, match="nightly"):
         await coordinator.snapshots.delete("s2")
     assert coordinator.snapshot_ids() == ["s2"]
     await coordinator.snapshots.delete("s2", force=True)
@@ -250,7 +249,7 @@ async def test_the_last_snapshot_of_all_databases_stays(running: tuple[Coordinat
     coordinator.snapshot("all", START)
     for number in range(2):
         coordinator.snapshot(f"some{number}", START + 1 + number, complete=False)
-    with raises_error(reasons.last_snapshot, match="nightly"):
+    with pytest.raises(errors.LastSnapshot, match="nightly"):
         await coordinator.snapshots.delete("all")
     assert (await client.apply("nightly")).removed == ["some0"]
     with pytest.raises(errors.UnknownSnapshot):
@@ -264,11 +263,11 @@ async def test_a_snapshot_that_is_being_read_stays(running: tuple[Coordinator, A
     with pin_while_reading(
         repository, "s0", "a restore", on_pin_failure=pytest.fail, clock=lambda: coordinator.time_ms
     ):
-        with raises_error(reasons.snapshot_pinned, match="a restore"):
+        with pytest.raises(errors.SnapshotPinned, match="a restore"):
             await coordinator.snapshots.delete("s0", force=True)
         # Unpinning does not remove a reader's pin.
         assert (await coordinator.snapshots.unpin("s0")).pins == 0
-        with raises_error(reasons.snapshot_pinned):
+        with pytest.raises(errors.SnapshotPinned):
             await coordinator.snapshots.delete("s0", force=True)
     await coordinator.snapshots.delete("s0", force=True)
 
@@ -282,14 +281,14 @@ async def test_damaged_snapshot_counts_for_no_rule(running: tuple[Coordinator, A
     manifest = decode_manifest(path.read_bytes())
     path.unlink()
     gone = msgspec.structs.replace(manifest, table=msgspec.structs.replace(manifest.table, digest="ab" * 32))
-    with raises_error(reasons.snapshot_object_gone):
+    with pytest.raises(errors.SnapshotObjectGone):
         open_repository(coordinator.repository).publish_manifest(gone)
     from quiesce_core.snapshot.manifest import encode_manifest
 
     path.write_bytes(encode_manifest(gone))
     assert not (await client.apply("nightly")).removed
     assert sorted(coordinator.snapshot_ids()) == ["bad", "good"]
-    with raises_error(reasons.last_snapshot):
+    with pytest.raises(errors.LastSnapshot):
         await coordinator.snapshots.delete("good")
     await coordinator.snapshots.delete("bad")
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from quiesce import reasons
+from quiesce.errors import ArchiveBehind, ChangeLogOff, HistoryTimeout, NoArchive, StatementRunning
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.history_pb2 import GetHistoryRequest
@@ -21,7 +21,6 @@ from quiesce_core.repository import Repository
 from quiesce_core.snapshot.lineage import Lineage
 from tests.support.core.archived_site import ArchivedSite
 from tests.support.core.site import NAME
-from tests.support.errors import raises_error
 from tests.support.nodes.changes import set_change_log
 
 
@@ -94,7 +93,7 @@ async def test_a_statement_that_still_writes_is_not_undone(world: World) -> None
         world.site.flush()
 
     world.site.cluster.hooks["get_change_log"] = write_again
-    with raises_error(reasons.statement_running):
+    with pytest.raises(StatementRunning):
         await world.resolve_undo(7)
 
 
@@ -104,14 +103,14 @@ async def test_an_archive_that_is_behind_or_off_is_reported(world: World) -> Non
         return await world.search.read_history(world, GetHistoryRequest(database=NAME))
 
     statement_id = world.site.run("INSERT INTO Note SET n = 1")
-    with raises_error(reasons.archive_behind):
+    with pytest.raises(ArchiveBehind):
         await world.resolve_undo(statement_id)
     assert "waiting for the latest changes to be archived" in (await read_history()).warnings[0]
-    with raises_error(reasons.no_archive):
+    with pytest.raises(NoArchive):
         await world.resolve_undo(statement_id, "c2")
     world.site.cluster.hooks["repository"] = lambda: asyncio.sleep(3_600)
-    with raises_error(reasons.history_timeout):
+    with pytest.raises(HistoryTimeout):
         await read_history()
     world.site.cluster.apply(set_change_log(enabled=False))
-    with raises_error(reasons.change_log_off):
+    with pytest.raises(ChangeLogOff):
         await read_history()

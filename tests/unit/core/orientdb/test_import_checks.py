@@ -10,8 +10,15 @@ import pytest
 from hypothesis import example, given
 
 from dev.harness.paths import ROOT
-from quiesce import reasons
-from quiesce.errors import ErrorKind, InvalidDocument, InvalidRequest, InvalidSchemaChange, QuiesceError
+from quiesce.errors import (
+    DuplicateKeyInExport,
+    InvalidDatabaseName,
+    InvalidDocument,
+    InvalidRequest,
+    InvalidSchemaChange,
+    MalformedExport,
+    QuiesceError,
+)
 from quiesce.records import Byte, Document, decode_document, encode_document
 from quiesce.v1.databases_pb2 import RecordCluster
 from quiesce.v1.records_pb2 import Record, RecordKind
@@ -36,7 +43,6 @@ from tests.support.client.strategies import documents, typed
 from tests.support.cluster import InProcessCluster
 from tests.support.core.export_builder import SCHEMA, build_record_json, write_export
 from tests.support.core.sample_database import add_database
-from tests.support.errors import raises_error
 
 CASES = ROOT / "tests" / "compat" / "interop" / "cases"
 SKIP = ImportOptions(on_error=OnError.SKIP)
@@ -75,7 +81,7 @@ async def test_all_key_conflicts_are_reported_with_both_records(
     records = [build_record_json(14, n, code=f"k{n % 1990}") for n in range(2000)] + [
         build_record_json(15, 7, code="k5")
     ]
-    with raises_error(reasons.duplicate_key_in_export) as caught:
+    with pytest.raises(DuplicateKeyInExport) as caught:
         await import_database(cluster.async_client, write_export(tmp_path / "x.json", *records), "x", progress=told)
     expected = {(f'"k{n}"', f"#14:{n}", f"#14:{n + 1990}") for n in range(10)} | {('"k5"', "#14:5", "#15:7")}
     assert summarize_conflicts(told.shared) == expected
@@ -142,19 +148,19 @@ async def test_error_names_record_offset_and_value() -> None:
 @pytest.mark.parametrize(
     ("name", "classes", "error"),
     [
-        ("x y", '{"name":"A","cluster-ids":[14]}', reasons.invalid_database_name),
+        ("x y", '{"name":"A","cluster-ids":[14]}', InvalidDatabaseName),
         ("x", '{"name":"A","cluster-ids":[14]},{"name":"a","cluster-ids":[15]}', InvalidSchemaChange),
         ("x", '{"name":"A","cluster-ids":[14],"properties":[{"name":"n","type":"NUMBER"}]}', InvalidSchemaChange),
     ],
 )
 async def test_definitions_are_refused_before_anything_is_created(
-    cluster: InProcessCluster, tmp_path: Path, name: str, classes: str, error: ErrorKind
+    cluster: InProcessCluster, tmp_path: Path, name: str, classes: str, error: type[QuiesceError]
 ) -> None:
     path = write_export(
         tmp_path / "x.json", build_record_json(14, 0), sections=(CLUSTERS, f'"schema":{{"classes":[{classes}]}}')
     )
     for options in (ImportOptions(), DRY):
-        with raises_error(error):
+        with pytest.raises(error):
             await import_database(cluster.async_client, path, name, options)
     assert not cluster.calls["create_database"]
 
@@ -188,7 +194,7 @@ async def test_malformed_record_is_skipped(cluster: InProcessCluster, told: Reco
         '{"@type":"d"}',
         build_record_json(14, 2, code="y"),
     )
-    with raises_error(reasons.malformed_export):
+    with pytest.raises(MalformedExport):
         await import_database(cluster.async_client, path, "x")
     await import_database(cluster.async_client, path, "x", SKIP, progress=told)
     assert sorted(cluster.databases["x"].records) == [(14, 0), (14, 2)]

@@ -15,11 +15,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from dev.harness.paths import EXAMPLES, SMALL_EXPORTS, WORLD
-from quiesce import reasons
-from quiesce.errors import FileUnusable, QuiesceError, is_error
+from quiesce.errors import FileUnusable, MalformedExport, NotAnExport, OrientDbBackupFile, QuiesceError, TruncatedExport
 from quiesce_core.orientdb.reader import ExportReader
 from tests.support.core.reference_parser import assert_same_as_reference, read_sections_and_records
-from tests.support.errors import raises_error
 from tests.support.sampling import choose_seeds, examples, sample
 
 # --- files as an engine might write them
@@ -178,7 +176,7 @@ def test_truncation_at_every_byte_is_detected(small: tuple[Path, bytes], chunk_b
     path, data = small
     for end in sample(range(len(data)), one_in=7 if chunk_bytes == 1 else 1):
         path.write_bytes(data[:end])
-        with raises_error(reasons.truncated_export) as caught:
+        with pytest.raises(TruncatedExport) as caught:
             read_sections_and_records(path, chunk_bytes)
         assert caught.value.fields["byte"] == str(end)
         # The error identifies the truncated record if its id is complete.
@@ -193,7 +191,7 @@ def test_gzip_truncation_at_every_byte_is_detected(small: tuple[Path, bytes]) ->
     packed = gzip.compress(data, mtime=0)
     for end in range(2, len(packed)):
         path.write_bytes(packed[:end])
-        with raises_error(reasons.truncated_export):
+        with pytest.raises(TruncatedExport):
             read_sections_and_records(path)
 
 
@@ -202,7 +200,7 @@ def test_corrupt_gzip_is_rejected(small: tuple[Path, bytes]) -> None:
     packed = bytearray(gzip.compress(data))
     packed[-6] ^= 1
     path.write_bytes(packed)
-    with raises_error(reasons.malformed_export, match="gzip data is damaged"):
+    with pytest.raises(MalformedExport, match="gzip data is damaged"):
         read_sections_and_records(path)
 
 
@@ -239,7 +237,7 @@ def test_concatenated_and_padded_gzip_is_read(small: tuple[Path, bytes]) -> None
 def test_syntax_error_names_cause_and_offset(tmp_path: Path, text: str, section: str, byte: int, says: str) -> None:
     path = tmp_path / "bad.json"
     path.write_text(text)
-    with raises_error(reasons.malformed_export, match=says) as caught:
+    with pytest.raises(MalformedExport, match=says) as caught:
         read_sections_and_records(path)
     assert caught.value.fields["section"] == section
     assert caught.value.fields["byte"] == str(byte)
@@ -248,7 +246,7 @@ def test_syntax_error_names_cause_and_offset(tmp_path: Path, text: str, section:
 def test_backup_of_orientdb_gets_the_steps_to_convert_it(tmp_path: Path) -> None:
     path = tmp_path / "backup.zip"
     path.write_bytes(b"PK\x03\x04\xff")
-    with raises_error(reasons.orient_db_backup_file, match=f"RESTORE DATABASE {path}"):
+    with pytest.raises(OrientDbBackupFile, match=f"RESTORE DATABASE {path}"):
         read_sections_and_records(path)
 
 
@@ -256,7 +254,7 @@ def test_backup_of_orientdb_gets_the_steps_to_convert_it(tmp_path: Path) -> None
 def test_other_file_format_is_not_called_a_damaged_export(tmp_path: Path, text: str) -> None:
     path = tmp_path / "people.csv"
     path.write_text(text)
-    with raises_error(reasons.not_an_export, match="To load CSV"):
+    with pytest.raises(NotAnExport, match="To load CSV"):
         read_sections_and_records(path)
 
 
@@ -274,14 +272,14 @@ def test_malformed_record_can_be_skipped(tmp_path: Path) -> None:
 def test_invalid_utf8_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "bad.json"
     path.write_bytes(b'{"records":[{"@type":"d","@rid":"#9:2","@version":1,"a":"\xff"}]}')
-    with raises_error(reasons.malformed_export, match="utf-8"):
+    with pytest.raises(MalformedExport, match="utf-8"):
         read_sections_and_records(path)
 
 
 def test_deep_nesting_raises_error_without_crash(tmp_path: Path) -> None:
     path = tmp_path / "deep.json"
     path.write_text('{"records":[{"@type":"d","@rid":"#9:2","@version":1,"a":' + "[" * 100_000 + "]" * 100_000 + "}]}")
-    with raises_error(reasons.malformed_export, match="nested too deeply"):
+    with pytest.raises(MalformedExport, match="nested too deeply"):
         read_sections_and_records(path)
 
 
@@ -294,7 +292,7 @@ def test_any_depth_is_read_or_refused(tmp_path: Path, depth: int, brackets: str)
     try:
         [record] = read_sections_and_records(path)[1]
     except QuiesceError as error:
-        if not is_error(error, reasons.malformed_export, reasons.not_an_export, reasons.orient_db_backup_file):
+        if not isinstance(error, MalformedExport | NotAnExport | OrientDbBackupFile):
             raise
         refused = True
     else:
@@ -352,13 +350,7 @@ def get_read_error(path: Path, chunk_bytes: int) -> QuiesceError | None:
     try:
         read_sections_and_records(path, chunk_bytes)
     except QuiesceError as error:
-        if not is_error(
-            error,
-            reasons.malformed_export,
-            reasons.not_an_export,
-            reasons.orient_db_backup_file,
-            reasons.truncated_export,
-        ):
+        if not isinstance(error, MalformedExport | NotAnExport | OrientDbBackupFile | TruncatedExport):
             raise
         return error
     return None
@@ -375,7 +367,7 @@ def test_corrupt_file_raises_typed_error_or_parses_correctly(tmp_path: Path) -> 
         chunk_bytes = dice.choice([1, 16, 1 << 20])
         refused = get_read_error(path, chunk_bytes)
         if refused is not None:
-            assert is_error(refused, reasons.not_an_export) or int(refused.fields["byte"]) <= len(data), seed
+            assert isinstance(refused, NotAnExport) or int(refused.fields["byte"]) <= len(data), seed
             continue
         read += 1
         try:
@@ -393,7 +385,7 @@ def test_truncated_real_file_is_rejected(tmp_path: Path) -> None:
     every = 1 if DAMAGES >= 10_000 else 97
     for end in range(0, len(data), every):
         path.write_bytes(data[:end])
-        with raises_error(reasons.truncated_export) as caught:
+        with pytest.raises(TruncatedExport) as caught:
             read_sections_and_records(path)
         assert caught.value.fields["byte"] == str(end)
 

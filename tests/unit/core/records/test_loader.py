@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from random import Random
 from typing import cast
 
 import pytest
 
-from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import suppress_errors
+from quiesce.errors import UserThrottled
 from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core.records import loader
 from quiesce_node.serving.pacing import ProposalPacer
@@ -35,7 +35,7 @@ class SlowCluster:
     async def write(self, _operations: object, *, timeout: float) -> None:
         async with asyncio.timeout(timeout):
             while True:
-                with suppress_errors(reasons.user_throttled):
+                with contextlib.suppress(UserThrottled):
                     return await self._pacer.propose("", self._apply, size=1, timeout_s=timeout, alone=False)
                 await asyncio.sleep(self._random.uniform(0.5, 0.75))
 

@@ -12,8 +12,14 @@ from pathlib import Path
 import pytest
 
 from dev.harness.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
-from quiesce import reasons
-from quiesce.errors import DamagedObject, RepositoryUnusable
+from quiesce.errors import (
+    ArchiveAdvanced,
+    ChangesNotArchived,
+    DamagedObject,
+    ObjectsNotDeleted,
+    RepositoryKeyRequired,
+    RepositoryUnusable,
+)
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms, format_time
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
@@ -29,7 +35,6 @@ from quiesce_core.repository.maintenance.damage import repair_repository, report
 from quiesce_core.repository.maintenance.garbage import collect_garbage
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
 from quiesce_core.repository.snapshots.targets import resolve_target
-from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost", "small_groups")
 CLUSTER = "c0ffee"
@@ -227,7 +232,7 @@ def test_pruning_deletes_whole_old_groups_and_is_no_damage(tmp_path: Path) -> No
     collect_garbage(repository, clock_ms() + 9 * DAY_MS, grace_ms=0)
     assert archive.list_groups() == [2, 3]
     assert list(archive.read_changes(ChangePosition(7))) == CHANGES[7:]
-    with raises_error(reasons.changes_not_archived, match="it begins at"):
+    with pytest.raises(ChangesNotArchived, match="it begins at"):
         list(archive.read_changes(ChangePosition(6)))
     copy = Archive(create(tmp_path / "copy"), CLUSTER)
     assert copy_archive(archive, copy).files == 7
@@ -240,7 +245,7 @@ def test_paused_writer_does_not_write_into_a_pruned_group(tmp_path: Path) -> Non
     archive = fill(repository := create(tmp_path))
     old_end = archive_upkeep.ArchiveEnd.from_header(archive.read_file(2).header)
     prune_archive(archive, 2, clock_ms())
-    with raises_error(reasons.archive_advanced):
+    with pytest.raises(ArchiveAdvanced):
         Archive(repository, CLUSTER, lambda: START_MS + DAY_MS).append(old_end, [], ChangePosition(9), 0)
 
 
@@ -260,7 +265,7 @@ def test_a_reader_without_a_pin_does_not_take_pruning_for_damage(tmp_path: Path)
     archive = fill(create(tmp_path))
     numbers = archive.find_files(ORIGIN)
     prune_archive(archive, 1, clock_ms())
-    with raises_error(reasons.changes_not_archived, match="just deleted by retention"):
+    with pytest.raises(ChangesNotArchived, match="just deleted by retention"):
         list(archive.read_files(numbers))
 
 
@@ -282,7 +287,7 @@ def test_pruning_continues_past_a_file_that_cannot_be_deleted(tmp_path: Path, im
     archive = fill(repository := create(tmp_path))
     immutable.add(Path(archive.format_name(1)).name)
     for _ in range(3):
-        with raises_error(reasons.objects_not_deleted):
+        with pytest.raises(ObjectsNotDeleted):
             prune_archive(archive, 2, clock_ms())
     assert [*archive.list_files(0), *archive.list_files(1)] == [1]
     assert len(list(repository.objects.list_objects("starts"))) == 1
@@ -323,7 +328,7 @@ def test_writers_and_readers_follow_a_rotation_of_the_keys(tmp_path: Path) -> No
     write_archive(writer, CLUSTER, CHANGES[3:])
     assert list(Archive(reader, CLUSTER).read_changes(ORIGIN)) == CHANGES
     assert Archive(thief, CLUSTER).read_file(1)
-    with raises_error(reasons.repository_key_required):
+    with pytest.raises(RepositoryKeyRequired):
         Archive(thief, CLUSTER).read_file(3)
     assert not any(b"Item" in path.read_bytes() for path in tmp_path.rglob("*.changes"))
 

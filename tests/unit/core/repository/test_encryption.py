@@ -14,8 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, InvalidRequest, RepositoryUnusable, UnknownSnapshot, suppress_errors
+from quiesce.errors import DamagedObject, InvalidRequest, RepositoryKeyRequired, RepositoryUnusable, UnknownSnapshot
 from quiesce_cli.terminal.main import run
 from quiesce_core.repository import DirectoryStore, Repository, open_repository
 from quiesce_core.repository.keys import keys as repository_keys
@@ -23,7 +22,6 @@ from quiesce_core.repository.keys.encrypted import EncryptedStore, Keyring, Mast
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.maintenance.damage import report_damage
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.verification import verify_snapshot
 from tests.support.sampling import sample
@@ -146,7 +144,7 @@ def test_a_damaged_key_does_not_affect_the_others(root: Path) -> None:
         path.write_bytes(data[:-20] + bytes((data[-20] ^ 1,)) + data[-19:])
         works = 0
         for key in (CLUSTER, RECOVERY):
-            with suppress_errors(reasons.repository_key_required):
+            with suppress(RepositoryKeyRequired):
                 works += bool(open_repository(root, key=key).id)
         assert works == 1
         path.write_bytes(data)
@@ -181,7 +179,7 @@ def test_wrong_or_missing_key_is_refused_without_leaking_it(
     root: Path, key: str, remedy: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("QUIESCE_KEY_FILE", raising=False)
-    with raises_error(reasons.repository_key_required, match=remedy) as caught:
+    with pytest.raises(RepositoryKeyRequired, match=remedy) as caught:
         open_repository(root, key=key)
     assert not key or key not in caught.value.message()
 
@@ -213,7 +211,7 @@ def test_key_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: p
     for options in ([], ["--key-file", "c.key", "--recovery-key-file", "r.key"]):
         assert run(["repository", "init", "r", *options]) == RepositoryUnusable.exit_code
     assert len(list(Path("r/keys").iterdir())) == 2
-    assert run(["repository", "keys", "list", "r"]) == reasons.repository_key_required.exit_code
+    assert run(["repository", "keys", "list", "r"]) == RepositoryKeyRequired.exit_code
     monkeypatch.setenv("QUIESCE_KEY_FILE", "c.key")
     take_snapshot(build_sample_store(pages=1), open_repository("r"), "s1")
     (tmp_path / "words").write_text("four words that people remember\n")
@@ -226,7 +224,7 @@ def test_key_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: p
     assert [label in listed for label in ("cluster", "recovery", "ada")] == [True] * 3
     assert run(["repository", "keys", "rotate", "r", "r.key", "--yes"]) == 0
     take_snapshot(build_sample_store(pages=2), open_repository("r"), "s2")
-    assert run(["repository", "keys", "test", "r", "words"]) == reasons.repository_key_required.exit_code
+    assert run(["repository", "keys", "test", "r", "words"]) == RepositoryKeyRequired.exit_code
     for key in ("c.key", "r.key"):
         monkeypatch.setenv("QUIESCE_KEY_FILE", key)
         verify_snapshot(open_repository("r"), "s1")

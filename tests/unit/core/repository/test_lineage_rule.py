@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from dev.harness.archives import START_MS, make_change, publish_empty_snapshot, write_archive
-from quiesce import reasons
+from quiesce.errors import OutsideRecoveryWindow, SeveralClusters
 from quiesce.records.changes import END_OF_ENTRY, ChangePosition
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.terminal.main import run
@@ -20,7 +20,6 @@ from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_tar
 from quiesce_core.snapshot.containers import seal_json
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor, Takeover
-from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.promise("P17")
 END = RecoveryTarget(end=True)
@@ -58,7 +57,7 @@ def check_history_ends_at_takeover(repository: Repository) -> None:
     assert choose(repository, EARLY) == "old"
     assert choose(repository, END) == find_snapshot(repository, "latest").cluster_id == "new"
     for options in ({}, {"source_cluster": "shop"}, {"snapshot_id": "old-1"}):
-        with raises_error(reasons.outside_recovery_window, match="new took over.*--source-cluster id:old"):
+        with pytest.raises(OutsideRecoveryWindow, match=r"new took over.*--source-cluster id:old"):
             choose(repository, LATE, **options)
     assert choose(repository, LATE, source_cluster="old") == "old"
 
@@ -70,7 +69,7 @@ def test_history_ends_at_the_takeover_also_in_a_copy(repository: Repository, tmp
     publish_empty_snapshot(repository, "old", 30, cluster_name="shop")
     check_history_ends_at_takeover(repository)
     assert choose(repository, END, snapshot_id="old-30") == "old"
-    with raises_error(reasons.several_clusters, match="replaced by new"):
+    with pytest.raises(SeveralClusters, match="replaced by new"):
         find_snapshot(repository, "latest", lineage=Lineage("old", "shop"))
     assert run(["repository", "copy", repository.location, str(tmp_path / "copy")]) == 0
     check_history_ends_at_takeover(open_repository(tmp_path / "copy"))
@@ -81,7 +80,7 @@ def test_legacy_marker_is_honored_unless_it_hides_a_write(repository: Repository
     repository.objects.put_if_absent(MARKER_NAME, EARLIER_MARKER)
     check_history_ends_at_takeover(repository)
     write_archive(repository, "old", [make_change(30)])
-    with raises_error(reasons.several_clusters):
+    with pytest.raises(SeveralClusters):
         choose(repository, END)
 
 
@@ -102,7 +101,7 @@ def test_invalid_marker_requires_an_explicit_source_cluster(
         add_descendant(repository, None)
     repository.objects.put_if_absent(MARKER_NAME, data)
     for target in (LATE, END):
-        with raises_error(reasons.several_clusters, match=f"--source-cluster old.*{MARKER_NAME}"):
+        with pytest.raises(SeveralClusters, match=f"--source-cluster old.*{MARKER_NAME}"):
             choose(repository, target)
         assert choose(repository, target, source_cluster="old") == "old"
         assert choose(repository, target, lineage=Lineage("old", "shop")) == "old"
@@ -111,15 +110,15 @@ def test_invalid_marker_requires_an_explicit_source_cluster(
 @pytest.mark.parametrize("takeover", [TAKEOVER, None])
 def test_descendant_without_a_marker_is_another_history(repository: Repository, takeover: Takeover | None) -> None:
     lineage = add_descendant(repository, takeover)
-    with raises_error(reasons.several_clusters, match="--source-cluster old.*--source-cluster new"):
+    with pytest.raises(SeveralClusters, match=r"--source-cluster old.*--source-cluster new"):
         choose(repository, END)
-    with raises_error(reasons.outside_recovery_window, match="--source-cluster id:old"):
+    with pytest.raises(OutsideRecoveryWindow, match="--source-cluster id:old"):
         choose(repository, LATE, lineage=lineage)
     assert choose(repository, EARLY, lineage=lineage) == "old"
 
 
 def test_latest_is_refused_until_the_successor_has_a_snapshot(repository: Repository) -> None:
     PromotionMarkers(repository, "old").put(MARKER)
-    with raises_error(reasons.several_clusters, match="replaced by new"):
+    with pytest.raises(SeveralClusters, match="replaced by new"):
         find_snapshot(repository, "latest")
     assert find_snapshot(repository, "latest", "old").snapshot_id == "old-1"

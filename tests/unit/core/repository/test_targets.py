@@ -15,8 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import ExitCode, InvalidRequest
+from quiesce.errors import ExitCode, InvalidRequest, OutsideRecoveryWindow, SeveralClusters
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import parse_statement_target, parse_target
 from quiesce.text import clock_ms, format_exact_time, format_rfc3339
@@ -26,7 +25,6 @@ from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
-from tests.support.errors import raises_error
 from tests.support.nodes.entries import alter, body, create, new_class, new_database, update, write
 from tests.support.repository.archived import START_MS, ArchivedReplica
 
@@ -151,7 +149,7 @@ def test_point_inside_a_statement_warns_with_its_id(source: ArchivedReplica) -> 
     assert not resolve(source, 5, database="other").warnings
     assert not resolve(source, 6).warnings
     assert not resolve(source, parse_statement_target(WRONG)).warnings
-    with raises_error(reasons.outside_recovery_window, match="no statement with this id"):
+    with pytest.raises(OutsideRecoveryWindow, match="no statement with this id"):
         resolve(source, RecoveryTarget(before_statement=1))
     with pytest.raises(InvalidRequest):
         resolve(source, RecoveryTarget())
@@ -159,7 +157,7 @@ def test_point_inside_a_statement_warns_with_its_id(source: ArchivedReplica) -> 
 
 def test_error_offers_the_nearest_points_and_they_work(source: ArchivedReplica) -> None:
     def list_offers(target: RecoveryTarget | int, reason: str) -> list[str]:
-        with raises_error(reasons.outside_recovery_window, match=reason) as raised:
+        with pytest.raises(OutsideRecoveryWindow, match=reason) as raised:
             resolve(source, target)
         return [
             resolve(source, parse_target(text)).snapshot_id for text in re.findall("`--at (.*?)`", str(raised.value))
@@ -180,7 +178,7 @@ def test_error_offers_the_nearest_points_and_they_work(source: ArchivedReplica) 
 def test_end_reports_a_missing_file_in_the_middle(source: ArchivedReplica) -> None:
     source.write_file()
     (Path(source.repository.location) / source.archive.format_name(2)).unlink()
-    with raises_error(reasons.outside_recovery_window, match="change file 2 is missing"):
+    with pytest.raises(OutsideRecoveryWindow, match="change file 2 is missing"):
         resolve(source, END)
 
 
@@ -196,7 +194,7 @@ def test_clocks_that_are_far_ahead_need_a_position(source: ArchivedReplica) -> N
     source.archive = Archive(source.repository, "c1", lambda: START_MS - 100_000)
     source.apply_ok(set_number(4), set_number(5))
     source.write_file()
-    with raises_error(reasons.outside_recovery_window, match=r"clocks jumped or disagreed.*Specify a log position"):
+    with pytest.raises(OutsideRecoveryWindow, match=r"clocks jumped or disagreed.*Specify a log position"):
         resolve(source, 10)
 
 
@@ -225,7 +223,7 @@ def test_two_timelines_require_an_explicit_source_cluster(source: ArchivedReplic
     """pgbackrest/pgbackrest#2064: a stray time line broke restores."""
     lineage = add_successor(source, name, 6, end_s)
     for target in (7, END):
-        with raises_error(reasons.several_clusters, match="--source-cluster c2"):
+        with pytest.raises(SeveralClusters, match="--source-cluster c2"):
             resolve(source, target)
         assert resolve(source, target, source_cluster="c2").cluster_id == "c2"
         assert resolve(source, target, lineage=lineage).cluster_id == "c2"
@@ -241,5 +239,5 @@ def test_end_is_ambiguous_between_a_trial_cluster_and_a_new_timeline(source: Arc
         source.repository.publish_manifest(
             replace(first, snapshot_id=snapshot_id, cluster_name="c1", log_position=position, **fields)
         )
-    with raises_error(reasons.several_clusters, match="snapshot u1"):
+    with pytest.raises(SeveralClusters, match="snapshot u1"):
         resolve(source, END)

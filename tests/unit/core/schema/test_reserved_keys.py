@@ -15,8 +15,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from quiesce import reasons
-from quiesce.errors import InvalidDocument, UnfitValue
+from quiesce.errors import InvalidDocument, MalformedExport, UnfitValue
 from quiesce.records import RID, RawRecord, decode_document
 from quiesce.sql.rows import RecordRow
 from quiesce.v1 import records_pb2
@@ -34,7 +33,6 @@ from tests.support.cluster import InProcessCluster
 from tests.support.cluster.database import SqlDatabase
 from tests.support.core import export_builder
 from tests.support.core.sample_database import add_database
-from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.entries import BLOB, DOCUMENT, Replica, alter, create_in, fill, update, write
 from tests.support.sampling import examples
@@ -277,7 +275,7 @@ async def test_an_import_names_a_record_with_an_invalid_embedded_class(tmp_path:
         tmp_path / "export.json",
         export_builder.build_record_json(14, 0, inner={"@type": "d", "@class": [], "a": "#1:1"}),
     )
-    with raises_error(reasons.malformed_export, match="record #14:0: @class is not a string"):
+    with pytest.raises(MalformedExport, match="record #14:0: @class is not a string"):
         await import_database(InProcessCluster().async_client, path, "copy")
 
 

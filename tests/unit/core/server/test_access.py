@@ -16,8 +16,7 @@ from google.protobuf.message import Message
 
 from dev.harness.protocol import list_methods
 from dev.harness.waiting import async_until
-from quiesce import reasons
-from quiesce.errors import NoLeader, NotAllowed, NotAuthenticated, OutcomeUnknown, QuiesceError
+from quiesce.errors import LogInFailed, NoLeader, NotAllowed, NotAuthenticated, OutcomeUnknown, QuiesceError
 from quiesce.limits import STREAM_GRACE_S
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.v1.access_pb2 import (
@@ -256,7 +255,7 @@ async def test_an_assertion_needs_the_right_to_read_its_database_and_is_audited(
 async def test_a_failed_log_in_names_no_user_and_never_a_password() -> None:
     request = LogInRequest(name="ada", password="hunter22")  # noqa: S106
     assert (await audit_call("Users/LogIn", request, None)).user == "ada"
-    failed = await audit_call("Users/LogIn", request, None, reasons.log_in_failed(user="ada"))
+    failed = await audit_call("Users/LogIn", request, None, LogInFailed(user="ada"))
     assert (failed.chain, failed.user, failed.subject["name"]) == (AUDIT_CHAIN_ACCESS, "", "ada")
     assert "hunter22" not in str(failed)
     # The client asks the leader next, and that call is recorded.

@@ -12,8 +12,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
 from dev.harness.protocol import list_methods
-from quiesce import reasons
-from quiesce.errors import UnknownDatabase, suppress_errors
+from quiesce.errors import LogInFailed, UnknownDatabase
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA, ROLE_ADMIN, ROLE_PURGER
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS
 from quiesce.v1.databases_pb2 import AlterSchemaRequest, DropDatabaseRequest
@@ -91,7 +90,7 @@ async def call(
             raise error
 
     CALLER.set(None if isinstance(request, LogInRequest) else Caller("ada", ALL_RIGHTS))
-    with contextlib.suppress(asyncio.CancelledError), suppress_errors(reasons.log_in_failed, UnknownDatabase):
+    with contextlib.suppress(asyncio.CancelledError), contextlib.suppress(LogInFailed, UnknownDatabase):
         await MethodAccess(guard, f"/quiesce.v1.{method}").wrap_with_audit(handler)(request, Call(**options))
 
 
@@ -123,8 +122,8 @@ async def test_calls_without_an_effect_are_counted_outside_the_chain_of_administ
 
 async def test_failed_log_ins_record_name_peer_address_and_forwarded_address() -> None:
     guard = Authorizer(lambda: b"")
-    await call(guard, "Users/LogIn", LogInRequest(name="a"), reasons.log_in_failed(user="a"), forwarded="192.0.2.1")
-    await call(guard, "Users/LogIn", LogInRequest(name="b"), reasons.log_in_failed(user="b"), forwarded="192.0.2.1")
+    await call(guard, "Users/LogIn", LogInRequest(name="a"), LogInFailed(user="a"), forwarded="192.0.2.1")
+    await call(guard, "Users/LogIn", LogInRequest(name="b"), LogInFailed(user="b"), forwarded="192.0.2.1")
     await call(guard, "Users/LogIn", LogInRequest(name="c"), asyncio.CancelledError(), forwarded="1.1.1.1 via 2.2.2.2")
     assert [(entry.subject["name"], entry.source) for entry in guard.audit.pop_batch()] == [
         ("a", "192.0.2.1 via 10.0.0.7"),

@@ -5,16 +5,16 @@ from __future__ import annotations
 from asyncio import CancelledError
 from contextlib import suppress
 
-from quiesce import reasons
-from quiesce.errors import suppress_errors
+import pytest
+
+from quiesce.errors import TooManyLogIns
 from quiesce_core.server.log_in_delays import FAILURES_WITHOUT_DELAY, FORWARDED_HOSTS, LogInDelays, LogInSource
-from tests.support.errors import raises_error
 
 
 def count_allowed_guesses(delays: LogInDelays, sources: list[LogInSource]) -> int:
     allowed = 0
     for source in sources:
-        with suppress(CancelledError), suppress_errors(reasons.too_many_log_ins), delays.track_attempt(source):
+        with suppress(CancelledError), suppress(TooManyLogIns), delays.track_attempt(source):
             allowed += 1
             raise CancelledError
     return allowed
@@ -27,7 +27,7 @@ def test_each_failure_after_the_first_ones_doubles_the_wait() -> None:
     delays = LogInDelays(lambda: now)
     for _ in range(8):
         count_allowed_guesses(delays, [source] * 10)
-        with raises_error(reasons.too_many_log_ins) as refused:
+        with pytest.raises(TooManyLogIns) as refused:
             delays.check(source)
         waits.append(int(refused.value.fields["retry_ms"]) // 1000)
         now += waits[-1] + 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from unittest.mock import AsyncMock
 
 import pytest
@@ -9,8 +10,7 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
 from dev.harness.protocol import list_methods
-from quiesce import reasons
-from quiesce.errors import suppress_errors
+from quiesce.errors import ReadOnlyCluster
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
 from quiesce.v1.retention_pb2 import CollectGarbageRequest
 from quiesce.v1.users_pb2 import RevokeTokensRequest
@@ -31,7 +31,7 @@ STANDBY = Replication(role=CLUSTER_ROLE_STANDBY, source={"with_users": True})
 
 
 async def is_refused(replication: Replication, method: str, request: Message) -> bool:
-    with suppress_errors(reasons.read_only_cluster):
+    with contextlib.suppress(ReadOnlyCluster):
         if check := build_role_check(AsyncMock(return_value=replication), PATHS[method]):
             await check(request)
         return False

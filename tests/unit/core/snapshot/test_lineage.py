@@ -8,12 +8,10 @@ import re
 import click
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import UnknownSnapshot
+from quiesce.errors import SeveralClusters, UnknownSnapshot
 from quiesce_cli.terminal.main import cli
 from quiesce_core.snapshot.lineage import Lineage, find_latest_snapshot
 from quiesce_core.snapshot.manifest import MAX_ANCESTORS, Manifest
-from tests.support.errors import raises_error
 from tests.support.repository.manifests import (
     FIRST_LINEAGE,
     LATER_INDEX,
@@ -66,7 +64,7 @@ def test_ancestors_belong_to_same_history() -> None:
 )
 @pytest.mark.parametrize("selector", ["", "shop"])
 def test_ambiguous_latest_is_refused_and_suggested_choices_work(snapshots: list[Manifest], selector: str) -> None:
-    with raises_error(reasons.several_clusters) as caught:
+    with pytest.raises(SeveralClusters) as caught:
         latest(*snapshots, selector=selector)
     choices = re.findall(r"--source-cluster (\S+)", caught.value.message())
     assert {latest(*snapshots, selector=choice) for choice in choices} == {m.snapshot_id for m in snapshots}
@@ -74,13 +72,13 @@ def test_ambiguous_latest_is_refused_and_suggested_choices_work(snapshots: list[
 
 def test_reused_legacy_cluster_id_is_detected() -> None:
     assert latest(build_old_manifest(5, time_ms=100), build_old_manifest(60, time_ms=200)) == "shop-60"
-    with raises_error(reasons.several_clusters, match="snapshot shop-5 "):
+    with pytest.raises(SeveralClusters, match="snapshot shop-5 "):
         latest(build_old_manifest(60, time_ms=100), build_old_manifest(5, time_ms=200), selector="shop")
 
 
 def test_an_abandoned_snapshot_is_never_the_latest() -> None:
     snapshots = build_manifest(FIRST_LINEAGE, 60), build_manifest(FIRST_LINEAGE, 20, abandoned_snapshots=["a1-60"])
-    with raises_error(reasons.several_clusters, match=r"--source-cluster a1 .* snapshot a1-60"):
+    with pytest.raises(SeveralClusters, match=r"--source-cluster a1 .* snapshot a1-60"):
         latest(*snapshots)
     assert latest(*snapshots, selector="a1") == "a1-20"
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quiesce import reasons
+from quiesce.errors import AmbiguousId
 from quiesce_core.snapshot.short_ids import expand_id, is_short_snapshot_id
-from tests.support.errors import raises_error
 
 FULL_ID = "20261123T104502Z-3fa9c1"
 
@@ -25,7 +24,7 @@ def test_times_positions_and_paths_are_not_short_ids(text: str) -> None:
 
 
 def test_text_that_starts_one_id_and_the_random_part_of_another_is_ambiguous() -> None:
-    with raises_error(reasons.ambiguous_id, match=f"20270101T000000Z-202611, {FULL_ID}"):
+    with pytest.raises(AmbiguousId, match=f"20270101T000000Z-202611, {FULL_ID}"):
         expand_id("202611", [FULL_ID, "20270101T000000Z-202611"])
 
 

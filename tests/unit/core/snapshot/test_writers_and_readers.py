@@ -11,8 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError, is_error
+from quiesce.errors import QuiesceError, SnapshotUnreadable
 from quiesce.limits import DEFINITION_BYTES
 from quiesce.v1 import databases_pb2 as db
 from quiesce_core.snapshot import containers, pages
@@ -30,7 +29,6 @@ from quiesce_core.snapshot.pages import (
     encode_key_owners,
     encode_table,
 )
-from tests.support.errors import raises_error
 from tests.support.repository.manifests import MANIFEST
 from tests.support.sampling import examples
 
@@ -92,7 +90,7 @@ def test_the_largest_definition_fits_its_page(part: db.Database) -> None:
 
 def test_a_page_that_readers_refuse_is_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pages, "MAX_PAGE_BYTES", 100)
-    with raises_error(reasons.snapshot_unreadable, match="database `shop`"):
+    with pytest.raises(SnapshotUnreadable, match="database `shop`"):
         encode_database_segments(db.Database(name="shop", preserved={"x": bytes(100)}))
 
 
@@ -104,7 +102,7 @@ def test_any_text_or_measurement_leaves_the_manifest_readable(software: str, val
 
 @pytest.mark.parametrize("change", [{"policy": "x" * 513}, {"started_ms": 10**15}, {"node_id": 2**63}])
 def test_a_manifest_that_readers_refuse_is_not_written(change: dict[str, Any]) -> None:
-    with raises_error(reasons.snapshot_unreadable, match="manifest"):
+    with pytest.raises(SnapshotUnreadable, match="manifest"):
         encode_manifest(replace(MANIFEST, **change))
 
 
@@ -117,7 +115,7 @@ def test_a_page_table_is_readable_or_not_written(field: str, number: int) -> Non
     except MalformedObject:
         return
     except QuiesceError as error:
-        if not is_error(error, reasons.snapshot_unreadable):
+        if not isinstance(error, SnapshotUnreadable):
             raise
         return
     assert decode_table(data) == table

@@ -12,8 +12,7 @@ from unittest import mock
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore, InvalidRequest, NotLeader
+from quiesce.errors import DamagedStore, InvalidRequest, NodeOverloaded, NotLeader, SessionExpired
 from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.limits import BATCHED_REQUESTS, LARGE_RESPONSES, OPEN_BATCHED_REQUESTS
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_DEVELOPER
@@ -37,7 +36,6 @@ from quiesce_core.server.shares import Pool
 from quiesce_node.api.call_groups import UNGROUPED_CALLS
 from quiesce_node.api.records import RecordsService
 from quiesce_node.store import StoreView
-from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
     Replica,
     alter,
@@ -90,7 +88,7 @@ class StubRecordsService(RecordsService):
         raise NotLeader(node_id=1, leader_address="b:2")
 
     def create_pool(self, name: str, capacity: int) -> Pool:
-        return Pool(name, capacity, lambda _, detail: reasons.node_overloaded(node_id=1, detail=detail, retry_ms=100))
+        return Pool(name, capacity, lambda _, detail: NodeOverloaded(node_id=1, detail=detail, retry_ms=100))
 
     def combine(self, *parts: Part, limit: int = 0) -> AsyncIterator[CombineResponse]:
         context: Any = FakeCallContext()
@@ -158,7 +156,7 @@ async def test_the_number_of_parts_is_limited() -> None:
         asyncio.ensure_future(count_response_parts(service.combine(*[GET] * BATCHED_REQUESTS))) for _ in range(full)
     ]
     await asyncio.sleep(0)
-    with raises_error(reasons.node_overloaded):
+    with pytest.raises(NodeOverloaded):
         await anext(service.combine(GET))
     service.may_end.set()
     assert await asyncio.gather(*calls) == [BATCHED_REQUESTS] * full
@@ -221,7 +219,7 @@ class FakeLog:
 
     def check_session_owner(self, request: WriteRequest) -> None:
         if request.session_id:
-            raise reasons.session_expired(session_id=request.session_id)
+            raise SessionExpired(session_id=request.session_id)
 
     async def propose_writes(self, writes: Sequence[bytes], **_: object) -> Sequence[Outcome]:
         self.proposed.append(len(writes))
@@ -268,7 +266,7 @@ async def test_writes_without_operations_count_against_their_user(log: FakeLog, 
             if is_combined:
                 await execute_batch(log, Part(write=request))
             else:
-                with raises_error(reasons.session_expired):
+                with pytest.raises(SessionExpired):
                     await create_service(log, InlineExecutor()).Write(request, FakeCallContext())
     flags = [(call.kwargs["may_use_reserve"], call.kwargs["is_control"]) for call in propose.call_args_list]
     assert flags == [(True, False), (True, True)]

@@ -14,14 +14,13 @@ from unittest import mock
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import reasons
+from quiesce.errors import ReadTooCostly
 from quiesce.v1.records_pb2 import CombineRequest, GetRequest
 from quiesce_core.server.shares import PRINCIPAL, CallerClass, Principal
 from quiesce_node.api import records, views
 from quiesce_node.store import StoreView, keys
 from quiesce_node.store.engine import INDEXES, RECORDS, get_from_snapshot
 from tests.robustness.costly_requests.cases import Case
-from tests.support.errors import raises_error
 from tests.support.nodes.records_node import IDS, FakeCallContext, FakeRecordsNode
 from tests.support.nodes.restored import new_replica
 
@@ -71,7 +70,7 @@ async def test_read_is_aborted_at_its_cpu_time_limit(
         page = await read(node, case)
         assert (len(page.entries), bool(page.continue_after)) == (1, True)
     else:
-        with raises_error(reasons.read_too_costly):
+        with pytest.raises(ReadTooCostly):
             await read(node, case)
 
 

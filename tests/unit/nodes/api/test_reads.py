@@ -9,14 +9,19 @@ from contextlib import closing
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import reasons
-from quiesce.errors import DeadlineExceeded, ReadTooLarge
+from quiesce.errors import (
+    DeadlineExceeded,
+    MaxResponseBytesExceeded,
+    NodeOverloaded,
+    ReadTooLarge,
+    ScanStalled,
+    StoreClosed,
+)
 from quiesce.limits import LARGE_RESPONSES, MEBIBYTE, MESSAGE_BYTES, READ_RESPONSE_BYTES, RESPONSE_BYTES
 from quiesce.v1.records_pb2 import GetRequest, RecordId, ScanRequest
 from quiesce_node.api import records
 from quiesce_node.api.views import AppliedIndexWaiter
 from quiesce_node.store import StoreView
-from tests.support.errors import raises_error
 from tests.support.nodes.entries import BLOB, Replica, create_in, new_database, write
 from tests.support.nodes.records_node import FakeCallContext, FakeRecordsNode
 from tests.support.virtual_time import in_virtual_time
@@ -41,7 +46,7 @@ class ViewTrackingNode(FakeRecordsNode):
     def assert_views_closed(self) -> None:
         assert self.views
         for view in self.views:
-            with raises_error(reasons.store_closed):
+            with pytest.raises(StoreClosed):
                 view.get("people", [SMALL])
 
 
@@ -68,17 +73,17 @@ async def test_reads_of_any_size_return_their_records(node: ViewTrackingNode) ->
 @pytest.mark.parametrize(
     ("max_bytes", "error", "limit"),
     [
-        (99, reasons.max_response_bytes_exceeded, 99),
-        (0, reasons.max_response_bytes_exceeded, RESPONSE_BYTES),
+        (99, MaxResponseBytesExceeded, 99),
+        (0, MaxResponseBytesExceeded, RESPONSE_BYTES),
         (MESSAGE_BYTES, ReadTooLarge, READ_RESPONSE_BYTES),
     ],
 )
 async def test_oversized_response_names_its_limit(
     node: ViewTrackingNode, max_bytes: int, error: type[ReadTooLarge], limit: int
 ) -> None:
-    with raises_error(error) as caught:
+    with pytest.raises(error) as caught:
         await node.read_sizes(*[LARGE] * (limit // MEBIBYTE + 2), max_bytes=max_bytes)
-    assert (caught.value.kind, caught.value.fields["limit"]) == (error, str(limit))
+    assert (type(caught.value), caught.value.fields["limit"]) == (error, str(limit))
 
 
 async def test_read_cancelled_before_start_closes_its_view(node: ViewTrackingNode) -> None:
@@ -97,7 +102,7 @@ async def test_concurrent_large_responses_are_limited(node: ViewTrackingNode, mo
     calls = [FakeCallContext() for _ in range(LARGE_RESPONSES - 1)]
     for call in calls:
         await node.read_sizes(LARGE, LARGE, call=call)
-    with raises_error(reasons.node_overloaded):
+    with pytest.raises(NodeOverloaded):
         await node.read_sizes(LARGE, LARGE)
     # An answer takes memory until it has been sent.
     calls[0].finish()
@@ -105,7 +110,7 @@ async def test_concurrent_large_responses_are_limited(node: ViewTrackingNode, mo
 
 
 async def test_stalled_scan_is_aborted(node: ViewTrackingNode) -> None:
-    with raises_error(reasons.scan_stalled):
+    with pytest.raises(ScanStalled):
         await node.service.Scan(ScanRequest(database="people", cluster=BLOBS), FakeCallContext(reading=False))
 
 

@@ -16,8 +16,17 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from dev.harness.waiting import async_until
-from quiesce import reasons
-from quiesce.errors import InvalidRequest, NoLeader, NotAllowed, NotApplied, is_error
+from quiesce.errors import (
+    InvalidRequest,
+    LogInFailed,
+    NoLeader,
+    NotAllowed,
+    NotApplied,
+    SessionExpired,
+    TooManyLogIns,
+    UnknownUser,
+    UserExists,
+)
 from quiesce.internal.v1.peer_pb2 import Account, ChangeAccount, Command
 from quiesce.limits import LOG_INS
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
@@ -54,7 +63,6 @@ from quiesce_node.api.databases import filter_visible_databases
 from quiesce_node.api.users import UsersService
 from quiesce_node.api.views import ViewProvider
 from quiesce_node.raft.timing import BarrierTimer
-from tests.support.errors import raises_error
 from tests.support.nodes.entries import Replica, command
 from tests.support.nodes.records_node import FakeCallContext
 from tests.support.sampling import examples
@@ -148,7 +156,7 @@ async def test_old_password_is_rejected_if_changed_during_verification(
         account.CopyFrom(replica.state.store.state.accounts["ada"])
         account.password_hash = f"new {number}"
         request: Any = (LogInRequest, SetPasswordRequest)[number](name="ada", password="old enough")  # noqa: S106
-        with raises_error(reasons.log_in_failed):
+        with pytest.raises(LogInFailed):
             await call(request, context)
         held = replica.state.store.state.accounts["ada"]
         assert (held.password_hash, len(held.user.tokens)) == (f"new {number}", 0)
@@ -191,7 +199,7 @@ async def test_a_session_belongs_to_the_user_who_has_opened_it(tmp_path: Path) -
         CALLER.set(Caller(name, ALL_RIGHTS))
         reads.check_session_owner(WriteRequest(session_id=opened[1]))
         reads.check_session_owner(WriteRequest())
-    with raises_error(reasons.session_expired):
+    with pytest.raises(SessionExpired):
         reads.check_session_owner(WriteRequest(session_id=opened[0]))
     CALLER.set(Caller("ada", ALL_RIGHTS))
     reads.check_session_owner(WriteRequest(session_id=opened[0]))
@@ -206,7 +214,7 @@ async def test_session_that_is_not_opened_yet_is_refused_after_the_node_has_caug
     consensus = mock.Mock(await_read_barrier=mock.AsyncMock(side_effect=lambda **_: replica.apply_ok(opening)))
     reads = ViewProvider(consensus, replica.state)
     CALLER.set(Caller("ada", ALL_RIGHTS))
-    with raises_error(reasons.session_expired):
+    with pytest.raises(SessionExpired):
         reads.check_session_owner(WriteRequest(session_id=next_id))
     for _ in range(2):
         await reads.wait_for_session(next_id, context)
@@ -276,7 +284,7 @@ def test_limited_administrator_reaches_nothing_beyond_its_own_permissions(
             # It manages all users within its own permissions.
             assert not list_permissions(other) | list_permissions(wanted) <= list_permissions(admin)
         except NotApplied as error:
-            if not is_error(error, reasons.unknown_user, reasons.user_exists):
+            if not isinstance(error, UnknownUser | UserExists):
                 raise
             return
         for account in (before.get(name), leader.accounts.get(name)):
@@ -394,7 +402,7 @@ async def test_cancelled_log_in_keeps_its_slot_until_its_hash_ends(monkeypatch: 
     assert await other
     results = await asyncio.gather(*flood, return_exceptions=True)
     assert 0 < results.count(True) < LOG_INS
-    assert all(result is True or is_error(result, reasons.too_many_log_ins) for result in results)
+    assert all(result is True or isinstance(result, TooManyLogIns) for result in results)
     await async_until(lambda: not any(pool.used for pool in admission))
 
 

@@ -5,8 +5,7 @@ from unittest import mock
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import BatchTooLarge, InvalidRequest
+from quiesce.errors import BatchTooLarge, InvalidRequest, RecordTooLarge
 from quiesce.internal.v1 import peer_pb2
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, INDEX_BUILD_BATCH_RECORDS, RECORD_BYTES
 from quiesce.v1 import databases_pb2 as db
@@ -24,7 +23,6 @@ from quiesce_node.api.validation import (
     validate_get_request,
     validate_lookup_request,
 )
-from tests.support.errors import raises_error
 from tests.support.nodes.entries import alter, create, new_class, new_index
 
 BLOB = records_pb2.RECORD_KIND_BLOB
@@ -57,13 +55,13 @@ def test_write_within_limits_is_accepted():
 @pytest.mark.parametrize(
     ("request_", "error"),
     [
-        (write(create_blob(RECORD_BYTES + 1)), reasons.record_too_large),
+        (write(create_blob(RECORD_BYTES + 1)), RecordTooLarge),
         (write(create_blob(RECORD_BYTES), create_blob(RECORD_BYTES), create_blob(1)), BatchTooLarge),
         (write(*[create_blob()] * (BATCH_OPERATIONS + 1)), BatchTooLarge),
-        (write(fill_blobs(1, RECORD_BYTES + 1)), reasons.record_too_large),
+        (write(fill_blobs(1, RECORD_BYTES + 1)), RecordTooLarge),
         (write(fill_blobs(RECORD_BYTES, RECORD_BYTES), fill_blobs(1)), BatchTooLarge),
         (write(fill_blobs(*[1] * BATCH_OPERATIONS), create_blob()), BatchTooLarge),
-        (write(create("A"), create("A", text="x" * RECORD_BYTES)), reasons.record_too_large),
+        (write(create("A"), create("A", text="x" * RECORD_BYTES)), RecordTooLarge),
         (write(*[create("A", text="x" * (RECORD_BYTES - 50))] * 2, create("A", text="x" * 99)), BatchTooLarge),
         (write(*[create("A")] * (BATCH_OPERATIONS + 1)), BatchTooLarge),
         (write(create("A"), create("")), InvalidRequest),
@@ -81,7 +79,7 @@ def test_write_within_limits_is_accepted():
     ],
 )
 def test_write_beyond_limits_is_refused(request_, error):
-    with raises_error(error):
+    with pytest.raises(error):
         validate_and_encode_write(request_)
 
 

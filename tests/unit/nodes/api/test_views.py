@@ -9,12 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import DeadlineExceeded, OutOfService, UnknownDatabase
+from quiesce.errors import DeadlineExceeded, NodeOverloaded, OutOfService, ScanStalled, UnknownDatabase, ViewClosed
 from quiesce.v1 import records_pb2
 from quiesce_node.api import views
 from quiesce_node.serving.gate import GateState, LeaseGranted
-from tests.support.errors import raises_error
 from tests.support.nodes.entries import Replica, alter, create, new_class, new_database, new_index, write
 from tests.support.nodes.records_node import IDS, FakeCallContext, FakeRecordsNode
 
@@ -72,7 +70,7 @@ async def test_the_reads_of_a_view_end_with_the_call_that_holds_it(node: FakeRec
     await slow.answered.wait()
     await end_view(holding)
     for read in (scanning, node.count_records(view)):
-        with raises_error(reasons.view_closed):
+        with pytest.raises(ViewClosed):
             await asyncio.wait_for(read, 5)
     assert (node.gate.running_reads, len(node.calls.scans)) == (0, 0)
 
@@ -80,7 +78,7 @@ async def test_the_reads_of_a_view_end_with_the_call_that_holds_it(node: FakeRec
 async def test_unused_view_expires(node: FakeRecordsNode) -> None:
     with ThreadPoolExecutor(1) as threads:
         service = FakeRecordsNode(node.replica, threads, stall_s=0.02).service
-        with raises_error(reasons.scan_stalled):
+        with pytest.raises(ScanStalled):
             await asyncio.wait_for(
                 service.OpenView(records_pb2.OpenViewRequest(database="people"), FakeCallContext()), 5
             )
@@ -97,13 +95,13 @@ async def test_view_is_usable_on_drained_node_until_reads_are_cancelled(node: Fa
     with pytest.raises(OutOfService):
         await asyncio.wait_for(holding, 5)
     assert node.gate.state is GateState.DRAINED
-    with raises_error(reasons.view_closed):
+    with pytest.raises(ViewClosed):
         await node.count_records(view)
 
 
 async def test_views_are_limited_like_scans(node: FakeRecordsNode) -> None:
     _, holding = await node.open_client_view()
-    with raises_error(reasons.node_overloaded):
+    with pytest.raises(NodeOverloaded):
         await node.open_client_view()
     await end_view(holding)
     _, holding = await node.open_client_view()
@@ -114,7 +112,7 @@ async def test_a_view_belongs_to_its_database(node: FakeRecordsNode) -> None:
     node.replica.apply_ok(new_database("other"))
     view, holding = await node.open_client_view()
     request = records_pb2.GetRequest(database="other", ids=IDS, view=view)
-    with raises_error(reasons.view_closed):
+    with pytest.raises(ViewClosed):
         await node.service.Get(request, FakeCallContext())
     await end_view(holding)
 
@@ -126,13 +124,13 @@ async def test_view_in_use_expires_at_time_limit(node: FakeRecordsNode, monkeypa
     scanning = asyncio.create_task(node.scan(view, slow))
     with pytest.raises(DeadlineExceeded):
         await asyncio.wait_for(holding, 5)
-    with raises_error(reasons.view_closed):
+    with pytest.raises(ViewClosed):
         await asyncio.wait_for(scanning, 5)
 
 
 async def test_client_that_does_not_read_response_gets_no_view(node: FakeRecordsNode) -> None:
     request = records_pb2.OpenViewRequest(database="people")
-    with raises_error(reasons.scan_stalled):
+    with pytest.raises(ScanStalled):
         await asyncio.wait_for(
             FakeRecordsNode(node.replica, node.threads, stall_s=0.02).service.OpenView(
                 request, FakeCallContext(reading=False)

@@ -12,8 +12,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from quiesce import reasons
-from quiesce.errors import InvalidConfiguration, NotApplied, NotLeader, is_error
+from quiesce.errors import DiskFull, InvalidConfiguration, NotApplied, NotLeader
 from quiesce.internal.v1.peer_pb2 import Outcome
 from quiesce.records import create_blob
 from quiesce.v1.node_pb2 import ClusterLevel, StateTransferStatus
@@ -27,7 +26,6 @@ from quiesce_node.disk.watermark import SMALL_APPEND_BYTES, Watermark
 from quiesce_node.raft import PeerProgress
 from quiesce_node.raft.peers import DiskState
 from quiesce_node.serving.proposals import Proposer
-from tests.support.errors import raises_error
 from tests.support.nodes.scripted_consensus import ScriptedConsensus
 from tests.support.virtual_time import in_virtual_time
 
@@ -94,7 +92,7 @@ def find_refusal(monitor: FreeSpaceMonitor) -> NotApplied | None:
         with monitor.admit_command(1, False):
             return None
     except NotApplied as error:
-        if not is_error(error, reasons.disk_full):
+        if not isinstance(error, DiskFull):
             raise
         return error
 
@@ -137,7 +135,7 @@ async def test_a_full_leader_among_full_nodes_stays_and_refuses_writes() -> None
     await run_monitor_once(watch)
     assert node.leader_id == 1
     refusal = find_refusal(watch)
-    assert is_error(refusal, reasons.disk_full)
+    assert isinstance(refusal, DiskFull)
     assert "/data has 900 B left" in str(refusal)
     assert int(refusal.fields["retry_ms"]) > 0
 
@@ -201,7 +199,7 @@ def test_leader_refuses_a_session_only_if_a_majority_has_no_reserve() -> None:
         pass
     node.report_disks(DiskState(disk_full=True, reserve_exhausted=True), 2)
     watch.exchange_disk_state()
-    with raises_error(reasons.disk_full, match="node 2"), watch.admit_command(10, may_use_reserve=True):
+    with pytest.raises(DiskFull, match="node 2"), watch.admit_command(10, may_use_reserve=True):
         pass
 
 
@@ -211,9 +209,9 @@ async def test_full_disk_refuses_growth_first_and_backups_last(free: int) -> Non
     node = FakeNode()
     proposals = Proposer(node, FakeLogClock(), ClusterLevel)  # type: ignore[arg-type]
     proposals.admit_command = make_monitor(free, node)[2].admit_command
-    with raises_error(reasons.disk_full):
+    with pytest.raises(DiskFull):
         await proposals.propose_writes([b"data"], timeout_s=1)
-    with raises_error(reasons.disk_full):
+    with pytest.raises(DiskFull):
         await proposals.propose(timeout_s=1, create_database={"name": "shop"})
     # A login starts with this check, so it must still pass.
     proposals.check_accepts_writes()
@@ -221,9 +219,9 @@ async def test_full_disk_refuses_growth_first_and_backups_last(free: int) -> Non
         await proposals.propose(timeout_s=1, **{command: {}})
     system = {"create_database": {"name": "system"}, "alter_schema": {"database": "system"}}
     for command, request in {"open_session": {}, "acquire_backup_lease": {}, "checkpoint": {}, **system}.items():
-        with raises_error(reasons.disk_full) if free < RESERVE // 8 else contextlib.nullcontext():
+        with pytest.raises(DiskFull) if free < RESERVE // 8 else contextlib.nullcontext():
             await proposals.propose(timeout_s=1, **{command: request})
-    with raises_error(reasons.disk_full) if free < RESERVE // 8 else contextlib.nullcontext():
+    with pytest.raises(DiskFull) if free < RESERVE // 8 else contextlib.nullcontext():
         await proposals.propose(timeout_s=1, frees_space=True, alter_schema={"database": "shop"})
     # The leader elsewhere may have free space.
     node.leader_id = 2

@@ -5,8 +5,7 @@ import asyncio
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import reasons
-from quiesce.errors import InvalidConfiguration, NoLeader, is_error
+from quiesce.errors import InvalidConfiguration, MembershipChangeRefused, NodeRemoved, NoLeader
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce_node.data_directory import NodeIdentity, read_identity, write_identity
 from quiesce_node.membership.addresses import AddressReconciler
@@ -88,7 +87,7 @@ def test_new_addresses_are_used_and_replicated_once(tmp_path):
     # The node dies before the addresses are replicated, and proposes them again after the restart.
     again = node.create_reconciler(moved)
     assert again.new_addresses == {1: "m:1"}
-    node.refusals = [reasons.membership_change_refused(detail="not now"), NoLeader()]
+    node.refusals = [MembershipChangeRefused(detail="not now"), NoLeader()]
     node.run(again, lambda: read_identity(tmp_path).configured == moved)
     assert node.get_replicated_addresses() == moved
     assert again.new_addresses == {}
@@ -100,7 +99,7 @@ def test_new_addresses_are_used_and_replicated_once(tmp_path):
 
 def test_return_to_the_old_addresses_counts_after_an_interrupted_move(tmp_path):
     node = FakeNode(tmp_path, adopt(1, 2, 3))
-    node.refusals = [reasons.membership_change_refused(detail="not now")]
+    node.refusals = [MembershipChangeRefused(detail="not now")]
     node.run(node.create_reconciler({**MEMBERS, 1: "m:1"}), lambda: node.proposed)
     # Another node has replicated the move, and this one has stopped before it noticed that.
     node.apply(readdress({1: "m:1"}))
@@ -130,7 +129,7 @@ def test_choice_of_own_address(tmp_path):
 def test_removal_is_persisted(tmp_path):
     node = FakeNode(tmp_path, adopt(1, 2, 3))
     error = node.create_reconciler().record_removal()
-    assert is_error(error, reasons.node_removed)
+    assert isinstance(error, NodeRemoved)
     assert read_identity(tmp_path).removed
 
 

@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import DamagedStore, DiskFailed, QuiesceError, is_error
+from quiesce.errors import DamagedStore, DirectoryLost, DiskFailed, QuiesceError
 from quiesce.internal.v1.peer_pb2 import MeetResponse
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_node.data_directory import (
@@ -24,7 +23,6 @@ from quiesce_node.data_directory import (
     write_identity,
 )
 from quiesce_node.membership.bootstrap import Bootstrap
-from tests.support.errors import raises_error
 from tests.support.sampling import EXHAUSTIVE
 
 INITIAL_MEMBERS = (1, 2, 3)
@@ -79,7 +77,7 @@ def test_member_with_recorded_response_may_already_participate(tmp_path: Path) -
 def test_participating_member_without_recorded_response_means_lost_directory(tmp_path: Path) -> None:
     meeting = create_node(tmp_path, 1)
     proposal = meeting.record_and_build_response(3).cluster_id
-    with raises_error(reasons.directory_lost, match="node 2 reports"):
+    with pytest.raises(DirectoryLost, match="node 2 reports"):
         meeting.process_response(2, build_participating_response(proposal))
 
 
@@ -87,7 +85,7 @@ def test_a_directory_of_an_earlier_installation_does_not_get_the_new_id(tmp_path
     meeting = create_node(tmp_path, 3)
     meeting.process_response(1, build_waiting_response("earlier"))
     meeting.record_and_build_response(1)
-    with raises_error(reasons.directory_lost):
+    with pytest.raises(DirectoryLost):
         restart(tmp_path).process_response(1, build_participating_response("new"))
 
 
@@ -96,7 +94,7 @@ def test_unrecorded_response_is_not_sent(tmp_path: Path) -> None:
     shutil.rmtree(tmp_path)
     with pytest.raises(DiskFailed):
         meeting.record_and_build_response(2)
-    with raises_error(reasons.directory_lost):
+    with pytest.raises(DirectoryLost):
         meeting.process_response(2, MeetResponse(has_met_all=True))
 
 
@@ -171,7 +169,7 @@ class Machine:
                 if not answer_lost:
                     self.meeting.process_response(other.node_id, answer)
             except QuiesceError as error:
-                if not is_error(error, reasons.directory_lost):
+                if not isinstance(error, DirectoryLost):
                     raise
                 self.refused = True
                 return

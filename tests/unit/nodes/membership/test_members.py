@@ -8,15 +8,13 @@ from typing import Any
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import NoLeader, NotLeader
+from quiesce.errors import MembershipChangeRefused, NoLeader, NotLeader, UnknownNode
 from quiesce.internal.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
 from quiesce.v1.node_pb2 import AddNodeRequest, ClusterLevel, MemberList, ReplaceNodeRequest
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_node.membership.members import ClusterMembers
 from quiesce_node.raft import ConsensusStatus, PeerProgress
 from quiesce_node.state import membership
-from tests.support.errors import raises_error
 from tests.support.nodes.scripted_consensus import ScriptedConsensus
 from tests.support.virtual_time import in_virtual_time
 
@@ -111,7 +109,7 @@ async def test_voter_removal_depends_on_remaining_majority(
     if with_force if force else without_force:
         assert await leader.remove(removed, force=force) == [n for n in range(1, voters + 1) if n != removed]
         return
-    with raises_error(reasons.membership_change_refused):
+    with pytest.raises(MembershipChangeRefused):
         await leader.remove(removed, force=force)
     assert len(leader.membership.nodes) == voters
 
@@ -125,9 +123,9 @@ async def test_a_new_member_has_its_address_at_once() -> None:
 
 @in_virtual_time
 async def test_a_refusal_names_the_remedy() -> None:
-    with raises_error(reasons.membership_change_refused, match=r"node 1 or 2 would stop all writes. Add another node"):
+    with pytest.raises(MembershipChangeRefused, match=r"node 1 or 2 would stop all writes. Add another node"):
         await FakeLeader(3).remove(3)
-    with raises_error(reasons.membership_change_refused, match="Start or remove node 4 first"):
+    with pytest.raises(MembershipChangeRefused, match="Start or remove node 4 first"):
         await FakeLeader(4, dead=[4]).remove(3)
 
 
@@ -135,11 +133,11 @@ async def test_a_refusal_names_the_remedy() -> None:
 async def test_node_that_is_only_silent_is_not_taken_for_dead() -> None:
     leader = FakeLeader(3)
     leader.heard = lambda: {3}
-    with raises_error(reasons.membership_change_refused, match="node 3 may still be running.*--force"):
+    with pytest.raises(MembershipChangeRefused, match=r"node 3 may still be running.*--force"):
         await leader.remove(3)
-    with raises_error(reasons.membership_change_refused, match="node 3 may still be running"):
+    with pytest.raises(MembershipChangeRefused, match="node 3 may still be running"):
         await leader.members.replace_node(ReplaceNodeRequest(node_id=3), 2)
-    with raises_error(reasons.membership_change_refused, match="node 3 may still be running"):
+    with pytest.raises(MembershipChangeRefused, match="node 3 may still be running"):
         await leader.add_without_id("h:3")
     assert await leader.remove(3, force=True) == [1, 2]
 
@@ -150,7 +148,7 @@ async def test_learner_can_always_be_removed() -> None:
     assert await leader.remove(4) == [1, 2, 3, 5]
     # Repeated after a lost answer.
     assert await leader.remove(4) == [1, 2, 3, 5]
-    with raises_error(reasons.unknown_node):
+    with pytest.raises(UnknownNode):
         await leader.remove(9)
 
 
@@ -159,7 +157,7 @@ async def test_slow_node_is_not_considered_dead() -> None:
     leader = FakeLeader(3)
     looks = iter(range(100))
     leader.heard = lambda: {3} if next(looks) < 2 else set()
-    with raises_error(reasons.membership_change_refused, match="node 3 is running"):
+    with pytest.raises(MembershipChangeRefused, match="node 3 is running"):
         await leader.remove(3)
 
 
@@ -172,7 +170,7 @@ async def test_leader_transfers_leadership_before_its_removal() -> None:
     assert len(leader.membership.nodes) == 4
     # It is checked first, so that leadership does not move in vain.
     leader = FakeLeader(3)
-    with raises_error(reasons.membership_change_refused):
+    with pytest.raises(MembershipChangeRefused):
         await leader.remove(LEADER)
     assert leader.is_leader
 
@@ -197,7 +195,7 @@ async def test_removal_check_sees_concurrent_removal() -> None:
     await asyncio.sleep(0.02)
     leader.membership = membership.apply_change(leader.membership, MembershipChange(remove=3))
     late.clear()
-    with raises_error(reasons.membership_change_refused, match="node 4 is running"):
+    with pytest.raises(MembershipChangeRefused, match="node 4 is running"):
         await removal
 
 
@@ -222,7 +220,7 @@ async def test_a_node_without_data_replaces_the_dead_one_at_its_address() -> Non
 async def test_a_running_node_is_never_replaced(voters: int) -> None:
     leader = FakeLeader(voters, learners=[voters + 1])
     for address in ("h:1", f"h:{voters}", f"h:{voters + 1}"):
-        with raises_error(reasons.membership_change_refused, match="is still running at"):
+        with pytest.raises(MembershipChangeRefused, match="is still running at"):
             await leader.add_without_id(address)
     assert len(leader.membership.nodes) == voters + 1
 
@@ -230,7 +228,7 @@ async def test_a_running_node_is_never_replaced(voters: int) -> None:
 @in_virtual_time
 async def test_no_node_is_replaced_without_a_majority_of_the_others() -> None:
     leader = FakeLeader(5, dead=[3, 4, 5])
-    with raises_error(reasons.membership_change_refused, match=r"would need 3 of .*\. Start these nodes first"):
+    with pytest.raises(MembershipChangeRefused, match=r"would need 3 of .*\. Start these nodes first"):
         await leader.add_without_id("h:5")
     assert len(leader.membership.nodes) == 5
 

@@ -12,8 +12,15 @@ from typing import Any
 import pytest
 
 from dev.harness.waiting import async_until
-from quiesce import reasons
-from quiesce.errors import DamagedStore, DiskFailed, InvalidRequest, suppress_errors
+from quiesce.errors import (
+    DamagedStore,
+    DiskFailed,
+    DiskFull,
+    InvalidRequest,
+    NodeOverloaded,
+    NoSpaceOnDevice,
+    UserThrottled,
+)
 from quiesce.internal.v1.peer_pb2 import ReceivedState, StateChunk, StateInstalled, StateOffer
 from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver, ReceiverPosition
 from quiesce_node.raft.checkpoint_sender import list_files, read_missing_chunks, sum_file_sizes
@@ -21,7 +28,6 @@ from quiesce_node.raft.checkpoint_staging import CheckpointStagingArea
 from quiesce_node.raft.disk import Disk
 from quiesce_node.raft.options import ConsensusOptions, StateTransferChecks
 from quiesce_node.store.verification import verify_store_file
-from tests.support.errors import raises_error
 from tests.support.nodes.raft_group import FILE_CHECKS
 
 # The index of every checkpoint.
@@ -172,7 +178,7 @@ async def test_leader_retry_preempts_hanging_transfer(tmp_path):
     hanging = world.receive(first)
     await world.wait_for_bytes(5500)
     there = await world.send_offer(second)
-    with raises_error(reasons.node_overloaded):
+    with pytest.raises(NodeOverloaded):
         await hanging
     assert (list(there.files), there.file_name, there.offset) == (["0.dat", "1.dat"], "2.dat", 1000)
     second.send(there)
@@ -207,7 +213,7 @@ async def test_leader_replaces_a_checkpoint_that_it_names(tmp_path):
     world.leader = 3
     new.send(await world.send_offer(new, replaced_checkpoint_id=old.checkpoint_id))
     await world.receive(new)
-    with raises_error(reasons.node_overloaded):
+    with pytest.raises(NodeOverloaded):
         await hanging
     assert (await world.send_offer(old)).is_declined
 
@@ -272,9 +278,10 @@ async def test_checkpoint_with_wrong_records_is_not_installed(tmp_path):
 async def test_checkpoint_respects_disk_reserve(tmp_path, monkeypatch):
     world = await start_receiver(tmp_path, get_reserve_bytes=lambda: 2048)
     sender = world.sender()
-    with monkeypatch.context() as patch, raises_error(reasons.disk_full) as caught:
+    with monkeypatch.context() as patch:
         patch.setattr("os.statvfs", lambda _: SimpleNamespace(f_bavail=1, f_frsize=4096))
-        await world.send_offer(sender)
+        with pytest.raises(DiskFull) as caught:
+            await world.send_offer(sender)
     assert caught.value.fields["free"] == "4.0 KiB"
     # The reserve plus the checkpoint's 12,500 bytes.
     assert caught.value.fields["reserve"] == "14.2 KiB"
@@ -292,7 +299,7 @@ class FaultyDisk(Disk):
         super().write(descriptor, data, path)
 
 
-@pytest.mark.parametrize("error", [reasons.no_space_on_device, DiskFailed])
+@pytest.mark.parametrize("error", [NoSpaceOnDevice, DiskFailed])
 async def test_a_full_disk_ends_the_transfer_and_a_failing_disk_ends_the_node(tmp_path, error):
     disk = FaultyDisk()
     fatal = []
@@ -303,7 +310,7 @@ async def test_a_full_disk_ends_the_transfer_and_a_failing_disk_ends_the_node(tm
     await world.wait_for_bytes(3500)
     disk.error = error
     sender.queue.put_nowait(StateChunk(file_name="1.dat", offset=1000, data=b"x"))
-    with raises_error(error):
+    with pytest.raises(error):
         await receiving
     assert world.count_received_bytes() == 0
     assert [type(one) for one in fatal] == ([DiskFailed] if error is DiskFailed else [])
@@ -323,13 +330,13 @@ async def test_installation_continues_after_caller_is_cancelled(tmp_path):
     await async_until(lambda: world.installed)
     receiving.cancel()
     await asyncio.wait([receiving])
-    with raises_error(reasons.node_overloaded):
+    with pytest.raises(NodeOverloaded):
         await world.send_offer(sender)
     assert world.count_received_bytes() == 12_500
     world.install_result.set_result(True)
 
     async def accepts_offer() -> bool:
-        with suppress_errors(reasons.node_overloaded, reasons.user_throttled):
+        with contextlib.suppress(NodeOverloaded, UserThrottled):
             await world.send_offer(sender)
             return True
         return False
@@ -510,10 +517,10 @@ def test_free_space_check_covers_only_missing_bytes(tmp_path, source):
     def room(size: int) -> None:
         asked.append(size)
         if size > 5000:
-            raise reasons.disk_full(node_id=1, path="p", free=1, reserve=2)
+            raise DiskFull(node_id=1, path="p", free=1, reserve=2)
 
     incoming = CheckpointStagingArea(tmp_path / "incoming", Disk(), room, verify_store_file)
-    with raises_error(reasons.disk_full):
+    with pytest.raises(DiskFull):
         incoming.prepare_for_offer(offer(source))
     assert asked == [sum_file_sizes(source)]
     send(receiver(tmp_path), source, maximum=7)

@@ -9,8 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dev.harness.paths import ROOT
-from quiesce import reasons
-from quiesce.errors import DamagedStore
+from quiesce.errors import DamagedLog, DamagedStore, DirectoryNotEmpty
 from quiesce_node.raft.disk import Disk
 from quiesce_node.raft.log import (
     INITIAL_INDEX,
@@ -26,7 +25,6 @@ from quiesce_node.raft.log_cache import is_segment_intact, read_segment_entries
 from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.startup import align_log_with_store, recover_log
 from tests.robustness.simulation.disk import PowerLoss, SimulatedDisk
-from tests.support.errors import raises_error
 from tests.support.nodes.durable_logs import entry, recover, write
 from tests.support.sampling import sample
 
@@ -63,7 +61,7 @@ def test_new_log_is_empty_after_its_base(raft):
 
 
 def test_a_log_is_not_initialised_twice(raft):
-    with raises_error(reasons.directory_not_empty):
+    with pytest.raises(DirectoryNotEmpty):
         initialise_log(raft, voters=[1])
 
 
@@ -140,7 +138,7 @@ def test_a_byte_that_was_flipped_anywhere_is_damage():
     for path in paths[-2:]:
         for at in sample(range(len(disk.file(path).data)), one_in=3):
             disk.file(path).data[at] ^= 0x10
-            with raises_error(reasons.damaged_log) as caught:
+            with pytest.raises(DamagedLog) as caught:
                 recover_log(RAFT, disk=disk)
             assert caught.value.fields["file"] == str(path)
             assert int(caught.value.fields["byte"]) <= at
@@ -158,7 +156,7 @@ def test_a_byte_that_was_flipped_anywhere_is_damage():
 def test_segment_with_non_numeric_name_is_reported_as_damage(raft):
     [segment] = raft.glob("*.log")
     (raft / "copy.log").write_bytes(segment.read_bytes())
-    with raises_error(reasons.damaged_log, match=r"copy\.log.*does not have the name of a segment"):
+    with pytest.raises(DamagedLog, match=r"copy\.log.*does not have the name of a segment"):
         recover(raft)
 
 
@@ -170,14 +168,14 @@ def test_a_segment_that_is_missing_or_cut_is_damage(raft):
     assert len(paths) > 3
     middle = paths[1].read_bytes()
     paths[1].unlink()
-    with raises_error(reasons.damaged_log):
+    with pytest.raises(DamagedLog):
         recover(raft)
     paths[1].write_bytes(middle[:-1])
     assert not is_segment_intact(recover(raft).log.list_segments()[1], Disk())
     paths[1].write_bytes(middle)
     first = paths[0].read_bytes()
     paths[0].unlink()
-    with raises_error(reasons.damaged_log):
+    with pytest.raises(DamagedLog):
         recover(raft)
     paths[0].write_bytes(first)
     recover(raft)
@@ -203,7 +201,7 @@ def test_a_flipped_bit_before_sectors_of_zeros_is_damage_and_no_torn_tail(raft):
         flipped = bytearray(sound)
         flipped[bit // 8] ^= 1 << bit % 8
         log.active_path.write_bytes(flipped)
-        with raises_error(reasons.damaged_log, match="one bit"):
+        with pytest.raises(DamagedLog, match="one bit"):
             recover(raft)
     # An unfinished write is still distinguished from a flipped bit.
     log.active_path.write_bytes(sound[:before] + bytes(512) + sound[before + 512 :])
@@ -217,7 +215,7 @@ def test_zeros_in_the_middle_of_the_last_segment_are_damage(raft):
     data = bytearray(log.active_path.read_bytes())
     data[1024:1536] = bytes(512)
     log.active_path.write_bytes(data)
-    with raises_error(reasons.damaged_log):
+    with pytest.raises(DamagedLog):
         recover(raft)
 
 
@@ -308,7 +306,7 @@ def test_a_store_that_contradicts_the_committed_log_is_refused(raft):
     log = recover_log(raft).log
     write(log, 6, 20)
     log.close()
-    with raises_error(reasons.damaged_log):
+    with pytest.raises(DamagedLog):
         align_log_with_store(recover(raft), (10, 2), "store")
 
 
@@ -378,7 +376,7 @@ def test_non_consecutive_entries_are_damage(tmp_path: Path, records: list[list[i
     for indexes in records:
         log.append(HARD, [StoredEntry(index, 2, b"x") for index in indexes])
     log.close()
-    with raises_error(reasons.damaged_log, match="does not follow"):
+    with pytest.raises(DamagedLog, match="does not follow"):
         recover_log(tmp_path)
 
 
@@ -529,7 +527,7 @@ def test_restart_verifies_uncommitted_entries_in_all_segments(raft):
         log.append(HardState(1, 1, 30), [entry(index)])
     log.close()
     log.find_segment(35).path.write_bytes(b"")
-    with raises_error(reasons.damaged_log):
+    with pytest.raises(DamagedLog):
         recover_log(raft, applied=LogPosition(30, 1))
 
 

@@ -7,15 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError
+from quiesce.errors import DamagedLog, QuiesceError
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce_core._native import RaftCore
 from quiesce_node.offline.check_files import ReadOnlyDisk
 from quiesce_node.raft.disk import call_with_disk_errors
 from quiesce_node.raft.log import HardState, LogPosition, initialise_log
 from quiesce_node.raft.startup import recover_log
-from tests.support.errors import raises_error
 from tests.support.nodes.damages import flip_bit
 from tests.support.nodes.durable_logs import entry, recover, write
 from tests.support.nodes.raft_messages import VOTERS, create_core, exchange_messages
@@ -76,7 +74,7 @@ def test_any_flipped_bit_in_uncommitted_entries_is_refused(tmp_path: Path) -> No
         path.write_bytes(damaged)
         with pytest.raises(QuiesceError) as refusal:
             recover(tmp_path, applied=_APPLIED)
-        assert refusal.value.kind is reasons.damaged_log
+        assert type(refusal.value) is DamagedLog
         assert path.read_bytes() == damaged
 
 
@@ -87,7 +85,7 @@ def test_damage_in_the_last_entry_is_skipped_if_it_is_applied_and_a_vote_follows
     log.append(HardState(4, 1, 30), [])
     log.close()
     flip_bit(path, 8 * last_entry_end - 1)
-    with raises_error(reasons.damaged_log):
+    with pytest.raises(DamagedLog):
         recover(tmp_path, applied=LogPosition(32, 3))
     recovered = recover(tmp_path, applied=LogPosition(33, 3))
     assert (recovered.last_position, recovered.log.state.hard_state) == (LogPosition(33, 3), HardState(4, 1, 33))

@@ -6,14 +6,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from quiesce import reasons
+from quiesce.errors import WritesLost
 from quiesce.internal.v1.peer_pb2 import GetAcknowledgedResponse, TermHistory
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce_core._native import RaftCore
 from quiesce_node.raft.lost_entries import LostEntryGuard
 from quiesce_node.raft.options import ConsensusOptions
 from tests.robustness.simulation.messages import APPEND, APPEND_RESPONSE, HEARTBEAT
-from tests.support.errors import raises_error
 from tests.support.nodes.raft_messages import (
     VOTERS,
     create_core,
@@ -112,7 +111,7 @@ def test_old_append_below_a_compacted_log_is_no_conflict() -> None:
 def test_lost_writes_are_reported_with_their_indexes(compacted_index: int, last_index: int) -> None:
     core = lose_entries()[1]
     compact_log(core, compacted_index)
-    with raises_error(reasons.writes_lost) as raised:
+    with pytest.raises(WritesLost) as raised:
         create_guard(core).check_history(build_history({2: 6, 3: 8}, last_index))
     assert (raised.value.fields["first"], raised.value.fields["last"]) == ("8", "16")
 

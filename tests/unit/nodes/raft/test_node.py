@@ -4,7 +4,9 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 
-from quiesce import reasons
+import pytest
+
+from quiesce.errors import LogRolledBack
 from quiesce.internal.v1.peer_pb2 import GetAcknowledgedResponse, TermHistory
 from quiesce_node.raft.log import HardState, StoredEntry, initialise_log
 from quiesce_node.raft.node import PeerMessages, Proposal, RaftNode, pack_proposals
@@ -22,7 +24,6 @@ from tests.robustness.simulation.messages import (
     VOTE_RESPONSE,
     read_message,
 )
-from tests.support.errors import raises_error
 
 RAFT = Path("/data/raft")
 
@@ -269,11 +270,11 @@ def test_follower_detects_that_its_log_lacks_acknowledged_entries():
     follower.lost_entries.check_leader_response(2, GetAcknowledgedResponse(term=2, index=6))
     # A later leader may have replaced the entries of an earlier term.
     follower.lost_entries.check_leader_response(2, GetAcknowledgedResponse(term=1, index=7))
-    with raises_error(reasons.log_rolled_back):
+    with pytest.raises(LogRolledBack):
         follower.lost_entries.check_leader_response(2, GetAcknowledgedResponse(term=2, index=7))
     # The leader sends the missing entry again before it confirms the index of its heartbeat.
     follower.process_events([PeerMessages(2, [commits(2, 2, 7)], 0)])
     follower.process_events([PeerMessages(2, [append(2, 2, after=(6, 2), commit=5)], 0)])
     assert follower.core.status().last_index == 7
-    with raises_error(reasons.log_rolled_back):
+    with pytest.raises(LogRolledBack):
         follower.lost_entries.check_leader_response(2, GetAcknowledgedResponse(term=2, index=7))

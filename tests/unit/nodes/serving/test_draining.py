@@ -4,8 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quiesce import reasons
-from quiesce.errors import ClusterDegraded, InvalidRequest, LeaseInUse
+from quiesce.errors import ClusterDegraded, InvalidRequest, LeaseInUse, UnknownNode
 from quiesce.v1 import node_pb2
 from quiesce_node.membership.checks import MAX_TTL_MS, check_can_drain, check_ttl
 from quiesce_node.raft import PeerProgress
@@ -22,7 +21,6 @@ from quiesce_node.serving.gate import (
     Stopping,
 )
 from quiesce_node.serving.proposals import LogClock
-from tests.support.errors import raises_error
 
 
 class FakeClock:
@@ -266,14 +264,14 @@ def test_drain_is_refused_while_another_voter_is_not_ready():
 
 
 def test_drain_of_unknown_node_is_refused():
-    with raises_error(reasons.unknown_node, match="1, 2, 3"):
+    with pytest.raises(UnknownNode, match="1, 2, 3"):
         check(9)
 
 
 def test_a_node_that_keeps_serving_needs_no_healthy_cluster():
     check(1, voters={1: PeerProgress(100, True)}, keep_serving=True)
     check(2, voters={**HEALTHY, 3: PeerProgress(0, False)}, keep_serving=True)
-    with raises_error(reasons.unknown_node):
+    with pytest.raises(UnknownNode):
         check(9, keep_serving=True)
 
 

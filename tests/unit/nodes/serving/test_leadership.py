@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import ClusterDegraded, InvalidRequest, NotLeader
+from quiesce.errors import ClusterDegraded, InvalidRequest, NodeCannotLead, NotLeader
 from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_node.raft import PeerProgress
 from quiesce_node.raft.peers import DiskState
-from tests.support.errors import raises_error
 from tests.support.nodes.scripted_consensus import ScriptedConsensus
 
 
@@ -81,7 +79,7 @@ async def test_operator_can_choose_node_with_full_disk(target_id: int) -> None:
 async def test_operator_cannot_choose_receiver_of_a_state_transfer() -> None:
     leader = make_leader("ok ok ok")
     leader.transfers = [StateTransferStatus(node_id=2, total_bytes=100, received_bytes=40)]
-    with raises_error(reasons.node_cannot_lead, match="its state transfer has not finished"):
+    with pytest.raises(NodeCannotLead, match="its state transfer has not finished"):
         await leader.leadership.hand_over_to(2, 1)
     assert await leader.leadership.hand_over_to(3, 1) == 3
 

@@ -10,14 +10,12 @@ from typing import Any
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import DeadlineExceeded, suppress_errors
+from quiesce.errors import DeadlineExceeded, UserThrottled
 from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.limits import APPLY_DELAY_S, MEBIBYTE
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_node.serving.pacing import ProposalPacer
 from quiesce_node.serving.proposals import Proposer
-from tests.support.errors import raises_error
 from tests.support.virtual_time import in_virtual_time
 
 
@@ -51,7 +49,7 @@ class SlowApply:
     async def flood(self, user: str, seconds: float, callers: int, duration_s: float) -> None:
         async def call_forever() -> None:
             while True:
-                with suppress_errors(reasons.user_throttled):
+                with contextlib.suppress(UserThrottled):
                     await self.call(user, seconds)
 
         with contextlib.suppress(TimeoutError):
@@ -116,10 +114,10 @@ async def test_delay_debt_and_waiting_bytes_are_bounded() -> None:
     # 16 MiB is the limit for one user's delayed proposals, so the next call is refused immediately.
     waiting = asyncio.create_task(apply.call("user", 0, size=16 * MEBIBYTE))
     await asyncio.sleep(0)
-    with raises_error(reasons.user_throttled):
+    with pytest.raises(UserThrottled):
         await apply.call("user", 0)
     assert clock() == 500
-    with raises_error(reasons.user_throttled):
+    with pytest.raises(UserThrottled):
         await waiting
     assert clock() == 500 + APPLY_DELAY_S
     assert (apply.proposed, apply.read_metric("quiesce_apply_refusals_total", "user")) == (1, 2)
@@ -132,10 +130,10 @@ async def test_schema_change_holds_the_turn_after_its_caller_has_left() -> None:
     with pytest.raises(DeadlineExceeded):
         await apply.call("user", 30, timeout_s=0.01, alone=True)
     await asyncio.sleep(15)
-    with raises_error(reasons.user_throttled):
+    with pytest.raises(UserThrottled):
         await apply.call("user", 30, alone=True)
     await asyncio.sleep(11)
-    with raises_error(reasons.user_throttled):
+    with pytest.raises(UserThrottled):
         await apply.call("user", 30, alone=True)
     assert apply.proposed == 1
 
@@ -162,9 +160,9 @@ async def test_control_commands_and_coordinators_never_wait() -> None:
     proposals.compute_work_limit = lambda _: 7
     await proposals.propose_writes([b""], timeout_s=1)
     await proposals.propose(timeout_s=100, alter_schema={"database": "people"})
-    with raises_error(reasons.user_throttled):
+    with pytest.raises(UserThrottled):
         await proposals.propose_writes([b""], timeout_s=1)
-    with raises_error(reasons.user_throttled):
+    with pytest.raises(UserThrottled):
         await proposals.propose_writes([b""], timeout_s=1, may_use_reserve=True)
     await proposals.propose(timeout_s=1, acquire_lease={})
     await proposals.propose_writes([b""], timeout_s=1, is_control=True)

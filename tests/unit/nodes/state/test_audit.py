@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import reasons
 from quiesce.audit import check_chain, check_copies
+from quiesce.errors import AuditLogChanged
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.v1.audit_pb2 import (
     AUDIT_CHAIN_ACCESS,
@@ -21,7 +21,6 @@ from quiesce.v1.audit_pb2 import (
 from quiesce_node.state import audit
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META
-from tests.support.errors import raises_error
 from tests.support.nodes.entries import Replica, command, dump_store
 
 
@@ -119,10 +118,10 @@ def test_a_removed_or_changed_entry_is_found(tmp_path: Path, number: int) -> Non
     replica = Replica(tmp_path)
     replica.apply_ok(append("1", "a", "b", "c"))
     entries, state = read_chain(replica)
-    with raises_error(reasons.audit_log_changed, match=f"entry {number} is missing"):
+    with pytest.raises(AuditLogChanged, match=f"entry {number} is missing"):
         check_chain([entry for entry in entries if entry.number != number], state)
     entries[number - 1].user = "nobody"
-    with raises_error(reasons.audit_log_changed, match=f"entry {number} was modified"):
+    with pytest.raises(AuditLogChanged, match=f"entry {number} was modified"):
         check_chain(entries, state)
 
 
@@ -136,7 +135,7 @@ def test_a_chain_that_was_written_again_differs_from_the_other_nodes(tmp_path: P
         copies[node] = read_chain(replica)[0]
         check_chain(*read_chain(replica))
     check_copies({node: copies[node] for node in (1, 2)})
-    with raises_error(reasons.audit_log_changed, match="differs between nodes"):
+    with pytest.raises(AuditLogChanged, match="differs between nodes"):
         check_copies(copies)
 
 

@@ -10,8 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from rocksdict import Rdict
 
-from quiesce import reasons
-from quiesce.errors import ChangesTrimmed, DamagedStore, InvalidRequest
+from quiesce.errors import ChangeLogOff, ChangesTrimmed, ChangeTooLarge, DamagedStore, InvalidRequest
 from quiesce.internal.v1 import database_recovery_pb2
 from quiesce.internal.v1.peer_pb2 import Command, Membership
 from quiesce.records.changes import (
@@ -26,7 +25,6 @@ from quiesce.v1.records_pb2 import OpenSessionRequest
 from quiesce_node.state import ReplicatedState, change_log, replicated_state
 from quiesce_node.store import SnapshotReader
 from quiesce_node.store.engine import CHANGES, Engine
-from tests.support.errors import raises_error
 from tests.support.nodes.changes import ChangeReplay, LoggingReplica, read_changes, set_change_log, trim
 from tests.support.nodes.entries import (
     BLOB,
@@ -283,7 +281,7 @@ def test_salvage_deletes_the_change_log(replica: LoggingReplica) -> None:
     replica.state.start_new_cluster(100, 2, Membership(nodes=[Membership.Node(node_id=1, address="n:1")]))
     replica.reopen()
     assert dump_store(replica.state.store)[CHANGES] == []
-    with raises_error(reasons.change_log_off):
+    with pytest.raises(ChangeLogOff):
         replica.read_changes()
 
 
@@ -292,7 +290,9 @@ def test_salvage_deletes_the_change_log(replica: LoggingReplica) -> None:
 @given(st.lists(COMMANDS, min_size=4, max_size=12))
 def test_replay_of_any_commands_gives_the_store(sent: list[Command]) -> None:
     with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
-        patch.setattr("quiesce.reasons.unexpected_fault", lambda detail: pytest.fail(f"a command raised {detail}"))
+        patch.setattr(
+            "quiesce_node.state.commands.UnexpectedFault", lambda detail: pytest.fail(f"a command raised {detail}")
+        )
         replica = LoggingReplica(Path(directory))
         with contextlib.closing(replica.state):
             replica.apply_ok(*prelude())
@@ -337,13 +337,10 @@ def test_changes_above_the_limits_are_refused_without_effect(
         write(create("Person", unindexed=text * 10)),
         alter(new_class("Large", custom_fields={"x": text * 10})),
     ):
-        assert replica.apply_refused(refused)[0] == reasons.change_too_large.reason
+        assert replica.apply_refused(refused)[0] == ChangeTooLarge.reason
     replica.apply_ok(alter_in_steps(new_index("Person", "other", kind="DICTIONARY")))
     replica.build_index()
-    assert (
-        replica.state.store.state.databases["people"].definition.indexes[1].build.failure
-        == reasons.change_too_large.reason
-    )
+    assert replica.state.store.state.databases["people"].definition.indexes[1].build.failure == ChangeTooLarge.reason
     after = dump_store(replica.state.store)
     assert (after["records"], after["indexes"]) == (before["records"], before["indexes"])
     check_replay(replica)

@@ -4,8 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest, Scope
+from quiesce.errors import InvalidRequest, Scope, UpgradeRequired
 from quiesce.internal.v1 import peer_pb2
 from quiesce.limits import DEFINITION_BYTES, DEFINITIONS_BYTES, MESSAGE_BYTES
 from quiesce.v1 import databases_pb2 as db
@@ -15,7 +14,6 @@ from quiesce_node import levels
 from quiesce_node.api.validation import validate_alter_request
 from quiesce_node.raft.applier import CommittedEntry
 from quiesce_node.state import commands, databases
-from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
     Replica,
     command,
@@ -61,7 +59,7 @@ def test_a_node_stops_before_an_entry_of_a_newer_version(
     known = write(create("Person", name="Bob"))
     entry = CommittedEntry(index, 1, peer_pb2.LogEntry(commands=[known, newer_commands()[problem]]).SerializeToString())
     for _ in range(2):
-        with raises_error(reasons.upgrade_required, match=problem) as raised:
+        with pytest.raises(UpgradeRequired, match=problem) as raised:
             replica.state.apply([entry])
         assert raised.value.scope is Scope.NODE
         replica.reopen()
@@ -79,7 +77,7 @@ def test_entries_before_it_are_applied_after_a_restart(replica: Replica) -> None
         CommittedEntry(index, 1, peer_pb2.LogEntry(commands=[write(create("Person"))]).SerializeToString()),
         CommittedEntry(index + 1, 1, peer_pb2.LogEntry(commands=[command()]).SerializeToString()),
     ]
-    with raises_error(reasons.upgrade_required):
+    with pytest.raises(UpgradeRequired):
         replica.state.apply(entries)
     replica.reopen()
     replica.state.apply(entries[:1])

@@ -7,13 +7,12 @@ from typing import Any
 
 import pytest
 
-from quiesce import reasons
+from quiesce.errors import UnknownRecordCluster
 from quiesce.internal.v1 import peer_pb2
 from quiesce.v1 import databases_pb2 as db
 from quiesce.v1 import records_pb2
 from quiesce.v1.records_pb2 import RecordId
 from quiesce_node.store.engine import PAGES
-from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
     BLOB,
     Replica,
@@ -206,7 +205,7 @@ def test_importing_cluster_is_invisible(merging: Replica) -> None:
     merging.apply_ok(bulk_load_person(3, name="Bob"), bulk_load_person(9, name="Ada"))
     with merging.state.store.open_view() as view:
         assert view.get("people", [RecordId(cluster=FILLED, position=3)]).records == []
-        with raises_error(reasons.unknown_record_cluster):
+        with pytest.raises(UnknownRecordCluster):
             scan_cluster(view, "people", FILLED)
         assert view.list_class_clusters("people", "Person") == [EXISTING]
     changes = update(FILLED, 3, body("Person")), delete(FILLED, 3), create_in(FILLED, body("Person"))

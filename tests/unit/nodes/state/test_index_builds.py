@@ -8,14 +8,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quiesce import reasons
+from quiesce.errors import IndexNotBuilt
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.v1 import databases_pb2 as db
 from quiesce_node.offline.check_content import ContentCheck
 from quiesce_node.offline.check_files import Finding, Findings
 from quiesce_node.store import keys
 from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS
-from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
     Replica,
     alter,
@@ -82,7 +81,7 @@ def test_an_index_is_used_only_after_its_last_step(people: Replica) -> None:
     steps = begin_build(people, applied_steps=0)
     for count, step in enumerate(steps):
         assert (definition(people).maintained, definition(people).build.entries) == (False, count)
-        with raises_error(reasons.index_not_built, match="still being built"):
+        with pytest.raises(IndexNotBuilt, match="still being built"):
             people.read_index("Person.name")
         people.apply_ok(step)
         people.reopen()
@@ -144,7 +143,7 @@ def test_a_duplicate_key_ends_the_build_and_is_named(people: Replica) -> None:
     assert {found.build.fields["rid"], found.build.fields["other"]} == {"#6:5", "#6:0"}
     assert found.build.fields["key"] == '"a"'
     assert entries(people) == 0
-    with raises_error(reasons.index_not_built, match=r'build failed\. Duplicate key "a" in unique index'):
+    with pytest.raises(IndexNotBuilt, match=r'build failed\. Duplicate key "a" in unique index'):
         people.read_index("Person.name")
     # It affects no write, and can be created again.
     people.apply_ok(write(create("Person", name="a")), *steps)

@@ -9,12 +9,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from quiesce import reasons
-from quiesce.errors import RepositoryUnreachable
+from quiesce.errors import NodeCannotWrite, RepositoryUnreachable
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_node.worker.repository_check import RepositoryWriteChecks
-from tests.support.errors import raises_error
 
 
 async def test_repository_error_names_the_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -23,7 +21,7 @@ async def test_repository_error_names_the_remedy(tmp_path: Path, monkeypatch: py
     monkeypatch.delenv("QUIESCE_KEY_FILE", raising=False)
     create_repository(str(tmp_path / "encrypted"), {"cluster": generate_key()}, 1)
     for place, remedy in (("missing", "Mount the same file system"), ("encrypted", "Set QUIESCE_KEY_FILE")):
-        with raises_error(reasons.node_cannot_write, match=f"Node 7 cannot write.*{remedy}"):
+        with pytest.raises(NodeCannotWrite, match=f"Node 7 cannot write.*{remedy}"):
             await RepositoryWriteChecks().run(7, str(tmp_path / place))
     assert not (tmp_path / "missing").exists()
 
@@ -41,7 +39,7 @@ async def test_a_file_system_that_hangs_blocks_one_thread_at_most(
     node = RepositoryWriteChecks()
     first = asyncio.create_task(node.run(7, str(tmp_path)))
     await asyncio.sleep(0)
-    with raises_error(RepositoryUnreachable, match="is still running"):
+    with pytest.raises(RepositoryUnreachable, match="is still running"):
         await node.run(7, str(tmp_path))
     await node.run(7, "/other")
     responds.set()

@@ -11,8 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dev.harness.reference_segments import PAGE_POSITIONS
-from quiesce import reasons
-from quiesce.errors import DamagedStore, RepositoryFull, UnknownDatabase
+from quiesce.errors import DamagedStore, RepositoryFull, TooManyPages, UnknownDatabase
 from quiesce.v1.databases_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_cli.terminal.main import run
 from quiesce_core.base.throttle import Throttle
@@ -27,7 +26,6 @@ from quiesce_node.worker.reuse import SPARSE_FRACTION, find_reusable_content
 from quiesce_node.worker.snapshot import SegmentPipeline, SnapshotBuilder, SnapshotRequest
 from quiesce_node.worker.uploads import PackUploader
 from quiesce_node.worker.walk import SnapshotCounts
-from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import (
     RECORD_CHANGES,
     MemoryStore,
@@ -62,7 +60,7 @@ def test_too_many_pages_are_refused_before_any_upload(tmp_path: Path, monkeypatc
     monkeypatch.setattr(snapshot_module, "SNAPSHOT_PAGES", _PAGES)
     store = build_sample_store()
     store.put(1, 3, 8 * PAGE_POSITIONS, b"{}")
-    with raises_error(reasons.too_many_pages, match=f"{_PAGES + 1} pages"):
+    with pytest.raises(TooManyPages, match=f"{_PAGES + 1} pages"):
         take_snapshot(store, tmp_path, "s1")
     assert not packs(tmp_path)
     # A page without records does not count.

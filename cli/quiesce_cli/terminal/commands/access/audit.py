@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
-from quiesce import reasons
 from quiesce.audit import hash_entry
 from quiesce.client import Client
+from quiesce.errors import AuditLogChanged
 from quiesce.rpc.conversion import to_datetime, to_protos
 from quiesce.text import clock_ms, format_amount, format_time, parse_duration_ms
 from quiesce.v1.audit_pb2 import AuditEntry
@@ -111,7 +111,7 @@ def _verify_audit_log(output: Output, client: Client, expected_hash: str) -> Non
     verified, unverified_nodes = client.audit.verify()
     entries = to_protos(verified)
     if expected_hash and expected_hash.lower() not in {hash_entry(entry).hex() for entry in entries}:
-        raise reasons.audit_log_changed(
+        raise AuditLogChanged(
             detail=f"no entry has the hash {expected_hash} (this is expected if the entry has expired)"
         )
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import click
 
-from quiesce import reasons
 from quiesce.client import Client
-from quiesce.errors import NotAllowed
+from quiesce.errors import NotAllowed, UnknownTokenId, UnknownUser
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms, format_time
 from quiesce.v1.users_pb2 import TokenInfo, User
@@ -123,7 +122,7 @@ def revoke_token(output: Output, token_id: str, user_name: str, cluster: str) ->
         if token.id.startswith(token_id) or token_id.startswith(token.id)
     ]
     if len(matches) != 1:
-        raise reasons.unknown_token_id(token=token_id, count=len(matches))
+        raise UnknownTokenId(token=token_id, count=len(matches))
     [(name, full_id)] = matches
     client.users.revoke_tokens(name, full_id)
     output.print_result({"user": name, "id": full_id}, f"Token {token_id} of `{name}` revoked.")
@@ -144,7 +143,7 @@ def _fetch_users(client: Client, user_name: str) -> list[User]:
             raise
     selected_users = [user for user in users if user_name in ("", user.name)]
     if user_name and not selected_users:
-        raise reasons.unknown_user(user=user_name)
+        raise UnknownUser(user=user_name)
     return selected_users
 
 

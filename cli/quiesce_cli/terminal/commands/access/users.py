@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import TextIO
 
 import click
 
-from quiesce import reasons
 from quiesce.client import Client
 from quiesce.contexts import ClusterContext, find_context_by_address
-from quiesce.errors import NotAuthenticated, suppress_errors
+from quiesce.errors import NotAuthenticated, UnknownToken, UnknownUser
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import format_time
 from quiesce.v1.access_pb2 import Role
@@ -263,7 +263,7 @@ def logout(output: Output, cluster: str) -> None:
         # The token may already be expired or revoked.
         with (
             _connect_with_token(cluster, context.token) as client,
-            suppress_errors(NotAuthenticated, reasons.unknown_token, reasons.unknown_user),
+            contextlib.suppress(NotAuthenticated, UnknownToken, UnknownUser),
         ):
             client.users.revoke_tokens()
     if context.token or context.uses_ca_key:

@@ -9,9 +9,8 @@ from typing import Any
 
 import click
 
-from quiesce import reasons
 from quiesce.client.blocking.coordinator import Backups
-from quiesce.errors import Unavailable
+from quiesce.errors import NodesDiverged, Unavailable
 from quiesce.rpc.conversion import stream_protos, to_protos
 from quiesce.text import format_size
 from quiesce.v1.backups_pb2 import BackupCandidate
@@ -257,7 +256,7 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
         properties = {name: properties[name] for name in _BRIEF_PROPERTIES}
     output.print_result(job, format_properties(properties), snapshot=details.summary)
     if job.backup.diverged_nodes:
-        raise reasons.nodes_diverged(snapshot_id=job.snapshot_id, nodes=format_diverged_nodes(job))
+        raise NodesDiverged(snapshot_id=job.snapshot_id, nodes=format_diverged_nodes(job))
     return job
 
 

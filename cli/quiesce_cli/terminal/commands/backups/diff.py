@@ -7,9 +7,8 @@ from typing import Any
 
 import click
 
-from quiesce import reasons
 from quiesce.client import Client
-from quiesce.errors import UnknownDatabase
+from quiesce.errors import DatabasesDiffer, UnknownDatabase
 from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.point_queries import PointView
 from quiesce.text import escape_to_single_line, format_amount
@@ -114,7 +113,7 @@ def run_diff(
 
     _print_summary(output, diff, {"database": database, "before": before.identify(), "after": after_json})
     if diff.total:
-        raise reasons.databases_differ(database=database, count=diff.total)
+        raise DatabasesDiffer(database=database, count=diff.total)
 
 
 def _open_live_view(stack: ExitStack, client: Client, database: str) -> DatabaseView | None:

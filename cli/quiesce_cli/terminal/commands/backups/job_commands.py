@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import click
 
-from quiesce import reasons
 from quiesce.client.blocking.coordinator import Backups, Coordinator
-from quiesce.errors import suppress_errors
+from quiesce.errors import UnknownJob
 from quiesce.rpc.conversion import stream_protos
 from quiesce.v1.jobs_pb2 import JOB_KIND_DRILL, JOB_KIND_RECOVERY, Job, JobState
 from quiesce_cli.json_forms import format_enum
@@ -95,7 +96,7 @@ def _resolve_job_id(backups: Backups, job_id: str) -> str:
 def _find_job(client: Coordinator, job_id: str) -> Job:
     """Return the job with this id, whatever its kind. Raises UnknownJob."""
     for service in (client.backups, client.recoveries):
-        with suppress_errors(reasons.unknown_job):
+        with contextlib.suppress(UnknownJob):
             return service.get(job_id).proto
     return client.drills.get(job_id).proto
 

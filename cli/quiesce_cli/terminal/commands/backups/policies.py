@@ -11,8 +11,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
 
-from quiesce import reasons
-from quiesce.errors import FileUnusable, QuiesceError, RetentionNotConfirmed, is_error
+from quiesce.errors import FileUnusable, InvalidPolicy, QuiesceError, RetentionNotConfirmed
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import (
     escape_to_single_line,
@@ -339,7 +338,7 @@ def apply_policies(output: Output, path: Path, dry_run: bool, wait: bool, coordi
     try:
         changes = to_protos(_call_with_confirmation(output, apply))
     except QuiesceError as error:
-        if not is_error(error, reasons.invalid_policy):
+        if not isinstance(error, InvalidPolicy):
             raise
         name = error.fields["policy"]
         line = max((entry.line for entry in entries if entry.spec.name == name), default=1)

@@ -11,8 +11,7 @@ import time
 
 import click
 
-from quiesce import reasons
-from quiesce.errors import QuiesceError, Unavailable, wrap_errors_after_change
+from quiesce.errors import ProtectionNotStarted, QuiesceError, Unavailable, wrap_errors_after_change
 from quiesce.records.changes import ChangePosition
 from quiesce.text import escape_to_single_line, format_duration, format_exact_time
 from quiesce.v1.conditions_pb2 import CONDITION_SEVERITY_ERROR, ArchiveStatus, GetHealthRequest, HealthReport
@@ -79,7 +78,7 @@ def _wait_for_protection(output: Output, coordinator: str, saved: Policy) -> int
         if archive.protected_since_ms and _is_up_to_date(archive, previous, waited_s):
             return archive.protected_since_ms
         if not archive.protected_since_ms and policy.failures > saved.failures:
-            raise reasons.protection_not_started(policy=name, cause=f"its backup failed: {_quote(policy.last_error)}")
+            raise ProtectionNotStarted(policy=name, cause=f"its backup failed: {_quote(policy.last_error)}")
 
         # A backup has its own timeouts. Only the first one counts, because a frequent schedule would never time out.
         is_backing_up = policy.running and policy.last_success_ms == saved.last_success_ms
@@ -87,7 +86,7 @@ def _wait_for_protection(output: Output, coordinator: str, saved: Policy) -> int
         if is_backing_up or (is_catching_up and _has_window_grown(archive, previous)):
             deadline_s = time.monotonic() + STALL_TIMEOUT_S
         elif time.monotonic() >= deadline_s:
-            raise reasons.protection_not_started(policy=name, cause=_explain_stall(report))
+            raise ProtectionNotStarted(policy=name, cause=_explain_stall(report))
         previous = archive if archive.policy else previous
         time.sleep(min(max(waited_s / 10, _MIN_PAUSE_S), _MAX_PAUSE_S))
 
@@ -96,9 +95,9 @@ def _refuse_inactive_policy(policy: Policy) -> None:
     name = policy.spec.name
     if policy.paused:
         cause = f"the policy is paused. To resume it, run `quiesce policies update {name} --resume --wait`"
-        raise reasons.protection_not_started(policy=name, cause=cause)
+        raise ProtectionNotStarted(policy=name, cause=cause)
     if not policy.spec.continuous_ms:
-        raise reasons.protection_not_started(policy=name, cause="it was turned off again")
+        raise ProtectionNotStarted(policy=name, cause="it was turned off again")
 
 
 def _fetch_report(coordinator: str) -> HealthReport:

@@ -15,8 +15,7 @@ from typing import Any
 
 import click
 
-from quiesce import reasons
-from quiesce.errors import NotApplied, Unavailable, is_error
+from quiesce.errors import NotApplied, RecordsConflict, Unavailable, UndoConflict
 from quiesce.records.changes import format_statement_ids
 from quiesce.records.recovery_target import format_point
 from quiesce.rpc.conversion import stream_protos
@@ -160,7 +159,7 @@ def confirm_and_run(
         plan = _follow_events(output, dry_run_events, preview.show_changes)
     except NotApplied as error:
         # These errors refer to a list of records, which the coordinator only sends to users with the `read` right.
-        if is_error(error, reasons.records_conflict, reasons.undo_conflict) and not preview.count:
+        if isinstance(error, RecordsConflict | UndoConflict) and not preview.count:
             output.print_message(_READ_RIGHT_NOTICE)
         raise
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from quiesce import models, reasons
+from quiesce import models
 from quiesce.errors import (
     ArchiveDiverged,
     FileUnusable,
@@ -18,8 +18,9 @@ from quiesce.errors import (
     QuiesceError,
     RepositoryFull,
     RepositoryUnusable,
+    SnapshotBeingRemoved,
     UnknownSnapshot,
-    is_error,
+    build_error_from_reason,
 )
 from quiesce.text import clock_ms, format_amount, format_protection
 from quiesce_cli.terminal.clients import connect_coordinator
@@ -269,7 +270,7 @@ def _collect_damage(damages: list[QuiesceError]) -> Iterator[None]:
     try:
         yield
     except QuiesceError as error:
-        if not is_error(error, ArchiveDiverged, UnknownSnapshot, reasons.snapshot_being_removed, *SNAPSHOT_ERRORS):
+        if not isinstance(error, (ArchiveDiverged, UnknownSnapshot, SnapshotBeingRemoved, *SNAPSHOT_ERRORS)):
             raise
         damages.append(error)
 
@@ -291,7 +292,7 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
     snapshots = connect_coordinator(coordinator, LONG_TIMEOUT_S).snapshots
     status = snapshots.list_repositories(repository)[0].proto
     if not status.HasField("actual"):
-        raise reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
+        raise build_error_from_reason(status.error_reason, dict(status.error_fields))
     expected = Protection.from_message(status.expected)
     actual = Protection.from_message(status.actual)
     output.confirm_change(lambda: f"This accepts repository {status.address}, which is {actual}. It was {expected}.")

@@ -20,20 +20,30 @@ from typing import Any
 
 import click
 
-from quiesce import reasons
 from quiesce.addresses import format_members, parse_members, to_client_address
 from quiesce.client import Client
 from quiesce.client.connections import split_addresses
 from quiesce.errors import (
+    ArchiveDamaged,
+    ClusterAwaitsRestore,
     DamagedObject,
     DeadlineExceeded,
+    DirectoryInUse,
+    DirectoryNotEmpty,
     InvalidConfiguration,
+    LaterChangesExist,
     NoAnswer,
+    NodeNotPrepared,
+    NotAwaitingRestore,
+    OutsideRecoveryWindow,
     QuiesceError,
     RepositoryUnusable,
+    RestoreDiffers,
+    RestoreIncomplete,
+    RestoreRunning,
+    SeveralClusters,
     Unavailable,
     UnknownSnapshot,
-    is_error,
 )
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount, format_duration, format_protection
@@ -92,11 +102,11 @@ _SLOW_LINK_TIMEOUT_S = 900.0
 _END = RecoveryTarget(end=True)
 # The messages of these errors already describe the state of the nodes.
 _ERRORS_WITH_STATE = (
-    reasons.restore_incomplete,
-    reasons.restore_differs,
-    reasons.restore_running,
-    reasons.not_awaiting_restore,
-    reasons.node_not_prepared,
+    RestoreIncomplete,
+    RestoreDiffers,
+    RestoreRunning,
+    NotAwaitingRestore,
+    NodeNotPrepared,
 )
 _LOCAL_RESTORE_HINT = "To restore on this machine without running daemons, add --data DIRECTORY."
 _LOGIN_CHECK_HINT = (
@@ -335,8 +345,8 @@ def _check_later_changes(
         if manifest.complete and source.target is None:
             check_no_later_changes(manifest, resolve_end())
     except QuiesceError as error:
-        later_changes = reasons.later_changes_exist, reasons.outside_recovery_window, reasons.several_clusters
-        if source.snapshot == LATEST or not is_error(error, *later_changes, DamagedObject):
+        later_changes = LaterChangesExist, OutsideRecoveryWindow, SeveralClusters
+        if source.snapshot == LATEST or not isinstance(error, (*later_changes, DamagedObject)):
             raise
         output.print_message(
             "Warning: this leaves out the changes archived after the snapshot. To include them, use `--at end`."
@@ -349,7 +359,7 @@ def _suggest_earlier_snapshot(output: Output, point: ResolvedTarget | None) -> I
     try:
         yield
     except DamagedObject as damage:
-        if point and point.fallback_snapshot_id and not is_error(damage, reasons.archive_damaged):
+        if point and point.fallback_snapshot_id and not isinstance(damage, ArchiveDamaged):
             command = f"quiesce restore {point.fallback_snapshot_id} --at {ChangePosition.from_message(point.position)}"
             output.print_message(
                 "An earlier snapshot can restore the same data, unless it also depends on the damaged object. "
@@ -381,7 +391,7 @@ def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str
     restored = (status for status in _fetch_statuses(client, addresses) if status.HasField("restored_by"))
     status = next(restored, None) or wait.call(partial(client.admin.status, address)).proto
     if status.serving != SERVING_STATE_AWAITING_RESTORE and not status.HasField("restored_by"):
-        raise reasons.not_awaiting_restore(node_id=status.node_id, address=address)
+        raise NotAwaitingRestore(node_id=status.node_id, address=address)
     if not status.members:
         raise click.UsageError(f"The node at {address} has no `members` setting. Specify each node with --member.")
     return parse_members(
@@ -441,7 +451,7 @@ def _explain_cluster_state_after_failure(output: Output, client: Client, address
     try:
         yield
     except (QuiesceError, KeyboardInterrupt) as error:
-        if not is_error(error, *_ERRORS_WITH_STATE):
+        if not isinstance(error, _ERRORS_WITH_STATE):
             output.print_message(_describe_cluster_state(_fetch_statuses(client, addresses), len(addresses)))
         raise
 
@@ -560,7 +570,7 @@ def _explain_local_failure(output: Output, directory: Path) -> Iterator[None]:
     try:
         yield
     except (QuiesceError, KeyboardInterrupt) as error:
-        is_refused = is_error(error, reasons.directory_in_use, reasons.directory_not_empty)
+        is_refused = isinstance(error, DirectoryInUse | DirectoryNotEmpty)
         if not is_refused and os.path.lexists(directory / RESTORE_MARKER):
             output.print_message(
                 f"No cluster was created. The downloaded data is kept in {directory}. Run the same command again to "
@@ -601,9 +611,9 @@ def _fetch_recovery_point(output: Output, source: Source, wait: DaemonStartWait)
             )
         )
     except QuiesceError as error:
-        if is_error(error, reasons.cluster_awaits_restore, DeadlineExceeded, Unavailable):
+        if isinstance(error, ClusterAwaitsRestore | DeadlineExceeded | Unavailable):
             output.print_message(_LOGIN_CHECK_HINT)
-        elif is_error(error, UnknownSnapshot, RepositoryUnusable):
+        elif isinstance(error, UnknownSnapshot | RepositoryUnusable):
             _suggest_other_repositories(output, source.coordinator, source.repository)
         raise
 

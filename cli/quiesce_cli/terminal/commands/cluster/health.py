@@ -7,9 +7,8 @@ import asyncio
 import click
 from grpc_health.v1 import health_pb2
 
-from quiesce import reasons
 from quiesce.client.connections import split_addresses
-from quiesce.errors import InvalidRequest
+from quiesce.errors import InvalidRequest, NotServing
 from quiesce_cli.terminal.health_check import SERVING, fetch_serving_status
 from quiesce_cli.terminal.options import DURATION
 from quiesce_cli.terminal.output import Output, pass_output
@@ -40,5 +39,5 @@ def check_health(output: Output, address: str, service: str, timeout_ms: int) ->
     status = asyncio.run(fetch_serving_status(addresses[0], service, timeout_ms / 1000))
     if status != SERVING:
         status_name = health_pb2.HealthCheckResponse.ServingStatus.Name(status).lower().replace("_", " ")
-        raise reasons.not_serving(address=addresses[0], service=service or "the process", detail=status_name)
+        raise NotServing(address=addresses[0], service=service or "the process", detail=status_name)
     output.print_result({"address": addresses[0], "service": service, "serving": True}, f"{addresses[0]} is serving.")

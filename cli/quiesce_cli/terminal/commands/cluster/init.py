@@ -20,7 +20,6 @@ from pathlib import Path
 import click
 import msgspec
 
-from quiesce import reasons
 from quiesce.addresses import parse_cluster_name
 from quiesce.contexts import ClusterContext, read_contexts
 from quiesce.errors import (
@@ -28,10 +27,12 @@ from quiesce.errors import (
     FileUnusable,
     InvalidRequest,
     QuiesceError,
+    RepositoryKeyRequired,
     RepositoryMissing,
+    RepositoryNotEncrypted,
     RepositoryUnusable,
+    SeveralClusters,
     UnknownSnapshot,
-    is_error,
 )
 from quiesce.text import clock_ms, format_protection, format_time
 from quiesce_cli.context_file import write_contexts
@@ -463,7 +464,7 @@ def _create_repositories(
             )
             is_foreign = False
         except RepositoryUnusable as error:
-            if not is_error(error, reasons.repository_key_required, reasons.repository_not_encrypted):
+            if not isinstance(error, RepositoryKeyRequired | RepositoryNotEncrypted):
                 raise
             is_foreign = True
         if is_foreign:
@@ -603,7 +604,7 @@ def _record_latest_snapshot(
     except UnknownSnapshot:
         text = "It contains no snapshot that includes all databases."
     except QuiesceError as error:
-        if not is_error(error, reasons.several_clusters, DamagedObject):
+        if not isinstance(error, SeveralClusters | DamagedObject):
             raise
         prepared.latest_snapshots[name] = None
         text = error.message()

@@ -11,11 +11,19 @@ from typing import NamedTuple
 
 import click
 
-from quiesce import reasons
 from quiesce.addresses import parse_node_address
 from quiesce.client import Client
 from quiesce.client.admin import to_status_protos
-from quiesce.errors import InvalidConfiguration, InvalidRequest, NoLeader, QuiesceError, is_error
+from quiesce.errors import (
+    AwaitingReplacement,
+    InvalidConfiguration,
+    InvalidRequest,
+    MembershipChangeRefused,
+    NodeRepairing,
+    NoLeader,
+    QuiesceError,
+    UnknownNode,
+)
 from quiesce.text import (
     escape_to_single_line,
     format_amount,
@@ -123,11 +131,11 @@ def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) ->
     has_tie = any(status.repair.tied_nodes for status in reachable_statuses)
     receiver_ids = list_receiving_nodes(statuses)
     for member, status in statuses:
-        if isinstance(status, QuiesceError) and is_error(status, reasons.node_repairing):
+        if isinstance(status, QuiesceError) and isinstance(status, NodeRepairing):
             yield status.message()
         elif member.node_id in receiver_ids:
             yield f"Node {member.node_id} is receiving a copy of the store. To see its progress: quiesce status"
-        elif isinstance(status, QuiesceError) and is_error(status, reasons.awaiting_replacement):
+        elif isinstance(status, QuiesceError) and isinstance(status, AwaitingReplacement):
             yield _describe_stopped_node(member.node_id, status, has_tie=has_tie)
         elif isinstance(status, QuiesceError):
             yield f"Node {member.node_id} at {member.address} is unreachable: {status}"
@@ -425,7 +433,7 @@ def _iter_promotion_attempts(
             continue
         except QuiesceError as error:
             # The error contains the node's progress only if waiting helps.
-            if not (is_error(error, reasons.membership_change_refused) and "match_index" in error.fields):
+            if not (isinstance(error, MembershipChangeRefused) and "match_index" in error.fields):
                 raise
             step = _measure_catch_up(client, node_id, error)
             now_s = time.monotonic()
@@ -515,7 +523,7 @@ def replace_node(output: Output, node_id: int, address: str, wait_ms: int, clust
             raise
     elif not _is_node_running(client, successor.node_id):
         # The successor is already a voter, so an earlier run finished. Do not report success while it is down.
-        raise reasons.membership_change_refused(
+        raise MembershipChangeRefused(
             detail=f"node {node_id} was already replaced by node {successor.node_id}, which is unreachable. If that "
             f"node is lost too, run `quiesce nodes replace {successor.node_id}`"
         )
@@ -542,7 +550,7 @@ def _find_successor(node_id: int, member_list: MemberList) -> Member:
     for member in member_list.members:
         if member.node_id == successor_id:
             return member
-    raise reasons.membership_change_refused(
+    raise MembershipChangeRefused(
         detail=f"node {node_id} was already replaced by node {successor_id}, which is not a member"
     )
 
@@ -605,7 +613,7 @@ def _describe_node_removal(node_id: int, member_list: MemberList) -> str:
         return ""
     addresses = {member.node_id: member.address for member in member_list.members}
     if node_id not in addresses:
-        raise reasons.unknown_node(node_id=node_id, known=", ".join(map(str, addresses)))
+        raise UnknownNode(node_id=node_id, known=", ".join(map(str, addresses)))
     voters = [member.node_id for member in member_list.members if not member.learner and member.node_id != node_id]
     voter_ids = ", ".join(map(str, voters)) or "none"
     tolerated_failures = max((len(voters) - 1) // 2, 0)
@@ -652,4 +660,4 @@ def _check_node_at_address(client: Client, node_id: int, address: str) -> None:
         if (status.node_id, status.cluster_id) == (node_id, client.cluster_id):
             return
         detail = f"{address} is the address of node {status.node_id} of cluster {status.cluster_id}"
-    raise reasons.membership_change_refused(detail=f"{detail}. Start node {node_id} there first, or pass --force")
+    raise MembershipChangeRefused(detail=f"{detail}. Start node {node_id} there first, or pass --force")

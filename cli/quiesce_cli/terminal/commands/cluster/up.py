@@ -22,12 +22,19 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from quiesce import reasons
 from quiesce.addresses import join_address, split_address, to_client_address, to_internal_address
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.admin import to_status_protos
 from quiesce.contexts import LOCAL, ClusterContext, find_context_by_address, read_contexts
-from quiesce.errors import InvalidConfiguration, QuiesceError, is_error
+from quiesce.errors import (
+    AddressInUse,
+    AwaitingReplacement,
+    DirectoryInUse,
+    InvalidConfiguration,
+    NodeRepairing,
+    PeersUnreachable,
+    QuiesceError,
+)
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms, format_amount
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
@@ -155,7 +162,7 @@ def _explain_running_cluster(output: Output) -> Iterator[None]:
     try:
         yield
     except QuiesceError as error:
-        if is_error(error, reasons.directory_in_use, reasons.address_in_use):
+        if isinstance(error, DirectoryInUse | AddressInUse):
             output.print_message(
                 "A cluster may already be running on this machine: check with `quiesce status`. To start a second "
                 "cluster, specify a new --data directory and a different --first-port, such as 7200."
@@ -389,7 +396,7 @@ async def wait_until_ready(layout: ClusterLayout) -> int:
             leader = await _wait_for_nodes(layout)
             await _wait_for_coordinator(layout)
     except TimeoutError:
-        raise reasons.peers_unreachable(members=", ".join(layout.addresses), seconds=f"{READY_TIMEOUT_S:g}") from None
+        raise PeersUnreachable(members=", ".join(layout.addresses), seconds=f"{READY_TIMEOUT_S:g}") from None
     return leader
 
 
@@ -412,7 +419,7 @@ async def _wait_for_nodes(layout: ClusterLayout) -> int:
                 damaged_ids = {
                     member.node_id
                     for member, status in statuses
-                    if is_error(status, reasons.awaiting_replacement, reasons.node_repairing)
+                    if isinstance(status, AwaitingReplacement | NodeRepairing)
                 }
                 expected_ids = layout.members.keys() - {*removed_ids, *damaged_ids}
                 if leaders and expected_ids <= ready_nodes.keys():

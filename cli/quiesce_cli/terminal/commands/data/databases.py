@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from quiesce import reasons
+from quiesce.errors import DatabaseNotImporting
 from quiesce.text import format_amount
 from quiesce.v1.databases_pb2 import Database, DatabaseState, SchemaChange
 from quiesce_cli.json_forms import format_enum
@@ -116,7 +116,7 @@ def discard_import(output: Output, name: str, cluster: str) -> None:
     is_new_database = database.state == DatabaseState.DATABASE_STATE_IMPORTING
     unfinished = [record_cluster for record_cluster in database.clusters if is_new_database or record_cluster.importing]
     if not is_new_database and not unfinished:
-        raise reasons.database_not_importing(database=name)
+        raise DatabaseNotImporting(database=name)
 
     records = format_amount(sum(record_cluster.records for record_cluster in unfinished), "records")
     output.confirm_change(lambda: f"This deletes {records} of an unfinished import into `{name}`.")

@@ -12,9 +12,9 @@ from typing import IO, Any, TypeVar
 
 import click
 
-from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.client.loop_thread import run_coroutine
+from quiesce.errors import InvalidOption
 from quiesce.records.schema import Schema
 from quiesce.text import escape_to_single_line, format_amount, format_size
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
@@ -275,11 +275,9 @@ def _parse_sections(option: str, text: str) -> list[str]:
     try:
         names = parse_name_list(text.lower())
     except ValueError as error:
-        raise reasons.invalid_option(option=option, detail=error) from None
+        raise InvalidOption(option=option, detail=error) from None
     if unknown := sorted(names - set(_SECTIONS)):
-        raise reasons.invalid_option(
-            option=f"{option} {unknown[0]}", detail=f"valid sections are {', '.join(_SECTIONS)}"
-        )
+        raise InvalidOption(option=f"{option} {unknown[0]}", detail=f"valid sections are {', '.join(_SECTIONS)}")
     return [name.replace("-", "_") for name in names]
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from quiesce import reasons
+from quiesce.errors import ExportsDiffer
 from quiesce.text import format_amount
 from quiesce_cli.terminal.options import count_option
 from quiesce_cli.terminal.output import Output, pass_output
@@ -62,4 +62,4 @@ def diff_export_files(output: Output, left: Path, right: Path, ignore_versions: 
         text += f", {printed_count:,} of them shown"
     output.print_result(json_form, f"{text}.")
     if differences:
-        raise reasons.exports_differ(left=left, right=right, count=differences.count)
+        raise ExportsDiffer(left=left, right=right, count=differences.count)

@@ -7,15 +7,14 @@ import io
 import click
 import pytest
 
-from quiesce import errors, reasons
-from quiesce.errors import ErrorKind
+from quiesce import errors
+from quiesce.errors import ConfirmationRequired, QuiesceError, UnknownIndex, UnknownRecordCluster
 from quiesce.sql.parsing.parser import Statement, parse_statement
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 from quiesce_cli.terminal.console import interpreter
 from quiesce_cli.terminal.console.confirmation import describe_statement_loss
 from quiesce_cli.terminal.console.session import ConsoleSession
 from quiesce_cli.terminal.output import Output
-from tests.support.errors import raises_error
 from tests.support.tools.output import Terminal
 
 SHOP = Database(
@@ -74,18 +73,20 @@ def test_confirmation_describes_the_loss(session: ConsoleSession, statement: str
     [
         ("DROP DATABASE town", errors.UnknownDatabase),
         ("DROP CLASS Village", errors.UnknownClass),
-        ("DROP CLUSTER village", reasons.unknown_record_cluster),
-        ("DROP INDEX City.size", reasons.unknown_index),
+        ("DROP CLUSTER village", UnknownRecordCluster),
+        ("DROP INDEX City.size", UnknownIndex),
         ("DROP PROPERTY City.size", errors.InvalidSchemaChange),
         ("DROP PROPERTY Village.size IF EXISTS", errors.UnknownClass),
         ("TRUNCATE CLASS Village", errors.UnknownClass),
         ("DELETE FROM Village", errors.UnknownClass),
         ("DELETE FROM (SELECT FROM Village)", errors.UnknownClass),
-        ("UPDATE cluster:village SET size = 1", reasons.unknown_record_cluster),
+        ("UPDATE cluster:village SET size = 1", UnknownRecordCluster),
     ],
 )
-def test_missing_target_needs_no_confirmation(session: ConsoleSession, statement: str, error: ErrorKind) -> None:
-    with raises_error(error):
+def test_missing_target_needs_no_confirmation(
+    session: ConsoleSession, statement: str, error: type[QuiesceError]
+) -> None:
+    with pytest.raises(error):
         describe_statement_loss(parse_statement(statement), session)
 
 
@@ -120,7 +121,7 @@ def test_script_is_confirmed_once_before_it_runs(
 def test_a_script_without_a_terminal_stops_before_its_first_statement(
     session: ConsoleSession, executed: list[Statement]
 ) -> None:
-    with raises_error(reasons.confirmation_required, match="DROP CLASS Town"):
+    with pytest.raises(ConfirmationRequired, match="DROP CLASS Town"):
         interpreter.run_script(SCRIPT, session, Output(err=io.StringIO()))
     assert executed == []
     interpreter.run_script("CREATE CLASS Village; DELETE FROM City WHERE size = 1", session, Output(err=io.StringIO()))

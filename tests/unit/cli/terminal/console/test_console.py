@@ -12,8 +12,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quiesce import reasons
-from quiesce.errors import InvalidRequest, InvalidStatement, NoLeader, StatementNotSupported, UnknownDatabase
+from quiesce.errors import (
+    ConfirmationRequired,
+    InvalidRequest,
+    InvalidStatement,
+    NoLeader,
+    StatementNotSupported,
+    UnknownDatabase,
+)
 from quiesce.records import RID, Document, Float, LinkBag, Long
 from quiesce.sql.parsing.console_statements import Connect, CreateDatabase, DatabaseAddress, DropDatabase
 from quiesce.sql.parsing.parser import ScriptStatement, parse_statement, split_script
@@ -33,7 +39,6 @@ from quiesce_cli.terminal.console.interpreter import Interpreter
 from quiesce_cli.terminal.console.prompt import find_next_keywords, is_input_complete
 from quiesce_cli.terminal.console.session import ConsoleSession
 from quiesce_cli.terminal.output import Output
-from tests.support.errors import raises_error
 
 
 @pytest.mark.parametrize(
@@ -274,9 +279,9 @@ def test_destructive_statements_are_detected(statement: str, destructive: bool) 
 
 def test_a_statement_that_is_not_confirmed_does_nothing(console: Console) -> None:
     console.output.confirmed = False
-    with raises_error(reasons.confirmation_required, match="deletes database `shop` with 0 records"):
+    with pytest.raises(ConfirmationRequired, match="deletes database `shop` with 0 records"):
         console.run("USE shop; DROP DATABASE")
-    with raises_error(reasons.confirmation_required, match="there:2"):
+    with pytest.raises(ConfirmationRequired, match="there:2"):
         console.run("DROP DATABASE remote:there:2/shop")
     assert FakeClient.clusters == {"here:1": {"shop"}, "there:2": {"shop"}}
 

@@ -1,0 +1,320 @@
+"""Finds the members of a cluster, tracks which node is drained, and probes failed nodes until they serve again."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from quiesce.client.connections import ConnectionPool, cancel_tasks
+from quiesce.client.retries import RetryState, is_outcome_ambiguous
+from quiesce.client.routing import (
+    DrainReported,
+    MembersReported,
+    NodeFailed,
+    NodeNotServing,
+    Router,
+    RoutingTarget,
+)
+from quiesce.client.sites import PrimaryTracker, choose_first_cluster
+from quiesce.errors import (
+    AwaitingRestore,
+    ClusterAwaitsRestore,
+    QuiesceError,
+    Unavailable,
+    WrongCluster,
+)
+from quiesce.rpc import methods_pb2 as rpc
+from quiesce.v1 import node_pb2
+
+if TYPE_CHECKING:
+    pass
+PROBE_TIMEOUT_S = 1.0
+# Probe intervals start short, so that a recovered node is used again quickly. They then grow, so that a large number of
+# clients does not overload a node that is down.
+MIN_PROBE_INTERVAL_S = 0.2
+MAX_PROBE_INTERVAL_S = 2.0
+# An active client refreshes the member list at least this often.
+REFRESH_S = 5.0
+# The longest time that a node holds a WatchDrain long poll. The response includes the member list, so keeping this
+# below REFRESH_S makes a separate refresh unnecessary.
+DRAIN_WAIT_S = 4.0
+# A client that has been idle for this long stops watching for drains, so that it puts no load on the nodes.
+IDLE_S = 30.0
+
+
+class Discovery:
+    """Keeps the router informed about the cluster's members and which of them are serving.
+
+    A node is avoided while it reports that its reads wait for more than `max_read_delay_s`.
+    """
+
+    def __init__(
+        self, router: Router, connections: ConnectionPool, tracker: PrimaryTracker, max_read_delay_s: float
+    ) -> None:
+        self.max_read_delay_s = max_read_delay_s
+        self._tracker = tracker
+        self._router = router
+        self._random = router.random
+        self._connections = connections
+        self._seeds = list(router.seeds)
+        self._discover_task: asyncio.Task[QuiesceError | None] | None = None
+        self._probe_task: asyncio.Task[None] | None = None
+        self._slow_node_task: asyncio.Task[None] | None = None
+        self._drain_watch_task: asyncio.Task[None] | None = None
+        # Set while `_drain_watch_task` is running, once its initial request for the member list has finished.
+        self._drain_known = asyncio.Event()
+        self._refreshed_s = 0.0
+        self._last_used_s = 0.0
+        self._members: node_pb2.MemberList | None = None
+        self._members_s = 0.0
+
+    @property
+    def cluster_id(self) -> str | None:
+        """The id of the cluster that receives the calls, or None until its members are known."""
+        return self._connections.cluster_id if self._members is not None else None
+
+    def get_recent_members(self) -> node_pb2.MemberList | None:
+        """Return the member list if a node has reported it within the last REFRESH_S."""
+        return self._members if time.monotonic() - self._members_s < REFRESH_S else None
+
+    async def wait_for_members(self, attempts: RetryState) -> None:
+        """Make sure that the router knows the members and the drained node before a call is routed.
+
+        The client's first call discovers the cluster. Any call restarts the background drain watch if it has stopped,
+        which happens when the client is idle or moves to another event loop.
+
+        Raises:
+            NoAnswer: no node responded before the call timed out.
+        """
+        was_discovered = self.cluster_id is not None
+        if not was_discovered:
+            await self._wait_for_first_discovery(attempts)
+
+        self._connections.bind_to_loop()
+        if self._drain_watch_task is None:
+            # This is the first call in this event loop. Reseed, so that forked workers do not all choose the same
+            # nodes and backoff delays.
+            self._random.seed()
+            self._tracker.schedule_search()
+
+        self._last_used_s = time.monotonic()
+        if self._drain_watch_task is None or self._drain_watch_task.done():
+            self._drain_watch_task = asyncio.create_task(self._watch_drains(refresh=was_discovered))
+        if was_discovered and not self._drain_known.is_set():
+            # Proceed even if the refresh times out. At worst, the call goes to the drained node.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(attempts.check_remaining_s(self._last_used_s) / 4):
+                    await self._drain_known.wait()
+
+    async def _wait_for_first_discovery(self, attempts: RetryState) -> None:
+        """Query the seed addresses, with backoff, until a node reports its cluster or the call times out."""
+        while self.cluster_id is None:
+            self._connections.bind_to_loop()
+            attempts.contacted.update(dict.fromkeys(self._seeds))
+            remaining_s = attempts.check_remaining_s(time.monotonic())
+            # All callers share one task, because many tasks may make their first call at the same time.
+            if self._discover_task is None or self._discover_task.done():
+                self._discover_task = asyncio.create_task(self._discover_cluster(grace_s=remaining_s / 4))
+            discover_task = self._discover_task
+            await asyncio.wait({discover_task}, timeout=remaining_s)
+            self._connections.check_usable()
+            error = discover_task.result() if discover_task.done() else None
+            if error is None:
+                continue
+            if not (error.retryable or is_outcome_ambiguous(error)):
+                raise error
+            attempts.last_error = error
+            await attempts.back_off()
+        attempts.contacted.clear()
+
+    async def _watch_drains(self, *, refresh: bool) -> None:
+        """Keep the router informed of which node is drained for a backup, until the client becomes idle.
+
+        A drained node still accepts calls, so no error would make the client avoid it. This background task therefore
+        long-polls WatchDrain, which returns the member list when the drained node changes or DRAIN_WAIT_S passes.
+        With `refresh`, fetch the member list first.
+        """
+        try:
+            if refresh:
+                await self._discover_members(self._list_known_addresses())
+            # Release the calls that are waiting for an up-to-date member list.
+            self._drain_known.set()
+
+            request = node_pb2.WatchDrainRequest(wait_ms=int(DRAIN_WAIT_S * 1000))
+            failures = 0
+            while time.monotonic() - self._last_used_s < IDLE_S:
+                # Prefer the leader, because it learns of a drain first.
+                leader = self._router.leader
+                address = leader if leader and not failures else self._random.choice(self._router.addresses)
+                try:
+                    members = await self._connections.call(
+                        address, rpc.Node.WatchDrain.with_request(request), 2 * DRAIN_WAIT_S
+                    )
+                    self.update_members(members)
+                except QuiesceError:
+                    # The node is down, overloaded, or too old to support WatchDrain.
+                    await asyncio.sleep(min(MIN_PROBE_INTERVAL_S * 2**failures, MAX_PROBE_INTERVAL_S))
+                    failures = min(failures + 1, 10)
+                else:
+                    # The next poll waits until the drained node differs from this one.
+                    request.drained_node_id = members.drained_node_id
+                    failures = 0
+        finally:
+            self._drain_known.clear()
+
+    def refresh_members_if_stale(self) -> None:
+        """Refresh the member list in the background if it may be out of date.
+
+        Nodes are added and removed over time. Without a refresh, a rarely used client could find that all of its known
+        nodes are gone.
+        """
+        if self._connections.is_closed:
+            return
+        overdue = time.monotonic() - self._refreshed_s >= REFRESH_S
+        if not (overdue or self._router.members_stale):
+            return
+        if self._discover_task is not None and not self._discover_task.done():
+            return
+        # Record the refresh even if it fails, otherwise the next call would immediately start another one.
+        self._refreshed_s = time.monotonic()
+        addresses = self._choose_serving_address() if overdue else self._list_known_addresses()
+        self._discover_task = asyncio.create_task(self._discover_members(addresses))
+
+    def start_probing(self) -> None:
+        """Start probing the nodes that are not serving. Probing stops when all of them serve again."""
+        if self._connections.is_closed:
+            return
+        if self._probe_task is None or self._probe_task.done():
+            self._probe_task = asyncio.create_task(self._probe_blocked_nodes())
+
+    def check_slow_node(self, address: str) -> None:
+        """After a slow read, ask its node in the background whether it lags. The read may simply have been large."""
+        if not self._connections.is_closed and (self._slow_node_task is None or self._slow_node_task.done()):
+            self._slow_node_task = asyncio.create_task(self._block_node_if_lagging(address))
+
+    async def _block_node_if_lagging(self, address: str) -> None:
+        with contextlib.suppress(QuiesceError):
+            if not self._is_usable(await self._connections.call(address, rpc.Node.GetStatus(), PROBE_TIMEOUT_S)):
+                self._router.handle_event(NodeNotServing(address), time.monotonic())
+                self.start_probing()
+
+    def _is_usable(self, status: node_pb2.NodeStatus) -> bool:
+        # A node stays in service for some seconds after its reads have become slow.
+        is_prompt = status.readiness.read_delay_ms <= self.max_read_delay_s * 1000
+        return is_prompt and status.serving == node_pb2.SERVING_STATE_SERVING
+
+    async def stop(self) -> None:
+        """Cancel the background tasks. The next call starts them again, possibly in another event loop."""
+        await cancel_tasks(self._discover_task, self._probe_task, self._slow_node_task, self._drain_watch_task)
+        self._slow_node_task = None
+        self._discover_task = None
+        self._probe_task = None
+        self._drain_watch_task = None
+        # Wake up waiting calls, so that they notice that the client is closed.
+        self._drain_known.set()
+        self._drain_known = asyncio.Event()
+
+    async def _discover_cluster(self, grace_s: float) -> QuiesceError | None:
+        """Query the seed addresses and choose the initial cluster. Return an error if no node responds."""
+        survey = await self._tracker.survey_addresses(PROBE_TIMEOUT_S, grace_s)
+        if not survey.clusters:
+            return self._merge_discovery_errors(survey.errors)
+        self.update_members(choose_first_cluster(survey.clusters))
+        return None
+
+    async def _discover_members(self, addresses: Iterable[str]) -> QuiesceError | None:
+        """Update the member list from whichever address responds first. Return an error if none responds.
+
+        All addresses are queried concurrently, so a node that hangs causes no delay.
+        """
+        tasks = [asyncio.create_task(self._fetch_members(address)) for address in dict.fromkeys(addresses)]
+        errors: list[QuiesceError] = []
+        try:
+            for response in asyncio.as_completed(tasks):
+                try:
+                    self.update_members(await response)
+                except QuiesceError as error:
+                    errors.append(error)
+                else:
+                    return None
+        finally:
+            await cancel_tasks(*tasks)
+        return self._merge_discovery_errors(errors)
+
+    def _merge_discovery_errors(self, errors: Sequence[QuiesceError]) -> QuiesceError:
+        """Reduce the errors of all addresses to one, preferring an explicit rejection over connection failures."""
+        if all(isinstance(error, AwaitingRestore) for error in errors):
+            return ClusterAwaitsRestore()
+        for error in errors:
+            if not is_outcome_ambiguous(error) and not isinstance(error, Unavailable):
+                return error
+        causes = (error.fields.get("detail", "timed out").rpartition(": ")[2] for error in errors)
+        details = "; ".join(dict.fromkeys(causes))
+        return Unavailable(addresses=", ".join(self._seeds), seconds=f"{PROBE_TIMEOUT_S:g}", detail=details)
+
+    async def _fetch_members(self, address: str) -> node_pb2.MemberList:
+        return await self._connections.call(address, rpc.Node.ListMembers(), PROBE_TIMEOUT_S)
+
+    def update_members(self, member_list: node_pb2.MemberList) -> None:
+        """Update the router with the member list that a node reported.
+
+        Raises:
+            WrongCluster: the node belongs to another cluster.
+        """
+        if self.cluster_id is None:
+            self._connections.set_cluster_id(member_list.cluster_id)
+        elif member_list.cluster_id != self.cluster_id:
+            raise WrongCluster(actual=member_list.cluster_id, expected=self.cluster_id)
+        self._members = member_list
+        self._members_s = time.monotonic()
+        members = tuple((member.node_id, member.address) for member in member_list.members)
+        self._refreshed_s = time.monotonic()
+        self._router.handle_event(
+            MembersReported(members, member_list.leader_id, frozenset(member_list.removed_node_ids)), self._refreshed_s
+        )
+        self._router.handle_event(
+            DrainReported(member_list.drained_node_id, member_list.applied_index), self._refreshed_s
+        )
+        # No error would reveal such a node to a client that sends only stale reads.
+        unready = {member.address for member in member_list.members if member.not_ready}
+        for address in unready.difference(self._router.list_blocked_nodes(self._refreshed_s)):
+            self._router.handle_event(NodeNotServing(address), self._refreshed_s)
+            self.start_probing()
+
+    async def _probe_blocked_nodes(self) -> None:
+        """Probe the nodes that the router is avoiding, at growing intervals, until none is left."""
+        pause_s = MIN_PROBE_INTERVAL_S
+        previously_blocked = frozenset[str]()
+        while blocked := frozenset(self._router.list_blocked_nodes(time.monotonic())):
+            if blocked == previously_blocked:
+                pause_s = min(pause_s * 1.5, MAX_PROBE_INTERVAL_S)
+            else:
+                pause_s = MIN_PROBE_INTERVAL_S
+            previously_blocked = blocked
+            await asyncio.sleep(pause_s * self._random.uniform(0.75, 1.25))
+            await asyncio.gather(*map(self._probe_node, blocked))
+            # An unreachable node may have been removed from the cluster.
+            await self._discover_members(
+                self._choose_serving_address() if self._router.leader else self._list_known_addresses()
+            )
+
+    def _choose_serving_address(self) -> list[str]:
+        address = self._router.choose_node(RoutingTarget.SERVING, time.monotonic())
+        return [address] if address else []
+
+    def _list_known_addresses(self) -> list[str]:
+        return [*self._router.addresses, *self._seeds]
+
+    async def _probe_node(self, address: str) -> None:
+        try:
+            status = await self._connections.call(address, rpc.Node.GetStatus(), PROBE_TIMEOUT_S)
+        except QuiesceError:
+            self._router.handle_event(NodeFailed(address), time.monotonic())
+            return
+        if self._is_usable(status):
+            self._router.mark_serving(address)
+        else:
+            self._router.handle_event(NodeNotServing(address), time.monotonic())

@@ -1,0 +1,229 @@
+"""Decides whether a failed attempt is retried, and which error ends a call."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass, field
+from random import Random
+from typing import TYPE_CHECKING
+
+from quiesce.client.routing import (
+    NodeFailed,
+    NodeLeaderless,
+    NodeNotLeading,
+    NodeNotServing,
+    NodeResponded,
+    Router,
+    RoutingEvent,
+)
+from quiesce.errors import (
+    DeadlineExceeded,
+    NoAnswer,
+    NoLeader,
+    NotApplied,
+    NotLeader,
+    OutcomeUnknown,
+    OutOfService,
+    QuiesceError,
+    Unavailable,
+)
+from quiesce.rpc.method import Idempotency
+
+if TYPE_CHECKING:
+    pass
+# Each timeout extends the next attempt by this factor, so that calls that are always slow can eventually succeed.
+TIMEOUT_GROWTH = 1.5
+INITIAL_BACKOFF_S = 0.02
+MAX_BACKOFF_S = 1.0
+# If less time than this is left, no further attempt is started.
+MIN_ATTEMPT_S = 0.05
+
+
+def compute_first_attempt_timeout_s(attempt_timeout_s: float, call_timeout_s: float) -> float:
+    """Return the timeout of a call's first attempt, which leaves time for two more."""
+    return min(attempt_timeout_s, call_timeout_s / 3)
+
+
+def is_unanswered(error: QuiesceError) -> bool:
+    """Whether the error only means that no response was received."""
+    return isinstance(error, Unavailable | DeadlineExceeded | OutcomeUnknown)
+
+
+def is_outcome_ambiguous(error: QuiesceError) -> bool:
+    """Whether the call may have taken effect although it failed."""
+    if isinstance(error, NotApplied) or (isinstance(error, Unavailable) and error.never_sent):
+        return False
+    return is_unanswered(error)
+
+
+def describe_failure(error: QuiesceError | None) -> str:
+    """Return the cause of a failed attempt, without the duration and the addresses."""
+    if error is None or type(error) is DeadlineExceeded:
+        return "timed out"
+    # The last part is the most specific, as in "failed to connect to all addresses: Connection refused".
+    return error.fields["detail"].rpartition(": ")[2] if "detail" in error.fields else error.message()
+
+
+def to_routing_event(address: str, error: QuiesceError) -> RoutingEvent:
+    """Convert the error of an attempt into an event that updates the router's state for that node."""
+    match error:
+        case NotLeader():
+            return NodeNotLeading(address, error.fields.get("leader_address", ""))
+        case NoLeader():
+            return NodeLeaderless(address)
+        case OutcomeUnknown():
+            return NodeNotLeading(address, "")
+        case OutOfService():
+            return NodeNotServing(address)
+        case Unavailable() | DeadlineExceeded():
+            return NodeFailed(address)
+        case _:
+            return NodeResponded(address)
+
+
+@dataclass(slots=True)
+class RetryState:
+    """Tracks the attempts of one call. Times are in seconds on the monotonic clock."""
+
+    operation: str
+    idempotency: Idempotency
+    started_s: float
+    # The timeout of the whole call, including retries.
+    timeout_s: float
+    # The timeout of the first attempt. `start_attempt` increases it after each timeout.
+    attempt_timeout_s: float
+    random: Random
+    # The node of the latest attempt.
+    address: str = ""
+    # A round tries each node at most once. `back_off` starts a new round.
+    tried_in_round: set[str] = field(default_factory=set)
+    # The nodes that reported that they are waiting for a restore.
+    awaiting_restore: frozenset[str] = frozenset()
+    timeout_count: int = 0
+    backoff_count: int = 0
+    # Whether any failed attempt may have taken effect.
+    maybe_applied: bool = False
+    last_error: QuiesceError | None = None
+    # Whether the call's deadline leaves the current attempt less time than usual.
+    attempt_shortened: bool = False
+    # For error messages: the ordered set of nodes that were tried in any round.
+    contacted: dict[str, None] = field(default_factory=dict)
+    # For error messages: the timeout of the enclosing call, if this state covers only one of its steps.
+    reported_timeout_s: float = 0.0
+    # The cluster of the latest attempt.
+    cluster_id: str = ""
+    # Whether the call may be retried on a new primary that has replaced that cluster.
+    may_move: bool = True
+    # The time that each attempt gets in addition, to send and replicate a large request.
+    transmission_s: float = 0.0
+
+    @property
+    def maybe_changed(self) -> bool:
+        """Whether a failed attempt may have changed something."""
+        return self.maybe_applied and self.idempotency is not Idempotency.READ_ONLY
+
+    def pin_to_cluster(self, cluster_id: str) -> None:
+        """Pin the call to the cluster that issued its session or log position. An empty id allows any cluster."""
+        self.cluster_id = cluster_id
+        self.may_move = not cluster_id
+
+    def derive_with_timeout(self, timeout_s: float) -> RetryState:
+        """Create the retry state for one step of this call. Its errors report the whole call's timeout and nodes."""
+        return RetryState(
+            operation=self.operation,
+            idempotency=self.idempotency,
+            started_s=time.monotonic(),
+            timeout_s=round(max(0.0, timeout_s), 2),
+            attempt_timeout_s=self.attempt_timeout_s,
+            random=self.random,
+            last_error=self.last_error,
+            contacted=self.contacted,
+            reported_timeout_s=self.reported_timeout_s or self.timeout_s,
+        )
+
+    def check_remaining_s(self, now_s: float) -> float:
+        """Return the seconds left for the call.
+
+        Raises:
+            QuiesceError: no time is left.
+        """
+        remaining_s = self.started_s + self.timeout_s - now_s
+        if remaining_s < MIN_ATTEMPT_S:
+            raise self.build_timeout_error()
+        return remaining_s
+
+    def start_attempt(self, now_s: float) -> float:
+        """Start an attempt and return its timeout in seconds.
+
+        Raises:
+            QuiesceError: no time is left.
+        """
+        remaining_s = self.check_remaining_s(now_s)
+        base_timeout_s = compute_first_attempt_timeout_s(self.attempt_timeout_s, self.timeout_s)
+        self.attempt_shortened = remaining_s < base_timeout_s
+        if self.idempotency is Idempotency.NOT_IDEMPOTENT:
+            # The call cannot be retried after a lost response, so this attempt gets all of the remaining time.
+            return remaining_s
+        limit_s = min(remaining_s, base_timeout_s * TIMEOUT_GROWTH**self.timeout_count + self.transmission_s)
+        # If the rest would be too short for another attempt, this attempt gets all of the remaining time.
+        return remaining_s if remaining_s - limit_s < base_timeout_s / 4 else limit_s
+
+    def record_failure(self, router: Router, address: str, error: QuiesceError, now_s: float) -> bool:
+        """Record why an attempt failed, and return whether the call can be retried."""
+        router.handle_event(to_routing_event(address, error), now_s)
+        self.contacted[address] = None
+
+        # Keep the most informative error for the final message. A redirect does not explain why the leader failed to
+        # respond, and neither does the timeout of a last attempt that only had a few milliseconds.
+        timed_out = isinstance(error, DeadlineExceeded)
+        is_uninformative = isinstance(error, NotLeader) or (self.attempt_shortened and timed_out)
+        if self.last_error is None or not is_uninformative:
+            self.last_error = error
+        if timed_out:
+            self.timeout_count += 1
+
+        if is_outcome_ambiguous(error):
+            self.maybe_applied = True
+            return self.idempotency is not Idempotency.NOT_IDEMPOTENT
+        return error.retryable
+
+    def choose_final_error(self, error: QuiesceError, now_s: float) -> QuiesceError:
+        """Return the error to raise when the call is not retried any further."""
+        return self.build_timeout_error(max(now_s - self.started_s, 0.1)) if is_outcome_ambiguous(error) else error
+
+    def build_timeout_error(self, waited_s: float | None = None) -> QuiesceError:
+        """Build the error for a call that timed out, or that gave up after `waited_s` seconds.
+
+        The error is OutcomeUnknown if an attempt may have changed something, and otherwise a NotApplied. It reports
+        the duration and the nodes of the whole call.
+        """
+        addresses = ", ".join(self.contacted) or "any node"
+        seconds = f"{round(waited_s or self.reported_timeout_s or self.timeout_s, 1):g}"
+        if self.maybe_changed:
+            return OutcomeUnknown(
+                detail=f"no response from {addresses} within {seconds} s: {describe_failure(self.last_error)}"
+            )
+        if self.last_error is None or is_unanswered(self.last_error):
+            return NoAnswer(addresses=addresses, seconds=seconds, detail=describe_failure(self.last_error))
+        if isinstance(self.last_error, NotLeader) and (leader := self.last_error.fields.get("leader_address")):
+            return NoAnswer(
+                addresses=leader, seconds=seconds, detail="this node is the leader, but the client cannot reach it"
+            )
+        return self.last_error
+
+    async def back_off(self) -> None:
+        """Sleep before the next round of attempts, using exponential backoff with jitter.
+
+        Raises:
+            QuiesceError: no time is left.
+        """
+        backoff_s = min(INITIAL_BACKOFF_S * 2**self.backoff_count, MAX_BACKOFF_S) * self.random.uniform(0.5, 1.0)
+        if self.last_error is not None and "retry_ms" in self.last_error.fields:
+            # Wait at least as long as the server asked. Jitter spreads out clients that were rejected at the same time.
+            retry_after_s = float(self.last_error.fields["retry_ms"]) / 1000
+            backoff_s = max(backoff_s, retry_after_s * self.random.uniform(1.0, 1.5))
+        self.backoff_count += 1
+        self.tried_in_round.clear()
+        # Half of the remaining time is kept for a last attempt.
+        await asyncio.sleep(min(backoff_s, self.check_remaining_s(time.monotonic()) / 2))

@@ -1,0 +1,158 @@
+"""Errors about the archive of changes and its recovery points."""
+
+from quiesce.errors.base import ExitCode, QuiesceError, Status
+from quiesce.errors.common import DamagedObject, UnknownDatabase
+
+
+class OutsideRecoveryWindow(QuiesceError, status=Status.NOT_FOUND):
+    """The requested point in time cannot be restored."""
+
+    template = (
+        "Cannot restore {target} from repository {repository}: {detail}. To see which times can be restored, run "
+        "`quiesce status --repository {repository:shell}`."
+    )
+
+
+class LaterChangesExist(QuiesceError, status=Status.FAILED_PRECONDITION):
+    template = (
+        "Nothing was restored, because the repository contains changes up to {time} that are newer than the latest "
+        "snapshot. To include these changes, use `--at end` instead of `latest`. To restore only the snapshot, specify "
+        "its id: {snapshot_id}."
+    )
+
+
+class TooManyChanges(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
+    template = (
+        "Cannot query this point in time through the coordinator, because the changes since snapshot {snapshot_id} "
+        "exceed the coordinator's limit of {limit}. Read the repository directly with `--repository ADDRESS`, or "
+        "recover the database under another name and query that copy."
+    )
+
+
+class ChangesDoNotFit(QuiesceError, status=Status.DATA_LOSS):
+    template = (
+        "The archived changes cannot be applied to snapshot {snapshot_id}: {detail}. Restore the snapshot without the "
+        "later changes, or choose an earlier time. Take a new backup so that future changes can be restored, and "
+        "report this as a bug."
+    )
+
+
+class SnapshotReadTimeout(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.UNAVAILABLE):
+    template = (
+        "The coordinator could not read the snapshot from repository {repository} within {seconds:duration}. Try "
+        "again, or run `quiesce status` to check whether the repository is responding."
+    )
+
+
+class ArchiveObjectDamaged(DamagedObject):
+    template = (
+        "Archive object {object} in repository {repository} is damaged: {detail}. Repair it from a copy of the "
+        "repository: see `quiesce repository repair --help`. If you have no copy, run `quiesce status` to see which "
+        "times can still be restored, and `quiesce snapshots accept-loss` to clear the alarm."
+    )
+
+
+class ArchiveDamaged(DamagedObject):
+    template = (
+        "Change file {object} in repository {repository} is damaged: {detail}. Use a copy of the repository if you "
+        "have one. Otherwise, you can restore up to the last good position, {position}, with `{command}`."
+    )
+
+
+class ArchiveAdvanced(QuiesceError, status=Status.ABORTED):
+    template = (
+        "Continuous backup could not write change file {number} to repository {repository}, because another process "
+        "wrote it first. Continuous backup resumes automatically. If this keeps happening, check its state with "
+        "`quiesce status`."
+    )
+
+
+class NoMajorityAgrees(QuiesceError, status=Status.FAILED_PRECONDITION):
+    template = (
+        "The replicas returned different data for {subject}, and no version has a majority. One replica is probably "
+        "damaged. Run `quiesce status` to see which nodes are down or tied, and how to break the tie."
+    )
+
+
+class ArchiverFailed(QuiesceError, status=Status.ABORTED):
+    template = (
+        "The archiver process for continuous backup failed: {detail}. The coordinator will restart it. If this keeps "
+        "happening, report it as a bug."
+    )
+
+
+class ArchiveGap(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """Changes that the request needs are missing from the archive."""
+
+    template = (
+        "The archive in repository {repository} has a gap from {start} to {end}: {cause}. Choose a time before the "
+        "gap, or after the first snapshot that follows the gap."
+    )
+
+
+class NoArchive(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """The repository contains no archived changes for this cluster."""
+
+    template = (
+        "Repository {repository} contains no archived changes for this cluster. Enable continuous backup: see "
+        "`--continuous` in `quiesce policies update --help`. If it is already enabled, specify the repository that it "
+        "uses with `--repository`."
+    )
+
+
+class ArchiveBehind(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.UNAVAILABLE):
+    """The requested changes have not been archived yet."""
+
+    template = (
+        "Timed out after {seconds:duration} waiting for the latest changes to be archived. Repository {repository} "
+        "only contains changes up to {time}. Run `quiesce status` to see why archiving is behind."
+    )
+
+
+class ProtectionNotStarted(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.ATTENTION):
+    template = (
+        "Policy {policy} was saved, but its continuous backup does not protect new writes, because {cause}. Run "
+        "`quiesce status` to see what to fix, and whether the recovery window has started since."
+    )
+
+
+class UnknownStatement(QuiesceError, status=Status.NOT_FOUND):
+    """The archive contains no statement with this id."""
+
+    template = (
+        "There is no statement {statement} in this cluster's archive in repository {repository}. To search for "
+        "statements, see `quiesce history --help`."
+    )
+
+
+class AmbiguousStatement(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """Several archived statements have this id."""
+
+    template = (
+        "Statement id {statement} is ambiguous, because clients used it for several statements: {choices}. To select "
+        "one, add `--database` and `--user` if you are running `undo`. With other commands, use `--at POSITION` "
+        "instead of `--before`."
+    )
+
+
+class DatabaseNotInHistory(UnknownDatabase):
+    template = (
+        "The archive in repository {repository} contains no database `{database}` at the requested time. Check the "
+        "name, or choose another time."
+    )
+
+
+class HistoryTimeout(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.UNAVAILABLE):
+    """An archive search timed out."""
+
+    template = (
+        "The history search timed out after {seconds:duration}. Narrow the search with `--since` and `--until`, or "
+        "read the repository directly with `--repository ADDRESS`."
+    )
+
+
+class ChangesNotArchived(QuiesceError, status=Status.NOT_FOUND):
+    template = (
+        "The archive in repository {repository} does not contain {target}: {detail}. Run `quiesce status` to see which "
+        "times can be restored."
+    )

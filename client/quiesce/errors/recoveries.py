@@ -1,0 +1,183 @@
+"""Errors about reading snapshots, recovering records from them, and undoing statements."""
+
+from quiesce.errors.base import ExitCode, QuiesceError, Status
+from quiesce.errors.common import DatabaseExists, NotApplied, UnknownDatabase
+
+
+class DatabaseNotInSnapshot(UnknownDatabase):
+    """The snapshot does not contain the database."""
+
+    template = (
+        "There is no database `{database}` in snapshot {snapshot_id}. Run `quiesce snapshots list --readable` to see "
+        "the databases in each snapshot. If the database was dropped, choose an older snapshot."
+    )
+
+
+class DatabaseNotAtPoint(UnknownDatabase):
+    template = (
+        "There was no database `{database}` at log position {position}. If it was dropped, choose an earlier time, or "
+        "use `--before` with the id of the statement that dropped it."
+    )
+
+
+class NotInSnapshot(NotApplied, status=Status.NOT_FOUND):
+    """The snapshot does not contain the requested part of the database."""
+
+    template = (
+        "The snapshot of database `{database}` contains no {item}. Nothing was changed. Choose another snapshot. To "
+        "browse a snapshot, start the console with `--snapshot`."
+    )
+
+
+class PartOfOtherDatabase(NotApplied, status=Status.FAILED_PRECONDITION):
+    """A partial recovery is impossible, because its record ids could now belong to other records."""
+
+    template = (
+        "Cannot recover individual classes or records into database `{database}`, because the record ids in the backup "
+        "may now refer to different records: {detail}. Nothing was changed. Recover the whole database under a new "
+        "name with `--as NAME`, omitting `--class` and `--record`. Then copy the records that you need."
+    )
+
+
+class RecordsConflict(NotApplied, status=Status.ABORTED):
+    """The records to recover conflict with the current data."""
+
+    template = (
+        "The recovery conflicts with the current data in {records}. The first conflict is at {rid}: {detail}. Nothing "
+        "was changed. Use `--dry-run` to list the conflicts, `--on-conflict skip` to recover everything else, or "
+        "`--on-conflict overwrite` to also replace modified records with their backed-up versions."
+    )
+
+
+class UndoConflict(NotApplied, status=Status.ABORTED):
+    """The undo conflicts with later changes."""
+
+    template = (
+        "The undo conflicts with later changes in {records}. The first conflict is at {rid}: {detail}. Nothing was "
+        "changed. Use `--dry-run` to list the conflicts, and undo the later statements first. Alternatively, use "
+        "`--on-conflict skip` to revert everything else, or `--on-conflict overwrite` to also overwrite the newer "
+        "values."
+    )
+
+
+class SchemaChangeNotUndone(NotApplied, status=Status.FAILED_PRECONDITION):
+    """The statement changed the schema, and schema changes cannot be undone."""
+
+    template = (
+        "Cannot undo statement {statement}, because it changed the schema of database `{database}`. Only changes to "
+        "records can be undone. Nothing was changed. {remedy}."
+    )
+
+
+class UndoInSelection(NotApplied, status=Status.FAILED_PRECONDITION):
+    template = (
+        "Cannot undo this time range, because it includes an earlier undo: statement {statement}, which reverted "
+        "{undone}. Reverting that undo would reapply the original changes. Nothing was changed. To leave that undo in "
+        "place, set `--since` to a time after it. If it was interrupted, finish it by setting `--since` to a time "
+        "before the original statements. If you do want to revert it, specify its statement id."
+    )
+
+
+class PromotionNotArchived(NotApplied, status=Status.FAILED_PRECONDITION):
+    template = (
+        "Cannot undo safely: writes made since this cluster was promoted have not been archived yet, so the undo could "
+        "overwrite them. Resume continuous backup (`quiesce status` shows how), then retry the undo."
+    )
+
+
+class StatementRunning(NotApplied, status=Status.FAILED_PRECONDITION):
+    template = (
+        "Statement {statement} is still running, so an undo would revert only part of it. Nothing was changed. Wait "
+        "for the statement to finish or stop the client that is running it, then retry the undo."
+    )
+
+
+class DatabaseReplacedSince(NotApplied, status=Status.FAILED_PRECONDITION):
+    template = (
+        "Cannot undo statement {statement}, because database `{database}` was dropped or replaced afterwards. Nothing "
+        "was changed. To recover the database as it was before the statement, run `quiesce recover --before "
+        "{statement} --database {database} --as recovered`."
+    )
+
+
+class RecoveryContended(NotApplied, status=Status.ABORTED):
+    template = (
+        "Cannot complete the recovery, because other clients keep changing the records: {detail}. Pause those clients "
+        "and run the command again."
+    )
+
+
+class IndexNotInSnapshot(NotApplied, status=Status.FAILED_PRECONDITION):
+    """An index cannot be queried in a snapshot."""
+
+    template = (
+        "Index `{index}` cannot be queried in a snapshot, because snapshots do not store index entries. Query the "
+        "class with a WHERE clause instead."
+    )
+
+
+class SnapshotReadOnly(NotApplied, status=Status.FAILED_PRECONDITION):
+    """A statement tried to change a snapshot."""
+
+    template = (
+        "Cannot modify database `{database}`, because it was opened from a read-only snapshot. Run the statement on "
+        "the live cluster instead."
+    )
+
+
+class RecoveryTargetExists(DatabaseExists):
+    """The database that the recovery would create already exists."""
+
+    template = (
+        "Database `{database}` already exists. Nothing was changed. Use `--as NAME` to recover under a different name, "
+        "or `--replace` to replace the existing database, which is renamed, not deleted."
+    )
+
+
+class UploadGone(QuiesceError, status=Status.FAILED_PRECONDITION):
+    template = (
+        "The uploaded file is no longer available, because the upload expired or another coordinator took over. Run "
+        "the command again."
+    )
+
+
+class RecoveryTooLarge(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
+    template = (
+        "The recovery exceeded the limit of {limit}. Recover less data at a time, or restore the snapshot into a new "
+        "cluster."
+    )
+
+
+class RecoveredDatabaseDiffers(NotApplied, status=Status.DATA_LOSS):
+    template = (
+        "The recovered database differs from the snapshot: {detail}. Nothing was changed. Run the recovery again. If "
+        "the error persists, choose another snapshot."
+    )
+
+
+class RecoveryRefused(NotApplied, status=Status.FAILED_PRECONDITION):
+    """The recovery cannot run now."""
+
+    template = "The recovery cannot run now: {detail}. Nothing was changed. Try again later."
+
+
+class RecoveryCancelled(QuiesceError, status=Status.CANCELLED):
+    """The recovery was cancelled before it changed anything."""
+
+    template = "Recovery {job_id} was cancelled. Nothing was changed. To restart it, run the command again."
+
+
+class RecoveryInterrupted(QuiesceError, status=Status.ABORTED):
+    """The recovery was interrupted before it changed anything."""
+
+    template = "The recovery was interrupted: {detail}. Nothing was changed. Run it again."
+
+
+class RecoveryUnfinished(QuiesceError, status=Status.ABORTED, exit_code=ExitCode.UNKNOWN_OUTCOME):
+    """The recovery did not finish, and may have written some or all of its records."""
+
+    template = (
+        "Recovery {job_id} did not finish: {detail}. It may have written some or all of its records. To finish the "
+        "recovery, run it again with the same snapshot. To finish an undo, use the same statement ids. You can look "
+        "these up with `quiesce jobs show {job_id}`."
+    )
