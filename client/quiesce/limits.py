@@ -37,6 +37,8 @@ LATE_READ_S = 1
 NOT_READY_AFTER_S = 10
 # A node is ready again after none of its reads has been late for this many seconds.
 READY_AFTER_S = 3
+# Seconds that a server waits for the cluster, a leader or a snapshot read if the caller has set no deadline.
+DEFAULT_WAIT_S = 60
 # Seconds that an open stream may continue while the cluster cannot revalidate the user's token.
 STREAM_GRACE_S = 600
 # Flow control window for file uploads: the bytes that a client may send before the coordinator acknowledges them.
@@ -66,8 +68,7 @@ READ_CPU_S = 1
 VIEW_S = 24 * 3_600
 # Concurrent snapshot reads through a coordinator, per repository.
 SNAPSHOT_READS = 6
-# Timeout in seconds, and response size, of one snapshot read.
-SNAPSHOT_READ_S = 45
+# Response size of one snapshot read.
 SNAPSHOT_READ_BYTES = 4 * MEBIBYTE
 # Snapshot databases whose page tables a coordinator caches in memory.
 OPEN_SNAPSHOT_DATABASES = 4

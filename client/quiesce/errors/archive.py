@@ -142,15 +142,6 @@ class DatabaseNotInHistory(UnknownDatabase):
     )
 
 
-class HistoryTimeout(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.UNAVAILABLE):
-    """An archive search timed out."""
-
-    template = (
-        "The history search timed out after {seconds:duration}. Narrow the search with `--since` and `--until`, or "
-        "read the repository directly with `--repository ADDRESS`."
-    )
-
-
 class ChangesNotArchived(QuiesceError, status=Status.NOT_FOUND):
     template = (
         "The archive in repository {repository} does not contain {target}: {detail}. Run `quiesce status` to see which "

@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 Fields = ParamSpec("Fields")
 RequestT = TypeVar("RequestT", bound=Message)
 ResponseT = TypeVar("ResponseT", bound=Message)
+# The metadata key for the milliseconds that the caller of a stream waits for each message. The server then sends empty
+# messages as keepalives, so that a slow step does not look like a dead server.
+SILENCE_KEY = "quiesce-silence-ms"
 
 
 class Idempotency(Enum):
@@ -54,7 +57,7 @@ class RpcMethod(Generic[Fields, RequestT, ResponseT]):
     def __init__(self, name: str, request_class: Callable[Fields, RequestT], response_class: type[ResponseT]) -> None:
         self._descriptor = descriptor_pool.Default().FindMethodByName(name)
         self._request_class = request_class
-        self._response_class = response_class
+        self.response_class = response_class
         # For error messages.
         self.operation = f"the call {self._descriptor.containing_service.name}.{self._descriptor.name}"
         self.is_stream: bool = self._descriptor.server_streaming
@@ -77,5 +80,5 @@ class RpcMethod(Generic[Fields, RequestT, ResponseT]):
         return create_callable(
             f"/{self._descriptor.containing_service.full_name}/{self._descriptor.name}",
             request_serializer=lambda request: request.SerializeToString(),
-            response_deserializer=self._response_class.FromString,
+            response_deserializer=self.response_class.FromString,
         )

@@ -41,12 +41,12 @@ class RetentionStub(object):
                 request_serializer=quiesce_dot_v1_dot_retention__pb2.PlanRetentionRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_retention__pb2.PlanRetentionResponse.FromString,
                 _registered_method=True)
-        self.Apply = channel.unary_unary(
+        self.Apply = channel.unary_stream(
                 '/quiesce.v1.Retention/Apply',
                 request_serializer=quiesce_dot_v1_dot_retention__pb2.ApplyRetentionRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_retention__pb2.ApplyRetentionResponse.FromString,
                 _registered_method=True)
-        self.Collect = channel.unary_unary(
+        self.Collect = channel.unary_stream(
                 '/quiesce.v1.Retention/Collect',
                 request_serializer=quiesce_dot_v1_dot_retention__pb2.CollectGarbageRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_retention__pb2.CollectGarbageResponse.FromString,
@@ -67,6 +67,7 @@ class RetentionServicer(object):
 
     def Apply(self, request, context):
         """Deletes the snapshots of a policy that its rules do not keep.
+        The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -75,6 +76,7 @@ class RetentionServicer(object):
     def Collect(self, request, context):
         """Runs garbage collection: finds objects that no snapshot references, and deletes them once their grace period
         expires.
+        The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -88,12 +90,12 @@ def add_RetentionServicer_to_server(servicer, server):
                     request_deserializer=quiesce_dot_v1_dot_retention__pb2.PlanRetentionRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_retention__pb2.PlanRetentionResponse.SerializeToString,
             ),
-            'Apply': grpc.unary_unary_rpc_method_handler(
+            'Apply': grpc.unary_stream_rpc_method_handler(
                     servicer.Apply,
                     request_deserializer=quiesce_dot_v1_dot_retention__pb2.ApplyRetentionRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_retention__pb2.ApplyRetentionResponse.SerializeToString,
             ),
-            'Collect': grpc.unary_unary_rpc_method_handler(
+            'Collect': grpc.unary_stream_rpc_method_handler(
                     servicer.Collect,
                     request_deserializer=quiesce_dot_v1_dot_retention__pb2.CollectGarbageRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_retention__pb2.CollectGarbageResponse.SerializeToString,
@@ -149,7 +151,7 @@ class Retention(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
+        return grpc.experimental.unary_stream(
             request,
             target,
             '/quiesce.v1.Retention/Apply',
@@ -176,7 +178,7 @@ class Retention(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
+        return grpc.experimental.unary_stream(
             request,
             target,
             '/quiesce.v1.Retention/Collect',

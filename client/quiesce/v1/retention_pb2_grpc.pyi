@@ -37,11 +37,14 @@ class RetentionStub:
     def __new__(cls, channel: _aio.Channel) -> RetentionAsyncStub: ...
     Plan: _grpc.UnaryUnaryMultiCallable[_retention_pb2.PlanRetentionRequest, _retention_pb2.PlanRetentionResponse]
     """Returns what the rules of a policy would keep and delete now. Changes nothing."""
-    Apply: _grpc.UnaryUnaryMultiCallable[_retention_pb2.ApplyRetentionRequest, _retention_pb2.ApplyRetentionResponse]
-    """Deletes the snapshots of a policy that its rules do not keep."""
-    Collect: _grpc.UnaryUnaryMultiCallable[_retention_pb2.CollectGarbageRequest, _retention_pb2.CollectGarbageResponse]
+    Apply: _grpc.UnaryStreamMultiCallable[_retention_pb2.ApplyRetentionRequest, _retention_pb2.ApplyRetentionResponse]
+    """Deletes the snapshots of a policy that its rules do not keep.
+    The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
+    """
+    Collect: _grpc.UnaryStreamMultiCallable[_retention_pb2.CollectGarbageRequest, _retention_pb2.CollectGarbageResponse]
     """Runs garbage collection: finds objects that no snapshot references, and deletes them once their grace period
     expires.
+    The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
     """
 
 @_typing.type_check_only
@@ -53,11 +56,14 @@ class RetentionAsyncStub(RetentionStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Plan: _aio.UnaryUnaryMultiCallable[_retention_pb2.PlanRetentionRequest, _retention_pb2.PlanRetentionResponse]  # type: ignore[assignment]
     """Returns what the rules of a policy would keep and delete now. Changes nothing."""
-    Apply: _aio.UnaryUnaryMultiCallable[_retention_pb2.ApplyRetentionRequest, _retention_pb2.ApplyRetentionResponse]  # type: ignore[assignment]
-    """Deletes the snapshots of a policy that its rules do not keep."""
-    Collect: _aio.UnaryUnaryMultiCallable[_retention_pb2.CollectGarbageRequest, _retention_pb2.CollectGarbageResponse]  # type: ignore[assignment]
+    Apply: _aio.UnaryStreamMultiCallable[_retention_pb2.ApplyRetentionRequest, _retention_pb2.ApplyRetentionResponse]  # type: ignore[assignment]
+    """Deletes the snapshots of a policy that its rules do not keep.
+    The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
+    """
+    Collect: _aio.UnaryStreamMultiCallable[_retention_pb2.CollectGarbageRequest, _retention_pb2.CollectGarbageResponse]  # type: ignore[assignment]
     """Runs garbage collection: finds objects that no snapshot references, and deletes them once their grace period
     expires.
+    The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
     """
 
 class RetentionServicer(metaclass=_abc_1.ABCMeta):
@@ -78,17 +84,20 @@ class RetentionServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _retention_pb2.ApplyRetentionRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_retention_pb2.ApplyRetentionResponse, _abc.Awaitable[_retention_pb2.ApplyRetentionResponse]]:
-        """Deletes the snapshots of a policy that its rules do not keep."""
+    ) -> _typing.Union[_abc.Iterator[_retention_pb2.ApplyRetentionResponse], _abc.AsyncIterator[_retention_pb2.ApplyRetentionResponse]]:
+        """Deletes the snapshots of a policy that its rules do not keep.
+        The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
+        """
 
     @_abc_1.abstractmethod
     def Collect(
         self,
         request: _retention_pb2.CollectGarbageRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_retention_pb2.CollectGarbageResponse, _abc.Awaitable[_retention_pb2.CollectGarbageResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_retention_pb2.CollectGarbageResponse], _abc.AsyncIterator[_retention_pb2.CollectGarbageResponse]]:
         """Runs garbage collection: finds objects that no snapshot references, and deletes them once their grace period
         expires.
+        The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
         """
 
 def add_RetentionServicer_to_server(servicer: RetentionServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

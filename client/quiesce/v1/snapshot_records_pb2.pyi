@@ -185,7 +185,7 @@ class OpenSnapshotDatabaseRequest(_message.Message):
     @_builtins.property
     def at(self) -> _recovery_target_pb2.RecoveryTarget:
         """Open the database as of this point in time, for which the coordinator reads all changes since the snapshot. If
-        the call fails with SNAPSHOT_READ_TIMEOUT, reading continues in the background, and you can retry.
+        the call fails with SNAPSHOT_READ_TIMEOUT, retry it at once, and reading continues where it stopped.
         """
 
     def __init__(

@@ -82,7 +82,7 @@ class SnapshotRecordsStub(object):
                 request_serializer=quiesce_dot_v1_dot_snapshot__records__pb2.ReadSnapshotSegmentsRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_snapshot__records__pb2.ReadSnapshotSegmentsResponse.FromString,
                 _registered_method=True)
-        self.GetHistory = channel.unary_unary(
+        self.GetHistory = channel.unary_stream(
                 '/quiesce.v1.SnapshotRecords/GetHistory',
                 request_serializer=quiesce_dot_v1_dot_history__pb2.GetHistoryRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_history__pb2.GetHistoryResponse.FromString,
@@ -160,6 +160,7 @@ class SnapshotRecordsServicer(object):
         """Returns the statements that changed a database in this cluster, or the versions of one record. It does not
         require Open. The call first waits until all acknowledged writes are archived. Without continuous backup, it
         fails with CHANGE_LOG_OFF.
+        The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -203,7 +204,7 @@ def add_SnapshotRecordsServicer_to_server(servicer, server):
                     request_deserializer=quiesce_dot_v1_dot_snapshot__records__pb2.ReadSnapshotSegmentsRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_snapshot__records__pb2.ReadSnapshotSegmentsResponse.SerializeToString,
             ),
-            'GetHistory': grpc.unary_unary_rpc_method_handler(
+            'GetHistory': grpc.unary_stream_rpc_method_handler(
                     servicer.GetHistory,
                     request_deserializer=quiesce_dot_v1_dot_history__pb2.GetHistoryRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_history__pb2.GetHistoryResponse.SerializeToString,
@@ -431,7 +432,7 @@ class SnapshotRecords(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
+        return grpc.experimental.unary_stream(
             request,
             target,
             '/quiesce.v1.SnapshotRecords/GetHistory',

@@ -66,10 +66,11 @@ class SnapshotRecordsStub:
     """Returns a database's complete snapshot data in storage format: its definition page, DICTIONARY key owners and
     records. See docs/formats/snapshot.md.
     """
-    GetHistory: _grpc.UnaryUnaryMultiCallable[_history_pb2.GetHistoryRequest, _history_pb2.GetHistoryResponse]
+    GetHistory: _grpc.UnaryStreamMultiCallable[_history_pb2.GetHistoryRequest, _history_pb2.GetHistoryResponse]
     """Returns the statements that changed a database in this cluster, or the versions of one record. It does not
     require Open. The call first waits until all acknowledged writes are archived. Without continuous backup, it
     fails with CHANGE_LOG_OFF.
+    The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
     """
 
 @_typing.type_check_only
@@ -109,10 +110,11 @@ class SnapshotRecordsAsyncStub(SnapshotRecordsStub):
     """Returns a database's complete snapshot data in storage format: its definition page, DICTIONARY key owners and
     records. See docs/formats/snapshot.md.
     """
-    GetHistory: _aio.UnaryUnaryMultiCallable[_history_pb2.GetHistoryRequest, _history_pb2.GetHistoryResponse]  # type: ignore[assignment]
+    GetHistory: _aio.UnaryStreamMultiCallable[_history_pb2.GetHistoryRequest, _history_pb2.GetHistoryResponse]  # type: ignore[assignment]
     """Returns the statements that changed a database in this cluster, or the versions of one record. It does not
     require Open. The call first waits until all acknowledged writes are archived. Without continuous backup, it
     fails with CHANGE_LOG_OFF.
+    The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
     """
 
 class SnapshotRecordsServicer(metaclass=_abc_1.ABCMeta):
@@ -197,10 +199,11 @@ class SnapshotRecordsServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _history_pb2.GetHistoryRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_history_pb2.GetHistoryResponse, _abc.Awaitable[_history_pb2.GetHistoryResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_history_pb2.GetHistoryResponse], _abc.AsyncIterator[_history_pb2.GetHistoryResponse]]:
         """Returns the statements that changed a database in this cluster, or the versions of one record. It does not
         require Open. The call first waits until all acknowledged writes are archived. Without continuous backup, it
         fails with CHANGE_LOG_OFF.
+        The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
         """
 
 def add_SnapshotRecordsServicer_to_server(servicer: SnapshotRecordsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

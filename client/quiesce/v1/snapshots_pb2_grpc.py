@@ -64,7 +64,7 @@ class SnapshotsStub(object):
                 request_serializer=quiesce_dot_v1_dot_snapshots__pb2.RestoreSnapshotRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_node__pb2.RestoreProgress.FromString,
                 _registered_method=True)
-        self.PlanRestore = channel.unary_unary(
+        self.PlanRestore = channel.unary_stream(
                 '/quiesce.v1.Snapshots/PlanRestore',
                 request_serializer=quiesce_dot_v1_dot_snapshots__pb2.RestoreSnapshotRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_node__pb2.RestorePlan.FromString,
@@ -154,6 +154,7 @@ class SnapshotsServicer(object):
 
     def PlanRestore(self, request, context):
         """A dry run of Restore. It checks the nodes and the snapshot, but does not read records or change anything.
+        The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -242,7 +243,7 @@ def add_SnapshotsServicer_to_server(servicer, server):
                     request_deserializer=quiesce_dot_v1_dot_snapshots__pb2.RestoreSnapshotRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_node__pb2.RestoreProgress.SerializeToString,
             ),
-            'PlanRestore': grpc.unary_unary_rpc_method_handler(
+            'PlanRestore': grpc.unary_stream_rpc_method_handler(
                     servicer.PlanRestore,
                     request_deserializer=quiesce_dot_v1_dot_snapshots__pb2.RestoreSnapshotRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_node__pb2.RestorePlan.SerializeToString,
@@ -426,7 +427,7 @@ class Snapshots(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
+        return grpc.experimental.unary_stream(
             request,
             target,
             '/quiesce.v1.Snapshots/PlanRestore',

@@ -53,8 +53,10 @@ class SnapshotsStub:
     """Restores a snapshot into nodes that are waiting for a restore, and forms a new cluster from them. If only some
     nodes finish, repeat the call to restore the remaining nodes, which then join that cluster.
     """
-    PlanRestore: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.RestoreSnapshotRequest, _node_pb2.RestorePlan]
-    """A dry run of Restore. It checks the nodes and the snapshot, but does not read records or change anything."""
+    PlanRestore: _grpc.UnaryStreamMultiCallable[_snapshots_pb2.RestoreSnapshotRequest, _node_pb2.RestorePlan]
+    """A dry run of Restore. It checks the nodes and the snapshot, but does not read records or change anything.
+    The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
+    """
     AcceptLoss: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.AcceptLossRequest, _snapshots_pb2.OtherSnapshots]
     """Acknowledges gaps in the recovery window, and that this cluster does not contain the data in snapshots from
     another lineage with the same cluster name. Until they are acknowledged, such snapshots make backups fail with
@@ -103,8 +105,10 @@ class SnapshotsAsyncStub(SnapshotsStub):
     """Restores a snapshot into nodes that are waiting for a restore, and forms a new cluster from them. If only some
     nodes finish, repeat the call to restore the remaining nodes, which then join that cluster.
     """
-    PlanRestore: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.RestoreSnapshotRequest, _node_pb2.RestorePlan]  # type: ignore[assignment]
-    """A dry run of Restore. It checks the nodes and the snapshot, but does not read records or change anything."""
+    PlanRestore: _aio.UnaryStreamMultiCallable[_snapshots_pb2.RestoreSnapshotRequest, _node_pb2.RestorePlan]  # type: ignore[assignment]
+    """A dry run of Restore. It checks the nodes and the snapshot, but does not read records or change anything.
+    The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
+    """
     AcceptLoss: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.AcceptLossRequest, _snapshots_pb2.OtherSnapshots]  # type: ignore[assignment]
     """Acknowledges gaps in the recovery window, and that this cluster does not contain the data in snapshots from
     another lineage with the same cluster name. Until they are acknowledged, such snapshots make backups fail with
@@ -180,8 +184,10 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _snapshots_pb2.RestoreSnapshotRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_node_pb2.RestorePlan, _abc.Awaitable[_node_pb2.RestorePlan]]:
-        """A dry run of Restore. It checks the nodes and the snapshot, but does not read records or change anything."""
+    ) -> _typing.Union[_abc.Iterator[_node_pb2.RestorePlan], _abc.AsyncIterator[_node_pb2.RestorePlan]]:
+        """A dry run of Restore. It checks the nodes and the snapshot, but does not read records or change anything.
+        The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
+        """
 
     @_abc_1.abstractmethod
     def AcceptLoss(

@@ -42,7 +42,7 @@ class StandbyStub(object):
                 request_serializer=quiesce_dot_v1_dot_standby__pb2.ExpectStandbysRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_standby__pb2.ExpectStandbysResponse.FromString,
                 _registered_method=True)
-        self.Demote = channel.unary_unary(
+        self.Demote = channel.unary_stream(
                 '/quiesce.v1.Standby/Demote',
                 request_serializer=quiesce_dot_v1_dot_standby__pb2.DemoteRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_standby__pb2.DemoteResponse.FromString,
@@ -52,7 +52,7 @@ class StandbyStub(object):
                 request_serializer=quiesce_dot_v1_dot_standby__pb2.CancelDemotionRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_changes__pb2.Replication.FromString,
                 _registered_method=True)
-        self.Promote = channel.unary_unary(
+        self.Promote = channel.unary_stream(
                 '/quiesce.v1.Standby/Promote',
                 request_serializer=quiesce_dot_v1_dot_standby__pb2.PromoteRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_standby__pb2.PromoteResponse.FromString,
@@ -75,6 +75,7 @@ class StandbyServicer(object):
     def Demote(self, request, context):
         """On the primary: waits until a standby has caught up, rejects all further writes, and returns the token for
         Promote. A repeated call returns the same token.
+        The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -90,6 +91,7 @@ class StandbyServicer(object):
 
     def Promote(self, request, context):
         """On the standby: applies the remaining changes, and starts accepting writes.
+        The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -103,7 +105,7 @@ def add_StandbyServicer_to_server(servicer, server):
                     request_deserializer=quiesce_dot_v1_dot_standby__pb2.ExpectStandbysRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_standby__pb2.ExpectStandbysResponse.SerializeToString,
             ),
-            'Demote': grpc.unary_unary_rpc_method_handler(
+            'Demote': grpc.unary_stream_rpc_method_handler(
                     servicer.Demote,
                     request_deserializer=quiesce_dot_v1_dot_standby__pb2.DemoteRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_standby__pb2.DemoteResponse.SerializeToString,
@@ -113,7 +115,7 @@ def add_StandbyServicer_to_server(servicer, server):
                     request_deserializer=quiesce_dot_v1_dot_standby__pb2.CancelDemotionRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_changes__pb2.Replication.SerializeToString,
             ),
-            'Promote': grpc.unary_unary_rpc_method_handler(
+            'Promote': grpc.unary_stream_rpc_method_handler(
                     servicer.Promote,
                     request_deserializer=quiesce_dot_v1_dot_standby__pb2.PromoteRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_standby__pb2.PromoteResponse.SerializeToString,
@@ -169,7 +171,7 @@ class Standby(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
+        return grpc.experimental.unary_stream(
             request,
             target,
             '/quiesce.v1.Standby/Demote',
@@ -223,7 +225,7 @@ class Standby(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
+        return grpc.experimental.unary_stream(
             request,
             target,
             '/quiesce.v1.Standby/Promote',

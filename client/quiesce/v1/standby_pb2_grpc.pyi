@@ -40,16 +40,19 @@ class StandbyStub:
     """On the primary: sets the expected number of standbys. HealthReport then lists them, and shows an error if one
     stops reporting.
     """
-    Demote: _grpc.UnaryUnaryMultiCallable[_standby_pb2.DemoteRequest, _standby_pb2.DemoteResponse]
+    Demote: _grpc.UnaryStreamMultiCallable[_standby_pb2.DemoteRequest, _standby_pb2.DemoteResponse]
     """On the primary: waits until a standby has caught up, rejects all further writes, and returns the token for
     Promote. A repeated call returns the same token.
+    The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
     """
     CancelDemotion: _grpc.UnaryUnaryMultiCallable[_standby_pb2.CancelDemotionRequest, _changes_pb2.Replication]
     """On a demoted cluster: invalidates the token, and resumes accepting writes. Fails if a standby already used the
     token.
     """
-    Promote: _grpc.UnaryUnaryMultiCallable[_standby_pb2.PromoteRequest, _standby_pb2.PromoteResponse]
-    """On the standby: applies the remaining changes, and starts accepting writes."""
+    Promote: _grpc.UnaryStreamMultiCallable[_standby_pb2.PromoteRequest, _standby_pb2.PromoteResponse]
+    """On the standby: applies the remaining changes, and starts accepting writes.
+    The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
+    """
 
 @_typing.type_check_only
 class StandbyAsyncStub(StandbyStub):
@@ -62,16 +65,19 @@ class StandbyAsyncStub(StandbyStub):
     """On the primary: sets the expected number of standbys. HealthReport then lists them, and shows an error if one
     stops reporting.
     """
-    Demote: _aio.UnaryUnaryMultiCallable[_standby_pb2.DemoteRequest, _standby_pb2.DemoteResponse]  # type: ignore[assignment]
+    Demote: _aio.UnaryStreamMultiCallable[_standby_pb2.DemoteRequest, _standby_pb2.DemoteResponse]  # type: ignore[assignment]
     """On the primary: waits until a standby has caught up, rejects all further writes, and returns the token for
     Promote. A repeated call returns the same token.
+    The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
     """
     CancelDemotion: _aio.UnaryUnaryMultiCallable[_standby_pb2.CancelDemotionRequest, _changes_pb2.Replication]  # type: ignore[assignment]
     """On a demoted cluster: invalidates the token, and resumes accepting writes. Fails if a standby already used the
     token.
     """
-    Promote: _aio.UnaryUnaryMultiCallable[_standby_pb2.PromoteRequest, _standby_pb2.PromoteResponse]  # type: ignore[assignment]
-    """On the standby: applies the remaining changes, and starts accepting writes."""
+    Promote: _aio.UnaryStreamMultiCallable[_standby_pb2.PromoteRequest, _standby_pb2.PromoteResponse]  # type: ignore[assignment]
+    """On the standby: applies the remaining changes, and starts accepting writes.
+    The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
+    """
 
 class StandbyServicer(metaclass=_abc_1.ABCMeta):
     """Switchover and failover from a primary to its standby: see docs/guide/standby.md. Offered by every coordinator, not
@@ -93,9 +99,10 @@ class StandbyServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _standby_pb2.DemoteRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_standby_pb2.DemoteResponse, _abc.Awaitable[_standby_pb2.DemoteResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_standby_pb2.DemoteResponse], _abc.AsyncIterator[_standby_pb2.DemoteResponse]]:
         """On the primary: waits until a standby has caught up, rejects all further writes, and returns the token for
         Promote. A repeated call returns the same token.
+        The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
         """
 
     @_abc_1.abstractmethod
@@ -113,7 +120,9 @@ class StandbyServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _standby_pb2.PromoteRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_standby_pb2.PromoteResponse, _abc.Awaitable[_standby_pb2.PromoteResponse]]:
-        """On the standby: applies the remaining changes, and starts accepting writes."""
+    ) -> _typing.Union[_abc.Iterator[_standby_pb2.PromoteResponse], _abc.AsyncIterator[_standby_pb2.PromoteResponse]]:
+        """On the standby: applies the remaining changes, and starts accepting writes.
+        The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
+        """
 
 def add_StandbyServicer_to_server(servicer: StandbyServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

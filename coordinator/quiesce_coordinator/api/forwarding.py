@@ -6,6 +6,7 @@ forwarded. These rules apply:
 
 * **One hop.** A forwarded call is never forwarded again, so two coordinators with outdated views cannot form a loop.
 * **The caller's own token.** Both coordinators authorize the call. The daemon's token is never sent with it.
+* **The caller's deadline.** The leader gets the time that is left.
 * **A call waits for a takeover** until its deadline. It is retried only if that is safe.
 * **A stream follows its job** to the next leader, because the job itself continues there.
 """
@@ -52,7 +53,7 @@ from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce_coordinator.api.jobs import stream_job
 from quiesce_coordinator.cluster_state.leadership import TTL_MS, LeaderLease, Leadership
 from quiesce_coordinator.jobs.manager import JobManager
-from quiesce_core.server.calls import Context, build_forwarded_for
+from quiesce_core.server.calls import Context, build_forwarded_for, get_remaining_timeout_s
 
 log = structlog.get_logger("forwarding")
 
@@ -60,16 +61,12 @@ Handler = Callable[[Any, Context], Any]
 
 # The metadata that marks a forwarded call. Any caller may set it, because it only turns forwarding off.
 FORWARDED_KEY = "quiesce-forwarded"
-# How long a call without a deadline waits for a leader. A takeover takes slightly longer than the lease TTL.
-LEADER_WAIT_S = 3 * TTL_MS / 1000
-# Stop waiting this long before the deadline, so that the caller gets the cause instead of a bare DEADLINE_EXCEEDED.
-_DEADLINE_MARGIN_S = 0.5
 _POLL_S = 0.2
 # Once this many different renewal counters are seen, an unreachable leader must be alive, so no takeover will happen.
 # A dead leader can show up to three: the cached counter, the result of an in-flight read, and its final counter.
 _LEASE_STATES_OF_LIVE_LEADER = 4
-# The idle timeout of a forwarded call. It is sized for uploads, which stay idle the longest. The handlers on the leader
-# enforce their own, shorter timeouts.
+# The idle timeout of a forwarded stream. It is sized for uploads, which stay idle the longest. The handlers on the
+# leader enforce their own, shorter timeouts.
 _SILENCE_S = 2 * UPLOAD_S
 _PROBE_TIMEOUT_S = 2.0
 _PROGRESS_TIMEOUT_S = 2.0
@@ -255,7 +252,7 @@ class _IncomingCall:
         if call.method.is_upload or call.idempotency is Idempotency.NOT_IDEMPOTENT:
             await self._probe_leader(address)
         if not call.method.is_stream:
-            yield await connections.call(address, call, _SILENCE_S)
+            yield await connections.call(address, call, get_remaining_timeout_s(self._context))
             return
         if call.method.is_upload:
             # The caller's messages can be read only once.
@@ -361,9 +358,7 @@ class _IncomingCall:
             return False
         now_s = self._loop.time()
         if self._wait_until_s == math.inf:
-            remaining_s = self._context.time_remaining()
-            wait_s = LEADER_WAIT_S if remaining_s is None else remaining_s - _DEADLINE_MARGIN_S
-            self._wait_until_s = now_s + wait_s
+            self._wait_until_s = now_s + get_remaining_timeout_s(self._context) - _POLL_S
         return now_s < self._wait_until_s and not self._is_unreachable_leader_alive()
 
     def _is_unreachable_leader_alive(self) -> bool:

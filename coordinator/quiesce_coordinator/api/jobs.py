@@ -48,7 +48,7 @@ from quiesce_coordinator.upkeep.scheduler import Scheduler
 from quiesce_core.recovery.hidden import get_target_database
 from quiesce_core.server.access import CALLER, record_started_job, require_right
 from quiesce_core.server.admission import paginate
-from quiesce_core.server.calls import Context
+from quiesce_core.server.calls import Context, get_caller_timeout_s
 from quiesce_core.server.system_cache import share_validation
 from quiesce_core.snapshot.short_ids import expand_id
 
@@ -56,7 +56,6 @@ JOBS_SERVICE = jobs_pb2.DESCRIPTOR.services_by_name["Jobs"].full_name
 BACKUPS_SERVICE = backups_pb2.DESCRIPTOR.services_by_name["Backups"].full_name
 DRILLS_SERVICE = drills_pb2.DESCRIPTOR.services_by_name["Drills"].full_name
 _CANCEL_RIGHTS = {JOB_KIND_BACKUP: RIGHT_BACKUP, JOB_KIND_RECOVERY: RIGHT_RESTORE}
-_DRILL_START_TIMEOUT_S = 10.0
 _POLL_S = 0.05
 
 
@@ -172,13 +171,14 @@ class DrillsService(drills_pb2_grpc.DrillsServicer):
             yield progress
 
     async def _wait_for_start(self, job_id: str) -> str:
-        deadline_s = time.monotonic() + _DRILL_START_TIMEOUT_S
+        timeout_s = get_caller_timeout_s()
+        deadline_s = time.monotonic() + timeout_s
         while time.monotonic() < deadline_s:
             with contextlib.suppress(UnknownJob):
                 return (await self._jobs.find_job(job_id, JOB_KIND_DRILL)).id
             await asyncio.sleep(_POLL_S)
         # The drill stays queued. It starts when the running drill finishes, or when the cluster is available again.
-        raise DeadlineExceeded(operation=f"The start of restore drill {job_id}", seconds=f"{_DRILL_START_TIMEOUT_S:g}")
+        raise DeadlineExceeded(operation=f"The start of restore drill {job_id}", seconds=f"{timeout_s:g}")
 
 
 async def stream_job(jobs: JobManager, job_id: str) -> AsyncGenerator[JobProgress, None]:

@@ -1,5 +1,8 @@
 """The gRPC service that manages backup policies. It stores the changes, and wakes the scheduler to act on them."""
 
+# gRPC determines the names and arguments of the handlers.
+# ruff: noqa: N802, ARG002
+
 from __future__ import annotations
 
 import asyncio
@@ -75,8 +78,6 @@ POLICIES_SERVICE = policies_pb2.DESCRIPTOR.services_by_name["Policies"].full_nam
 # The default and the maximum number of runs that `ListNextRuns` returns.
 _DEFAULT_RUNS = 10
 MAX_RUNS = 1_000
-# The longest time for which a change waits for a repository. A forwarded call does not carry its deadline.
-_REPOSITORY_WAIT_S = 10.0
 
 
 class PoliciesService(PoliciesServicer):
@@ -99,7 +100,7 @@ class PoliciesService(PoliciesServicer):
         self._scheduler = scheduler
         self._editor = PolicyEditor(context, scheduler, admit)
 
-    async def Create(self, request: policies_pb2.CreatePolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: N802
+    async def Create(self, request: policies_pb2.CreatePolicyRequest, context: Context) -> policies_pb2.Policy:
         """Validate and store a new policy. Its first backup runs at the next scheduled time."""
 
         def add_spec(stored: Mapping[str, PolicySpec]) -> list[PolicySpec]:
@@ -108,10 +109,10 @@ class PoliciesService(PoliciesServicer):
                 raise PolicyExists(policy=spec.name)
             return [spec]
 
-        [change] = await self._save(add_spec, SaveOptions(_compute_wait_s(context), confirm=request.confirm))
+        [change] = await self._save(add_spec, SaveOptions(confirm=request.confirm))
         return change.policy
 
-    async def Update(self, request: policies_pb2.UpdatePolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: N802
+    async def Update(self, request: policies_pb2.UpdatePolicyRequest, context: Context) -> policies_pb2.Policy:
         """Update the settings listed in the field mask `request.fields`, and optionally pause or resume the policy."""
         changes_settings = bool(request.fields.paths or request.spec.ListFields())
         if request.HasField("paused") and not changes_settings:
@@ -123,11 +124,11 @@ class PoliciesService(PoliciesServicer):
             return [apply_spec_update(stored[request.name], request)]
 
         paused = request.paused if request.HasField("paused") else None
-        options = SaveOptions(_compute_wait_s(context), confirm=request.confirm, paused=paused)
+        options = SaveOptions(confirm=request.confirm, paused=paused)
         [change] = await self._save(update_spec, options)
         return change.policy
 
-    async def Apply(  # noqa: N802
+    async def Apply(
         self, request: policies_pb2.ApplyPoliciesRequest, context: Context
     ) -> policies_pb2.ApplyPoliciesResponse:
         """Create or replace the settings of several policies, either all of them or none."""
@@ -139,9 +140,7 @@ class PoliciesService(PoliciesServicer):
                     specs.append(normalize_spec(spec))
             return specs
 
-        options = SaveOptions(
-            _compute_wait_s(context), confirm=request.confirm, dry_run=request.dry_run, is_declarative=True
-        )
+        options = SaveOptions(confirm=request.confirm, dry_run=request.dry_run, is_declarative=True)
         changes = await self._save(replace_specs, options)
         for change in changes:
             change.policy.ClearField("events")
@@ -212,10 +211,10 @@ class PoliciesService(PoliciesServicer):
                     "an attacker could delete it"
                 )
 
-    async def List(  # noqa: N802
+    async def List(
         self,
         request: policies_pb2.ListPoliciesRequest,
-        context: Context,  # noqa: ARG002
+        context: Context,
     ) -> policies_pb2.ListPoliciesResponse:
         """List the policies in name order, without their event logs."""
         results = await self._queue.load_results()
@@ -224,25 +223,25 @@ class PoliciesService(PoliciesServicer):
         page_items, token = paginate(request, policies, lambda policy: policy.spec.name)
         return policies_pb2.ListPoliciesResponse(policies=page_items, next_page_token=token)
 
-    async def Get(self, request: policies_pb2.GetPolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: ARG002, N802
+    async def Get(self, request: policies_pb2.GetPolicyRequest, context: Context) -> policies_pb2.Policy:
         """Return one policy."""
         results = await self._queue.load_results()
         return self._to_message((await self._policies.find_policy(request.name)).value, results)
 
-    async def Delete(  # noqa: N802
+    async def Delete(
         self,
         request: policies_pb2.DeletePolicyRequest,
-        context: Context,  # noqa: ARG002
+        context: Context,
     ) -> policies_pb2.DeletePolicyResponse:
         """Delete a policy."""
         self._scheduler.check_can_wake()
         await self._policies.delete_policy(request.name, confirm=request.confirm)
         return policies_pb2.DeletePolicyResponse()
 
-    async def ListNextRuns(  # noqa: N802
+    async def ListNextRuns(
         self,
         request: policies_pb2.ListNextRunsRequest,
-        context: Context,  # noqa: ARG002
+        context: Context,
     ) -> policies_pb2.ListNextRunsResponse:
         """Return the next scheduled backups of one policy or of all policies, in time order. Skip paused policies."""
         if request.name:
@@ -281,9 +280,3 @@ def _hide_assertions(spec: PolicySpec) -> None:
     for assertion in spec.assertions:
         if caller is not None and not (RIGHT_READ in caller.rights and caller.can_use_database(assertion.database)):
             assertion.query = "hidden"
-
-
-def _compute_wait_s(context: Context) -> float:
-    """Return how long to wait for a repository, leaving most of the caller's time for the rest of the call."""
-    remaining_s = context.time_remaining()
-    return _REPOSITORY_WAIT_S if remaining_s is None else min(remaining_s / 3, _REPOSITORY_WAIT_S)

@@ -11,14 +11,12 @@ a user with the `reader` role could then block retention.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
 from operator import attrgetter
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 from google.protobuf.message import Message
@@ -31,9 +29,7 @@ from quiesce.errors import (
     QuiesceError,
     ReadTooLarge,
     RepositoryUnusable,
-    ServerOverloaded,
     SnapshotDeleted,
-    SnapshotReadTimeout,
     UnknownSnapshot,
 )
 from quiesce.limits import (
@@ -42,14 +38,13 @@ from quiesce.limits import (
     READ_RESPONSE_BYTES,
     SERVED_CHANGES_BYTES,
     SNAPSHOT_READ_BYTES,
-    SNAPSHOT_READ_S,
-    SNAPSHOT_READS,
 )
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import snapshot_records_pb2 as messages
 from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_RESTORE
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.snapshot_records_pb2_grpc import SnapshotRecordsServicer
+from quiesce_coordinator.api.read_slots import ReadSlots, SharedLoads
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle, require_snapshot_id
 from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.repository import Repository
@@ -59,19 +54,15 @@ from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, Snap
 from quiesce_core.server.access import CALLER, Caller, format_roles_with_right
 from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context
-from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Principal, interleave_by_owner
+from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Principal, interleave_by_owner
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST, Manifest, encode_manifest, reduce_manifest
 from quiesce_core.snapshot.pages import PAGE_POSITIONS, SegmentRow
 from quiesce_core.snapshot.short_ids import is_short_snapshot_id
 
 SNAPSHOT_RECORDS_SERVICE = messages.DESCRIPTOR.services_by_name["SnapshotRecords"].full_name
-# A call is rejected after waiting this long for a read slot, and the client then retries it.
-QUEUE_S = 5.0
 # An open database is closed after being idle for this long.
 _IDLE_S = 60.0
-# If a read finishes after its call timed out, the result is kept this long for the client's retry.
-_SLOW_READ_KEPT_S = 10.0
 # The protobuf overhead of each item in a repeated field: its tag and length.
 _ITEM_BYTES = 5
 # Space reserved for the other fields of a response.
@@ -131,12 +122,10 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         self._statements = statements
         # Safe to cache, because the service never outlives its cluster.
         self._lineage: Lineage | None = None
-        self._slots = defaultdict[str, Pool](lambda: admission.create_pool("snapshot_reads", SNAPSHOT_READS))
+        self._slots = ReadSlots(admission)
         # Ordered from least to most recently used.
         self._open_databases: dict[_DatabaseKey, _OpenDatabase] = {}
-        self._openings: dict[_DatabaseKey, asyncio.Future[_OpenDatabase]] = {}
-        # Reads that outlasted their call. A retry of the call picks up the result.
-        self._slow_reads: dict[Hashable, asyncio.Future[Any]] = {}
+        self._openings = SharedLoads[_OpenDatabase]()
 
     async def ListRepositories(
         self, request: messages.ListRepositoryNamesRequest, context: Context
@@ -258,16 +247,17 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
         return await self._read(request, read_segments)
 
-    async def GetHistory(self, request: GetHistoryRequest, context: Context) -> GetHistoryResponse:
-        """Return the newest statements of a database, or the newest versions of a record."""
+    async def GetHistory(self, request: GetHistoryRequest, context: Context) -> AsyncIterator[GetHistoryResponse]:
+        """Yield the newest statements of a database, or the newest versions of a record."""
         repository = self._repositories.get(request.repository, Lane.READERS)
-        history = await self._run_for_caller(repository, lambda: self._statements.read_history(repository, request))
+        search = partial(self._statements.read_history, repository, request)
+        history = await self._run_for_caller(repository, search, has_deadline=False)
         entries = history.versions or history.statements
         # Drop the oldest quarter of the entries until the response fits.
         while len(entries) > 1 and history.ByteSize() > get_max_response_bytes(request):
             del entries[len(entries) * 3 // 4 :]
             history.more = True
-        return history
+        yield history
 
     async def _read(
         self, request: _DatabaseRequest, read: Callable[[_OpenDatabase], Result], until: ChangePosition | None = None
@@ -305,10 +295,10 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
                 raise SnapshotDeleted(snapshot_id=full_id, repository=repository.location) from None
             return await repository.run_blocking(lambda: read_and_check(opened))
 
-        # The key identifies a retry of this call, which can then pick up the result of a slow read.
+        # The key identifies a retry of this call, which can then resume a slow read.
         request_bytes = request.SerializeToString(deterministic=True)
-        read_key = (PRINCIPAL.get(), type(request), request_bytes, until)
-        return await self._run_for_caller(repository, open_and_read, read_key)
+        retry_key = (PRINCIPAL.get(), type(request), request_bytes, until)
+        return await self._run_for_caller(repository, open_and_read, retry_key=retry_key)
 
     async def _open_database(self, repository: RepositoryHandle, key: _DatabaseKey) -> _OpenDatabase:
         """Authorize the caller for a recovery point, and return its database from the cache or the repository.
@@ -338,12 +328,8 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             return _OpenDatabase(point, point.open_database(key.name))
 
         if (opened := self._open_databases.get(key)) is None:
-            # Loading the changes can outlast the call, so a retry joins the load in progress instead of restarting it.
-            if key not in self._openings:
-                opening = repository.run(open_in_repository)
-                self._openings[key] = asyncio.ensure_future(opening)
-                self._openings[key].add_done_callback(lambda _: self._openings.pop(key))
-            opened = await self._openings[key]
+            # Loading the changes is slow, so a call joins the load in progress instead of starting another.
+            opened = await self._openings.run(key, lambda: repository.run(open_in_repository))
         self._cache_database(key, opened)
         return opened
 
@@ -371,62 +357,20 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             opened.idle_timer.cancel()
 
     async def _run_for_caller(
-        self, repository: RepositoryHandle, work: Callable[[], Awaitable[Result]], read_key: Hashable = None
+        self,
+        repository: RepositoryHandle,
+        work: Callable[[], Awaitable[Result]],
+        *,
+        retry_key: Hashable = None,
+        has_deadline: bool = True,
     ) -> Result:
         """Run `work` in a read slot. Errors reveal the repository address only to callers with the `monitor` right."""
         try:
-            return await self._run_in_slot(repository, work, read_key)
+            return await self._slots.run(repository, work, retry_key=retry_key, has_deadline=has_deadline)
         except QuiesceError as error:
             if (caller := CALLER.get()) is None or RIGHT_MONITOR in caller.rights:
                 raise
             raise _hide_address(error, repository.location, repository.name) from None
-
-    async def _run_in_slot(
-        self, repository: RepositoryHandle, work: Callable[[], Awaitable[Result]], read_key: Hashable
-    ) -> Result:
-        """Wait for one of the repository's slots, and return the result of `work`.
-
-        On a slow link, downloading a single segment can take longer than the timeout. Work with a `read_key` is
-        therefore remembered after a timeout, and the next call with the same key waits for it instead of starting over.
-
-        Raises:
-            ServerOverloaded: no slot became free.
-            SnapshotReadTimeout: the work did not finish in time.
-        """
-        task = self._slow_reads.pop(read_key, None) or await self._start_in_slot(repository, work)
-        done, _ = await asyncio.wait([task], timeout=SNAPSHOT_READ_S)
-        if done:
-            return cast("Result", task.result())
-        if read_key is not None:
-            self._slow_reads[read_key] = task
-            forget = partial(self._forget_slow_read, read_key, task)
-            task.add_done_callback(lambda _: asyncio.get_running_loop().call_later(_SLOW_READ_KEPT_S, forget))
-        raise SnapshotReadTimeout(repository=repository.location, seconds=SNAPSHOT_READ_S)
-
-    def _forget_slow_read(self, read_key: Hashable, task: asyncio.Future[Any]) -> None:
-        if self._slow_reads.get(read_key) is task:
-            del self._slow_reads[read_key]
-
-    async def _start_in_slot(
-        self, repository: RepositoryHandle, work: Callable[[], Awaitable[Result]]
-    ) -> asyncio.Future[Result]:
-        """Acquire a read slot, and start `work` as a task that holds the slot until it finishes."""
-        try:
-            slot = await self._slots[repository.location].wait_and_acquire(PRINCIPAL.get(), QUEUE_S)
-        except ServerOverloaded:
-            repository.check_not_stalled()
-            raise
-
-        def release_slot(ended: asyncio.Future[Result]) -> None:
-            slot.release()
-            with contextlib.suppress(asyncio.CancelledError):
-                # Retrieve the exception, because asyncio would log it if the caller has disconnected.
-                ended.exception()
-
-        # A thread cannot be cancelled, so it keeps its slot. Otherwise abandoned calls could exceed the memory limit.
-        task = asyncio.ensure_future(work())
-        task.add_done_callback(release_slot)
-        return task
 
     async def _fetch_lineage(self) -> Lineage:
         if self._lineage is None:

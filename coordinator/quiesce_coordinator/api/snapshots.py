@@ -141,29 +141,24 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     ) -> AsyncIterator[VerifyProgress]:
         """Verify every object of a snapshot, and stream the progress. The last message has `done` set.
 
-        The verification runs in a worker thread, and `feed` carries its progress to this handler. A thread cannot be
-        cancelled, so if the caller disconnects, the progress callback stops the thread by raising an exception.
+        The verification runs in a worker thread, and `feed` carries its progress to this handler.
         """
         repository = self._repositories.get(request.repository, Lane.JOBS)
         snapshot_id = require_snapshot_id(request.snapshot_id)
         loop = asyncio.get_running_loop()
         feed = ProgressFeed[VerifyProgress]()
-        cancelled = asyncio.Event()
         reported_at = 0.0
         latest_step = VerifyProgress()
 
         def report_progress(step: VerifyProgress) -> None:
             # The worker thread calls this after each segment, so throttle the updates to the event loop.
             nonlocal reported_at, latest_step
-            if cancelled.is_set():
-                raise _VerifyCancelled
             if step.pages_done == step.pages_total or loop.time() - reported_at >= _VERIFY_REPORT_INTERVAL_S:
                 reported_at = loop.time()
                 latest_step = step
                 loop.call_soon_threadsafe(feed.publish, step)
 
         def report_wait(wait: node_pb2.RepositoryWait | None) -> None:
-            # Keep sending messages, because the caller would otherwise time out during a slow download or an outage.
             if wait is not None:
                 step = copy.deepcopy(latest_step)
                 step.repository_wait.CopyFrom(wait)
@@ -181,7 +176,6 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
             yield result
         finally:
             wait_reporter.cancel()
-            cancelled.set()
             verify_task.cancel()
             with contextlib.suppress(asyncio.CancelledError, Exception):
                 await verify_task
@@ -218,8 +212,8 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
 
     async def PlanRestore(
         self, request: snapshots_pb2.RestoreSnapshotRequest, context: Context
-    ) -> node_pb2.RestorePlan:
-        """Perform a dry run of a restore: validate the nodes and the snapshot, and return the plan."""
+    ) -> AsyncIterator[node_pb2.RestorePlan]:
+        """Perform a dry run of a restore: validate the nodes and the snapshot, and yield the plan."""
         restore = await self._prepare_restore(request)
         manifest = restore.manifest
         plan = restore.plan
@@ -230,7 +224,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         )
         if point_manifest is not manifest:
             plan.point_manifest = _hide_policy_settings(encode_manifest(point_manifest))
-        return plan
+        yield plan
 
     async def _prepare_restore(self, request: snapshots_pb2.RestoreSnapshotRequest) -> _PreparedRestore:
         """Validate the snapshot and the new nodes, and build the restore request that every node will receive.
@@ -487,10 +481,6 @@ def _build_other_snapshots_message(manifests: Sequence[Manifest]) -> snapshots_p
     )
 
 
-class _VerifyCancelled(Exception):
-    """Raised in the worker thread to stop a verification whose caller has disconnected."""
-
-
 class RetentionService(RetentionServicer):
     """Implements `Retention` of retention.proto."""
 
@@ -509,25 +499,25 @@ class RetentionService(RetentionServicer):
 
     async def Apply(
         self, request: retention_pb2.ApplyRetentionRequest, context: Context
-    ) -> retention_pb2.ApplyRetentionResponse:
+    ) -> AsyncIterator[retention_pb2.ApplyRetentionResponse]:
         """Apply a policy's retention rules, and delete the snapshots that they do not keep."""
         response = await self._pruner.apply_retention(request.policy)
         # The snapshots are already deleted, so drop details from an oversized response rather than fail the call.
         for field_name in ("decisions", "refused", "removed"):
             if response.ByteSize() > RESPONSE_BYTES:
                 response.ClearField(field_name)
-        return response
+        yield response
 
     async def Collect(
         self, request: retention_pb2.CollectGarbageRequest, context: Context
-    ) -> retention_pb2.CollectGarbageResponse:
+    ) -> AsyncIterator[retention_pb2.CollectGarbageResponse]:
         """Run garbage collection, which deletes the objects that no snapshot references."""
         grace_ms = request.grace_ms if request.HasField("grace_ms") else None
         if grace_ms is not None and grace_ms < self._pruner.grace_ms and not request.dry_run:
             # With a shorter grace period, callers could delete files that a running backup or restore still needs.
             require_right(RIGHT_PURGE)
         result = await self._pruner.collect_garbage(request.repository, grace_ms=grace_ms, dry_run=request.dry_run)
-        return result.to_message()
+        yield result.to_message()
 
 
 def _hide_policy_settings(encoded_manifest: bytes) -> bytes:

@@ -51,7 +51,7 @@ from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce_core.base.paths import is_bucket_address, parse_repository_address
 from quiesce_core.schema.system import STAGING, SYSTEM
 from quiesce_core.server.admission import get_max_response_bytes
-from quiesce_core.server.calls import Context
+from quiesce_core.server.calls import Context, get_caller_timeout_s
 from quiesce_core.server.system_cache import share_validation
 
 log = structlog.get_logger("health")
@@ -64,10 +64,8 @@ FULL_REFRESH_INTERVAL_S = 30.0
 ARCHIVE_PROBE_INTERVAL_S = 1_800.0
 _READ_TIMEOUT_S = 6.0
 _STATVFS_TIMEOUT_S = 1.0
-# How long a refresh waits for repository checks. The result of a slower check appears in a later report.
-_CHECK_WAIT_S = 0.8
-# If a refresh takes longer than this, the client gets the previous conditions.
-_ANSWER_TIMEOUT_S = 7.0
+# The share of the caller's time for repository checks. The result of a slower check appears in a later report.
+_CHECK_SHARE = 0.1
 # The minimum pause between refreshes, no matter how many clients request one.
 _MIN_PAUSE_S = 0.2
 # While one of these conditions is present, change files may not be arriving, so all buckets are probed.
@@ -186,7 +184,7 @@ class HealthMonitor(ConditionsServicer):
     async def refresh(self) -> None:
         """Trigger a full refresh and wait for it. Concurrent callers share one refresh."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_CHECK_WAIT_S):
+            async with asyncio.timeout(get_caller_timeout_s(_CHECK_SHARE)):
                 await self._checks.refresh()
         self._next_full_refresh_s = -math.inf
         self._next_bucket_probe_s = -math.inf
@@ -197,8 +195,9 @@ class HealthMonitor(ConditionsServicer):
         self, request: conditions_pb2.GetHealthRequest, _context: Context
     ) -> conditions_pb2.HealthReport:
         """Return the health report, truncated to fit the caller's response size limit."""
+        # If the refresh is too slow, the caller gets the previous conditions.
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_ANSWER_TIMEOUT_S):
+            async with asyncio.timeout(get_caller_timeout_s()):
                 if request.refresh:
                     await self.refresh()
                 else:

@@ -41,6 +41,7 @@ from quiesce_coordinator.cluster_state.documents import StoredDocument, retry_on
 from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.cluster_state.leadership import Leadership
 from quiesce_coordinator.jobs.runner import JobRunner, append_event
+from quiesce_core.server.calls import get_caller_timeout_s
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Slot
 from quiesce_core.server.system_cache import share_validation
 from quiesce_core.snapshot.manifest import build_snapshot_id
@@ -49,7 +50,6 @@ log = structlog.get_logger("jobs")
 
 RETRY_PAUSE_S = 1.0
 READY_TIMEOUT_S = 5.0
-_START_WAIT_S = 60.0
 
 
 def generate_id() -> str:
@@ -163,7 +163,7 @@ class JobManager:
 
     async def _lock_starts(self, kind: JobKind.ValueType) -> Slot:
         """Acquire the lock that serializes job starts and takeovers, so that no job gets two runners."""
-        return await self._start_locks[kind].wait_and_acquire(PRINCIPAL.get(), _START_WAIT_S)
+        return await self._start_locks[kind].wait_and_acquire(PRINCIPAL.get(), get_caller_timeout_s())
 
     async def _take_over_orphans(self, handler: JobHandler) -> list[Job]:
         """Restart the handler's orphaned jobs, prune its job history, and return all its jobs, newest first.
@@ -290,8 +290,9 @@ class JobManager:
             Unavailable, WrongCluster, ClusterAwaitsRestore: the coordinator cannot use the cluster.
         """
         self.check_no_other_leader()
+        timeout_s = min(READY_TIMEOUT_S, get_caller_timeout_s())
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(0 if self._is_stopping else READY_TIMEOUT_S):
+            async with asyncio.timeout(0 if self._is_stopping else timeout_s):
                 await self.ready.wait()
 
         if self._is_stopping:
@@ -307,7 +308,7 @@ class JobManager:
             raise error
         # The rest of the inner error would only repeat the address and the operation.
         detail = error.fields.get("detail", error.message())
-        raise Unavailable(addresses=self._addresses, seconds=f"{READY_TIMEOUT_S:g}", detail=detail)
+        raise Unavailable(addresses=self._addresses, seconds=f"{timeout_s:g}", detail=detail)
 
     def check_is_leader(self) -> None:
         """Raise CoordinatorNotLeader if another coordinator runs the jobs."""

@@ -29,6 +29,7 @@ from quiesce_coordinator.jobs.results import build_failure
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.repository.storage.link import get_link
+from quiesce_core.server.calls import detach_from_call
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL
 
 log = structlog.get_logger("jobs")
@@ -111,6 +112,7 @@ class JobRunner:
         # This task inherits the identity of whichever caller triggered it. Run as the daemon instead, so that the job
         # does not fail when that caller has used up its share of threads.
         PRINCIPAL.set(OWN_WORK)
+        detach_from_call()
         self._watch_for_suspension()
         try:
             async with asyncio.TaskGroup() as tasks:

@@ -76,6 +76,7 @@ from quiesce_core.repository.storage.waiting import (
     start_in_thread,
     wait_for_repositories,
 )
+from quiesce_core.server.calls import detach_from_call, get_caller_timeout_s
 from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL
@@ -90,9 +91,10 @@ Result = TypeVar("Result")
 _PROBE_TIMEOUT_S = 15.0
 # After this time, a caller gets the result of the previous probe. The health monitor waits six seconds.
 _PROBE_WAIT_S = 3.0
-# The lock period is only needed for a warning, and the client's entire call times out after ten seconds.
-_LOCK_DAYS_TIMEOUT_S = 6.0
-_MEASURE_TIMEOUT_S = 10.0
+# The shares of the caller's time for optional steps. The lock period is only needed for a warning.
+_LOCK_DAYS_SHARE = 0.1
+_MEASURE_SHARE = 0.5
+_PROBE_SHARE = 0.5
 
 
 class Lane(Enum):
@@ -414,7 +416,7 @@ class RepositoryHandle:
     async def add_stored_bytes(self, status: snapshots_pb2.RepositoryStatus) -> None:
         """Set `status.stored_bytes`, unless listing the repository fails or times out."""
         with warn_on_error("could not measure the repository size", QuiesceError):
-            async with limit_repository_wait(self.location, _MEASURE_TIMEOUT_S):
+            async with limit_repository_wait(self.location, get_caller_timeout_s(_MEASURE_SHARE)):
                 status.stored_bytes = await self.run(measure_stored_bytes)
 
     async def _probe_repository(self) -> _Inspection:
@@ -430,6 +432,8 @@ class RepositoryHandle:
         """
 
         async def run_probe() -> _Inspection | QuiesceError:
+            # Other callers use the result too.
+            detach_from_call()
             result: _Inspection | QuiesceError
             try:
                 async with limit_repository_wait(self.location, _PROBE_TIMEOUT_S):
@@ -451,14 +455,15 @@ class RepositoryHandle:
         self._owner.running_probes.add(probe)
         probe.add_done_callback(self._owner.running_probes.discard)
         has_previous_result = self.location in self._owner.probe_results
-        await asyncio.wait([probe], timeout=_PROBE_WAIT_S if has_previous_result else None)
+        wait_s = min(_PROBE_WAIT_S, get_caller_timeout_s(_PROBE_SHARE))
+        await asyncio.wait([probe], timeout=wait_s if has_previous_result else None)
         result = probe.result() if probe.done() else self._owner.probe_results[self.location]
 
         is_known = bool(self.expected_protection.id)
         if isinstance(result, RepositoryMissing) and is_known and not probe.done():
             # "Missing" is the previous probe's result, and the repository may have been created or mounted since.
             # Report a stall instead, because that error's advice to run `repository init` would be dangerous.
-            raise RepositoryStalled(repository=self.location, seconds=f"{_PROBE_WAIT_S:g}")
+            raise RepositoryStalled(repository=self.location, seconds=f"{wait_s:g}")
         if isinstance(result, QuiesceError):
             raise result
         return result
@@ -588,7 +593,7 @@ class RepositoryHandle:
         If the repository does not respond, return the value recorded in the cluster.
         """
         try:
-            async with limit_repository_wait(self.location, _LOCK_DAYS_TIMEOUT_S):
+            async with limit_repository_wait(self.location, get_caller_timeout_s(_LOCK_DAYS_SHARE)):
                 return (await self._probe_repository()).protection.lock_days
         except QuiesceError:
             return self.expected_protection.lock_days
@@ -602,7 +607,7 @@ class RepositoryHandle:
         await self.run(lambda repository: put_drill_record(repository, record))
 
     async def verify_snapshot(self, snapshot_id: str, on_progress: Callable[[VerifyProgress], None]) -> None:
-        """Check every object of a snapshot. `on_progress` runs in the worker thread, and can raise to abort the check.
+        """Check every object of a snapshot. `on_progress` runs in the worker thread.
 
         Raises:
             DamagedObject: the first damaged object.

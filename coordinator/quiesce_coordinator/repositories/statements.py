@@ -17,7 +17,6 @@ from quiesce.errors import (
     ArchiveBehind,
     ArchiveDiverged,
     ChangeLogOff,
-    HistoryTimeout,
     NoArchive,
     OutsideRecoveryWindow,
     PromotionNotArchived,
@@ -25,7 +24,7 @@ from quiesce.errors import (
     RecoveryTooLarge,
     StatementRunning,
 )
-from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S, SNAPSHOT_READ_S
+from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import clock_ms, format_duration, format_time
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, ChangeLogStatus
@@ -43,6 +42,7 @@ from quiesce_core.recovery.undo_selection import resolve_undo
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.chain import ArchiveChain, open_chain
 from quiesce_core.repository.snapshots.targets import find_point
+from quiesce_core.repository.storage.abandonment import ReadAbandoned
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
@@ -53,8 +53,6 @@ _POLL_S = 0.25
 _ARCHIVER_START_S = 105
 # The last write of a statement is not marked, so a statement is considered finished after this long without a write.
 _QUIET_S = 2.0
-# The wait and the search must finish before the call's deadline, so that the caller gets a specific error.
-_HISTORY_S = SNAPSHOT_READ_S - ARCHIVE_WAIT_S - 5
 
 
 class StatementSearch:
@@ -120,9 +118,6 @@ class StatementSearch:
         """Wait for the archive to catch up, then search it for the requested history.
 
         If the archive does not catch up in time, the search runs anyway and the response includes a warning.
-
-        Raises:
-            HistoryTimeout: the search took too long.
         """
         replication = await self._client.admin.get_replication()
         if replication.role == CLUSTER_ROLE_STANDBY:
@@ -139,12 +134,7 @@ class StatementSearch:
                 raise
             warnings.append(error.message())
 
-        # Stop a statement search well before the timeout, so that it can still return a partial result.
-        search_s = _HISTORY_S / 2
-        timeout = HistoryTimeout(seconds=_HISTORY_S)
-        response = await self._search(
-            repository, timeline_id, lambda chain: read_history(chain, request, search_s), _HISTORY_S, timeout
-        )
+        response = await self._search(repository, timeline_id, lambda chain: read_history(chain, request))
         response.warnings.extend(warnings)
         return response
 
@@ -220,14 +210,7 @@ class StatementSearch:
         def is_allowed(database: str) -> bool:
             return caller is None or caller.can_use_database(database)
 
-        timeout = RecoveryTooLarge(limit=format_duration(RECOVERY_S))
-        await self._search(
-            repository,
-            timeline_id,
-            lambda chain: resolve_undo(chain, request, is_allowed, unarchived),
-            RECOVERY_S,
-            timeout,
-        )
+        await self._search(repository, timeline_id, lambda chain: resolve_undo(chain, request, is_allowed, unarchived))
         return request.undo.resolved.total
 
     async def _wait_for_archive(
@@ -267,29 +250,28 @@ class StatementSearch:
         return change_log
 
     async def _search(
-        self,
-        repository: RepositoryHandle,
-        timeline_id: str,
-        search: Callable[[ArchiveChain], Result],
-        timeout_s: float,
-        timeout: QuiesceError,
+        self, repository: RepositoryHandle, timeline_id: str, search: Callable[[ArchiveChain], Result]
     ) -> Result:
         """Run `search` in a thread, on the archives of this timeline and of the cluster's former primaries.
 
-        A thread cannot be cancelled. Instead, it raises `timeout` at its next file read once `timeout_s` has elapsed
-        or the caller has stopped waiting.
+        The thread stops when the caller stops waiting, even if the call is an undo, because the search only reads.
+
+        Raises:
+            RecoveryTooLarge: the search has taken as long as a whole recovery may take.
         """
         takeovers = (await self._lineage_checker.fetch_lineage()).list_takeovers()
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = time.monotonic() + RECOVERY_S
         is_abandoned = threading.Event()
 
-        def check_deadline() -> None:
-            if is_abandoned.is_set() or time.monotonic() > deadline_s:
-                raise timeout
+        def check_wanted() -> None:
+            if is_abandoned.is_set():
+                raise ReadAbandoned
+            if time.monotonic() > deadline_s:
+                raise RecoveryTooLarge(limit=format_duration(RECOVERY_S))
 
         try:
             return await repository.in_lane(Lane.SEARCHES).run(
-                lambda opened: search(open_chain(Archive(opened, timeline_id, on_read=check_deadline), takeovers))
+                lambda opened: search(open_chain(Archive(opened, timeline_id, on_read=check_wanted), takeovers))
             )
         finally:
             is_abandoned.set()

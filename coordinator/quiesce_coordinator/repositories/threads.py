@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import threading
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from quiesce.errors import RepositoryBusy
+from quiesce_core.repository.storage.abandonment import ReadAbandoned, guard_reads, pass_read_guard
 from quiesce_core.repository.storage.waiting import start_in_thread
+from quiesce_core.server.calls import is_read_only_call
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController
 
 Result = TypeVar("Result")
@@ -43,11 +46,28 @@ class BackgroundThreads:
         self.slots = AdmissionController("").create_pool("threads", limit)
 
     async def run(self, repository: str, call: Callable[[], Result]) -> Result:
-        """Run `call` in a new thread and return its result. If the caller is cancelled, the thread keeps running.
+        """Run `call` in a new thread and return its result.
+
+        If the waiting task is cancelled, the thread of a read-only gRPC call stops before its next repository request.
+        Any other thread runs to its end, so that a change is not left half done.
 
         Raises:
             RepositoryBusy: too many earlier calls are still running.
         """
         if (slot := self.slots.try_acquire(PRINCIPAL.get())) is None:
             raise RepositoryBusy(repository=repository, running=self.slots.used, retry_ms=_RETRY_MS)
-        return await start_in_thread(call, on_end=slot.release)
+        if not is_read_only_call():
+            return await start_in_thread(pass_read_guard(call), on_end=slot.release)
+
+        abandoned = threading.Event()
+
+        def stop_if_abandoned() -> None:
+            if abandoned.is_set():
+                raise ReadAbandoned
+
+        try:
+            with guard_reads(stop_if_abandoned):
+                return await start_in_thread(pass_read_guard(call), on_end=slot.release)
+        except asyncio.CancelledError:
+            abandoned.set()
+            raise

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 
@@ -50,13 +50,13 @@ from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
 from quiesce_core.repository.archive.standby_reports import MAX_STANDBYS
 from quiesce_core.repository.storage.waiting import limit_repository_wait
-from quiesce_core.server.calls import Context
+from quiesce_core.server.calls import Context, get_caller_timeout_s
 from quiesce_core.snapshot.lineage import build_takeover
 
 STANDBY_SERVICE = standby_pb2.DESCRIPTOR.services_by_name["Standby"].full_name
 _CATCH_UP_POLL_S = 0.2
-# The timeout for a best-effort call to a repository that may be lost.
-_OPTIONAL_CALL_S = 5.0
+# The share of the caller's time for a best-effort call to a repository that may be lost.
+_OPTIONAL_CALL_SHARE = 0.1
 _DEMOTION_WAIT_MS = 60_000
 _MAX_WARNINGS = 50
 
@@ -99,7 +99,7 @@ class StandbyService(StandbyServicer):
     async def _try_repository(self, name: str, call: Callable[[Repository], object]) -> None:
         """Run a best-effort call on a repository. If it fails or hangs, only log a warning."""
         with warn_on_error("skipping a repository during the role change", QuiesceError):
-            async with limit_repository_wait(name, _OPTIONAL_CALL_S):
+            async with limit_repository_wait(name, get_caller_timeout_s(_OPTIONAL_CALL_SHARE)):
                 await self._repositories.get(name).run(call)
 
     # --- on the primary
@@ -115,7 +115,7 @@ class StandbyService(StandbyServicer):
         self._queue.request(WorkKind.WATCH_STANDBYS)
         return ExpectStandbysResponse()
 
-    async def Demote(self, request: DemoteRequest, context: Context) -> DemoteResponse:
+    async def Demote(self, request: DemoteRequest, context: Context) -> AsyncIterator[DemoteResponse]:
         """Check the standby's lag, then stop accepting writes. The demotion reaches the standby through the archive."""
         warnings: list[str] = []
         if (await self._admin.get_replication()).role == changes_pb2.CLUSTER_ROLE_PRIMARY:
@@ -123,7 +123,7 @@ class StandbyService(StandbyServicer):
         replication = await self._change_role(ChangeRoleRequest(demote=ChangeRoleRequest.Demotion()))
         self._copier.expedite(ChangePosition.from_message(replication.demoted_at))
         token = changes_pb2.WatchToken(cluster_id=self._client.cluster_id or "", position=replication.demoted_at)
-        return DemoteResponse(token=token, warnings=warnings[:_MAX_WARNINGS])
+        yield DemoteResponse(token=token, warnings=warnings[:_MAX_WARNINGS])
 
     async def _prepare_demotion(self, request: DemoteRequest) -> list[str]:
         """Wait until a standby could take over, and return warnings."""
@@ -180,8 +180,8 @@ class StandbyService(StandbyServicer):
 
     # --- on the standby
 
-    async def Promote(self, request: PromoteRequest, context: Context) -> PromoteResponse:
-        """Promote this standby to primary, and return warnings about work that the promotion interrupted.
+    async def Promote(self, request: PromoteRequest, context: Context) -> AsyncIterator[PromoteResponse]:
+        """Promote this standby to primary, and yield warnings about work that the promotion interrupted.
 
         With `force`, this is a failover. Otherwise it is a planned switchover, and `after` is the token from the
         primary's demotion. Repeating the call after a successful promotion changes nothing.
@@ -212,7 +212,7 @@ class StandbyService(StandbyServicer):
             for database in databases:
                 warnings += _describe_interrupted_statements(replication, database)
             warnings += _describe_unfinished_work(databases)
-        return PromoteResponse(
+        yield PromoteResponse(
             replication=replication,
             warnings=islice(dict.fromkeys(warnings), _MAX_WARNINGS),
             paused_policies=[policy.spec.name for policy in await self._policies.load_policies() if policy.paused],

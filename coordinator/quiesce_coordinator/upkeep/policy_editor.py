@@ -31,17 +31,18 @@ from quiesce_coordinator.policies.store import MAX_POLICIES
 from quiesce_coordinator.upkeep.queue import UpkeepContext
 from quiesce_coordinator.upkeep.retention_changes import describe_loss
 from quiesce_coordinator.upkeep.scheduler import Scheduler
+from quiesce_core.server.calls import get_caller_timeout_s
 
 # An error must fit into gRPC's metadata.
 _MAX_LOSS_CHARACTERS = 2_000
+# The share of the caller's time for finding the snapshots that new settings would delete.
+_LOSS_CHECK_SHARE = 0.5
 
 
 @dataclass(frozen=True, slots=True)
 class SaveOptions:
     """How to save policy settings."""
 
-    # How long to wait for the repositories, to find the snapshots that the settings would delete.
-    repository_wait_s: float
     # The caller accepts that backups are given up.
     confirm: bool = False
     dry_run: bool = False
@@ -199,11 +200,11 @@ class PolicyEditor:
         if options.confirm and not options.dry_run:
             return {}
         loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + options.repository_wait_s
+        deadline_s = loop.time() + get_caller_timeout_s(_LOSS_CHECK_SHARE)
         losses = {}
         # One policy at a time, because a repository serves only a few requests at once.
         for spec in specs:
-            timeout_s = max(deadline_s - loop.time(), 0)
+            timeout_s = max(round(deadline_s - loop.time(), 1), 0)
             losses[spec.name] = await describe_loss(self._context, old_specs.get(spec.name), spec, timeout_s)
         loss = " ".join(filter(None, losses.values()))
         if loss and not options.dry_run:

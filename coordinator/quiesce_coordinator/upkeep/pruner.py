@@ -55,6 +55,7 @@ from quiesce_core.repository.removal import (
     remove_snapshot,
 )
 from quiesce_core.repository.storage.deletion import Deleter
+from quiesce_core.server.calls import get_caller_timeout_s
 from quiesce_core.server.system_cache import share_validation
 from quiesce_core.snapshot.manifest import Manifest
 
@@ -256,8 +257,8 @@ def remove_expired_snapshot(
 
 # A policy's event log is short, so it lists at most this many deletions. The daemon log lists all of them.
 _MAX_LISTED_REMOVALS = 10
-# An unresponsive second site must not make `quiesce snapshots pin` fail.
-_COPY_PINS_TIMEOUT_S = 3.0
+# An unresponsive second site must not make `quiesce snapshots pin` fail, so it gets this share of the time.
+_COPY_PINS_SHARE = 0.1
 # Keep the backoff short, because retention frees the space that backups need.
 _RETRY = RunRetry(max_ms=60_000)
 # Garbage collection reads all manifests, which is too expensive to repeat every minute for one undeletable object.
@@ -404,7 +405,7 @@ class Pruner:
         A failure is only logged, because retention copies the pins again before it deletes anything from a target.
         """
         try:
-            async with asyncio.timeout(_COPY_PINS_TIMEOUT_S):
+            async with asyncio.timeout(get_caller_timeout_s(_COPY_PINS_SHARE)):
                 routes = list_copy_routes(
                     await self._policies.load_policies(), self._context.repositories.find_location
                 )

@@ -6,8 +6,6 @@ No running cluster is needed. Normally the coordinator calls `read_history` on b
 
 from __future__ import annotations
 
-import math
-import time
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice, product
@@ -92,10 +90,8 @@ def open_only_chain(repository: Repository, cluster: str) -> ArchiveChain:
     return open_chain(Archive(repository, timeline_id), takeovers.get(timeline_id, ()), window)
 
 
-def read_history(chain: ArchiveChain, request: GetHistoryRequest, search_s: float = math.inf) -> GetHistoryResponse:
+def read_history(chain: ArchiveChain, request: GetHistoryRequest) -> GetHistoryResponse:
     """Return the newest matching statements or, if the request specifies a record, its newest versions.
-
-    A search for statements stops after `search_s` seconds, and returns a partial result with a warning.
 
     Raises:
         InvalidRequest: the options are invalid or contradict each other.
@@ -104,7 +100,6 @@ def read_history(chain: ArchiveChain, request: GetHistoryRequest, search_s: floa
         DamagedObject: a file is damaged, and no repository check has detected that yet.
     """
     _check_request(request)
-    deadline_s = time.monotonic() + search_s
     if not any(generation.timeline.outline.ranges for generation in chain.generations):
         raise NoArchive(repository=chain.repository.location)
 
@@ -118,7 +113,7 @@ def read_history(chain: ArchiveChain, request: GetHistoryRequest, search_s: floa
     if request.HasField("record"):
         _add_versions(response, chain, request, limit)
     else:
-        _add_statements(response, chain, request, limit, deadline_s)
+        _add_statements(response, chain, request, limit)
     return response
 
 
@@ -133,19 +128,8 @@ def _add_versions(response: GetHistoryResponse, chain: ArchiveChain, request: Ge
         response.warnings.append("The newest versions may be missing, because their base snapshot is not finished.")
 
 
-def _add_statements(
-    response: GetHistoryResponse, chain: ArchiveChain, request: GetHistoryRequest, limit: int, deadline_s: float
-) -> None:
-    """Add the newest `limit` matching statements to the response. `deadline_s` is on the monotonic clock."""
-
-    def stop_at_deadline(reached_ms: int) -> bool:
-        if time.monotonic() <= deadline_s:
-            return False
-        response.warnings.append(
-            f"The search timed out and went back only to {format_time(reached_ms)}. Use --until for earlier times."
-        )
-        return True
-
+def _add_statements(response: GetHistoryResponse, chain: ArchiveChain, request: GetHistoryRequest, limit: int) -> None:
+    """Add the newest `limit` matching statements to the response."""
     selection = StatementFilter(
         database=request.database,
         user=request.user,
@@ -155,7 +139,7 @@ def _add_statements(
         min_records=request.min_records,
     )
     # Fetch one extra statement to find out whether there are more.
-    statements = list_statements(chain, selection, limit + 1, stop_at_deadline)
+    statements = list_statements(chain, selection, limit + 1)
     if statements:
         response.statements.extend(map(_explain_statement, statements[:limit]))
         response.more = len(statements) > limit

@@ -32,6 +32,7 @@ from quiesce_core.repository.archive.window import RecoveryWindow, compute_windo
 from quiesce_core.repository.markers import Pin, StoredMarker
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.abandonment import ReadAbandoned
 from quiesce_core.snapshot.manifest import Manifest, is_snapshot_id
 
 
@@ -179,7 +180,7 @@ def pin_snapshot(
             raise SnapshotBeingRemoved(snapshot_id=snapshot_id, repository=repository.location, by=intents[0].value.by)
         if not has_snapshot(repository, snapshot_id):
             raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
-    except QuiesceError:
+    except (QuiesceError, ReadAbandoned):
         pins.remove(name)
         raise
     return name

@@ -471,6 +471,7 @@ class MethodAccess:
         self._method = method
         self._required_right = required_right or get_required_right(method)
         self.is_public = self._required_right == RIGHT_PUBLIC
+        self.has_no_side_effects = get_method_options(method).idempotency_level == MethodOptions.NO_SIDE_EFFECTS
         options = get_method_options(method).Extensions
         self.needs_confirmed_token = self._required_right not in _REPAIR_RIGHTS and not options[repairs_cluster]
         default_rule = AUDIT_RULE_NEVER if self._required_right in _UNAUDITED_RIGHTS else AUDIT_RULE_EACH_CALL

@@ -10,7 +10,8 @@ client-streaming, which looks the same on the wire, and runs each check before t
 4. Check the request's size and element count, and only then parse it.
 
 The intake also converts a handler's QuiesceError to a gRPC status, and enforces the caller's maximum response size,
-which is 4 MiB by default in gRPC clients. Handlers use `paginate` to fit a list into that limit.
+which is 4 MiB by default in gRPC clients. Handlers use `paginate` to fit a list into that limit. It makes the
+caller's deadline available to the handler, and sends the keepalives of streams (`calls.py`).
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import asyncio
 import inspect
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Iterator, Mapping
-from contextlib import aclosing, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, aclosing, contextmanager, nullcontext
 from typing import Any, Protocol, TypeVar, cast
 
 import grpc
@@ -43,7 +44,7 @@ from quiesce.limits import (
 from quiesce.rpc.error_status import abort_call, to_grpc_status
 from quiesce_core._native import MessageShape
 from quiesce_core.server.access import Authorizer, MethodAccess
-from quiesce_core.server.calls import Context, get_peer_host
+from quiesce_core.server.calls import KEEPALIVE, CallScope, Context, get_peer_host, send_keepalives
 from quiesce_core.server.measurements import (
     IS_CLIENT_CALL,
     MethodCounts,
@@ -185,6 +186,8 @@ class Intake:
             "request_deserializer": parse if handler.request_streaming else lambda data: (parse(data), len(data)),
             "response_serializer": None if method in self._packed_methods else handler.response_serializer,
         }
+        if handler.response_streaming and (serialize := serializers["response_serializer"]):
+            serializers["response_serializer"] = lambda message: message if message is KEEPALIVE else serialize(message)
 
         inner_handler = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
         for build_hook in reversed(self.hook_builders):
@@ -202,7 +205,9 @@ class Intake:
             server_stream = self._wrap_server_stream_handler(inner_handler, access, admit)
             server_stream = metrics.wrap_with_metrics(server_stream, self._latencies.get(method))
             return grpc.stream_stream_rpc_method_handler(server_stream, **serializers)
-        client_stream = metrics.wrap_with_metrics(self._wrap_client_stream_handler(inner_handler, access))
+        client_stream = metrics.wrap_with_metrics(
+            self._wrap_client_stream_handler(inner_handler, access, streams_responses=handler.response_streaming)
+        )
         if handler.stream_unary is not None:
             return grpc.stream_unary_rpc_method_handler(client_stream, **serializers)
         return grpc.stream_stream_rpc_method_handler(client_stream, **serializers)
@@ -221,11 +226,13 @@ class Intake:
         async def handle_unary_call(_: object, context: Context) -> Any:
             request = response = slot = None
             try:
-                slot = await self._admit_call(context, access, self.calls)
-                request = await self._read_request(context, access, admit, slot)
-                # Read the limit first, because the handler may modify the request.
-                limit = get_max_response_bytes(request)
-                response = await handler(request, context)
+                with CallScope(context, is_read_only=access.has_no_side_effects) as scope:
+                    slot = await self._admit_call(context, access, self.calls)
+                    request = await self._read_request(context, access, admit, slot)
+                    scope.is_read_only |= _is_dry_run(request)
+                    # Read the limit first, because the handler may modify the request.
+                    limit = get_max_response_bytes(request)
+                    response = await handler(request, context)
                 size_bytes = _check_response_size(response, limit)
                 _reserve_message_memory(self._pools.response_bytes, context, size_bytes)
             except QuiesceError as error:
@@ -256,13 +263,16 @@ class Intake:
         async def handle_server_stream(_: object, context: Context) -> None:
             responses = slot = None
             try:
-                slot = await self._admit_call(context, access, self.calls)
-                request = await self._read_request(context, access, admit, slot)
-                limit = get_max_response_bytes(request)
-                with access.track_stream(context), EvictableBlock(slot) if is_evictable else nullcontext():
-                    responses = handler(request, context)
-                    del request  # do not keep it in memory for the life of the stream
-                    await _send_responses(context, responses, limit)
+                with CallScope(context, is_read_only=access.has_no_side_effects) as scope:
+                    slot = await self._admit_call(context, access, self.calls)
+                    request = await self._read_request(context, access, admit, slot)
+                    scope.is_read_only |= _is_dry_run(request)
+                    limit = get_max_response_bytes(request)
+                    with access.track_stream(context), EvictableBlock(slot) if is_evictable else nullcontext():
+                        async with _open_response_stream(context, access) as stream:
+                            responses = handler(request, stream)
+                            del request  # do not keep it in memory for the life of the stream
+                            await _send_responses(stream, responses, limit)
                 return
             except QuiesceError as error:
                 status = to_grpc_status(await self._translate(error))
@@ -276,7 +286,7 @@ class Intake:
         return handle_server_stream
 
     def _wrap_client_stream_handler(
-        self, handler: Callable[[Any, Context], Any], access: MethodAccess
+        self, handler: Callable[[Any, Context], Any], access: MethodAccess, *, streams_responses: bool
     ) -> Callable[..., Any]:
         """Return a handler that admits a client-streaming call, and sends any QuiesceError as a gRPC status.
 
@@ -286,11 +296,11 @@ class Intake:
         async def handle_client_stream(requests: Any, context: Context) -> Any:
             try:
                 slot = await self._admit_call(context, access, self._pools.request_streams)
-                with slot, access.track_stream(context), EvictableBlock(slot):
-                    response = handler(requests, context)
-                    if inspect.isasyncgen(response):
-                        return await _send_responses(context, response, RESPONSE_BYTES)
-                    return await response
+                with slot, CallScope(context, is_read_only=False), access.track_stream(context), EvictableBlock(slot):
+                    if not streams_responses:
+                        return await handler(requests, context)
+                    async with _open_response_stream(context, access) as stream:
+                        return await _send_responses(stream, handler(requests, stream), RESPONSE_BYTES)
             except QuiesceError as error:
                 status = to_grpc_status(await self._translate(error))
             return await abort_call(context, status)
@@ -367,6 +377,15 @@ def _wrap_with_hook(handler: Callable[..., Any], hook: RequestHook) -> Callable[
         return await handler(request, context)
 
     return handle_stream if inspect.isasyncgenfunction(handler) else handle_unary
+
+
+def _is_dry_run(request: object) -> bool:
+    return getattr(request, "dry_run", False)
+
+
+def _open_response_stream(context: Context, access: MethodAccess) -> AbstractAsyncContextManager[Context]:
+    # An unauthenticated caller must not be able to order work, however little.
+    return nullcontext(context) if access.is_public else send_keepalives(context, STALL_S)
 
 
 def _reserve_message_memory(pool: Pool, context: Context, size_bytes: int) -> None:

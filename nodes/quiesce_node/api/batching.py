@@ -41,13 +41,13 @@ from quiesce.v1.records_pb2 import (
 )
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.admission import get_max_response_bytes
-from quiesce_core.server.calls import Context
+from quiesce_core.server.calls import Context, get_remaining_timeout_s
 from quiesce_core.server.measurements import OK, ClientLatencies, get_cancellation_code, is_client_request
 from quiesce_core.server.shares import PRINCIPAL
 from quiesce_node.api.validation import validate_get_request
 from quiesce_node.api.views import ReadScheduler, ViewProvider
 from quiesce_node.api.writes import WriteHandler, is_control_write, may_use_reserve, needs_restore_right
-from quiesce_node.serving.calls import ClientCalls, get_remaining_timeout_s
+from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer, build_outcome_error
 from quiesce_node.store import StoreView
 from quiesce_node.store.view import LOOKUP_LIMIT

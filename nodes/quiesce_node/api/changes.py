@@ -44,7 +44,7 @@ from quiesce.v1.changes_pb2 import Change, ChangeLogStatus, Replication, WatchRe
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.admission import get_max_response_bytes
-from quiesce_core.server.calls import Context
+from quiesce_core.server.calls import Context, get_remaining_timeout_s
 from quiesce_core.server.majority import compute_changes_digest
 from quiesce_core.server.shares import PRINCIPAL, EvictableBlock
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, sum_checksums
@@ -52,7 +52,7 @@ from quiesce_node.api.validation import validate_database_name
 from quiesce_node.api.views import ReadScheduler, send_stream_message
 from quiesce_node.raft import Consensus
 from quiesce_node.raft.consensus import encode_protobuf_field
-from quiesce_node.serving.calls import ClientCalls, get_remaining_timeout_s
+from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
 from quiesce_node.store.change_log import ChangeLogView, build_change_log_status

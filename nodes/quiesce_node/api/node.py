@@ -25,7 +25,7 @@ from quiesce_core.base.leases import find_drain_lease
 from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.storage.sas_token import read_sas_expiry_ms
-from quiesce_core.server.calls import Context
+from quiesce_core.server.calls import Context, get_remaining_timeout_s
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.tls import read_certificate_expiry
 from quiesce_node.data_directory import DataDirectory, NodeIdentity
@@ -35,7 +35,7 @@ from quiesce_node.levels import LEVEL
 from quiesce_node.membership.checks import check_can_drain, check_ttl
 from quiesce_node.membership.members import ClusterMembers, check_drainable
 from quiesce_node.raft import Consensus
-from quiesce_node.serving.calls import ClientCalls, get_remaining_timeout_s
+from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.control import ServingControl
 from quiesce_node.serving.leadership import NodeLeadership
 from quiesce_node.serving.proposals import Proposer

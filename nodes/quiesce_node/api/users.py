@@ -42,12 +42,12 @@ from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_USERS
 from quiesce.v1.users_pb2 import Token, TokenInfo, User
 from quiesce_core.server.access import CALLER, FIRST_ADMIN, KEY_HOLDER, ROLE_RIGHTS, Caller, generate_token, hash_token
 from quiesce_core.server.admission import paginate
-from quiesce_core.server.calls import Context, get_forwarded_host, get_peer_host
+from quiesce_core.server.calls import Context, get_forwarded_host, get_peer_host, get_remaining_timeout_s
 from quiesce_core.server.log_in_delays import LogInDelays, LogInSource
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, EvictableBlock, Pool, Principal
 from quiesce_node.api.views import ViewProvider
 from quiesce_node.raft.timing import BarrierTimer
-from quiesce_node.serving.calls import ClientCalls, get_remaining_timeout_s
+from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
 

@@ -35,12 +35,12 @@ from quiesce.v1 import changes_pb2, databases_pb2, records_pb2
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.admission import get_max_response_bytes
-from quiesce_core.server.calls import Context
+from quiesce_core.server.calls import Context, get_caller_timeout_s, get_remaining_timeout_s
 from quiesce_core.server.measurements import record_first_answer
 from quiesce_core.server.shares import PRINCIPAL, Principal
 from quiesce_node.api.validation import validate_database_name
 from quiesce_node.raft import Consensus
-from quiesce_node.serving.calls import ClientCalls, get_remaining_timeout_s
+from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.state import ReplicatedState
 from quiesce_node.state.sessions import check_same_request
 from quiesce_node.store import StoreView
@@ -65,8 +65,6 @@ Result = TypeVar("Result")
 
 # More threads would only wait for the interpreter lock.
 READ_THREADS = 4
-# How long a read waits for a thread, unless its call has an earlier deadline.
-_THREAD_TIMEOUT_S = 60.0
 # The CPU time for which one caller's reads may occupy the event loop before they must yield equal time to others.
 _INLINE_S = 0.02
 # This much CPU time per read is not charged to the caller, because receiving the request takes about as long.
@@ -229,7 +227,7 @@ class ReadScheduler:
         Raises:
             NodeOverloaded: no thread became available for the principal.
         """
-        slot = await self._thread_slots.wait_and_acquire(PRINCIPAL.get(), _THREAD_TIMEOUT_S)
+        slot = await self._thread_slots.wait_and_acquire(PRINCIPAL.get(), get_caller_timeout_s())
         loop = asyncio.get_running_loop()
         future = self._threads.submit(work)
         future.add_done_callback(lambda _: loop.call_soon_threadsafe(slot.release))

@@ -12,10 +12,10 @@ from quiesce.v1.access_pb2 import RIGHT_RESTORE
 from quiesce.v1.records_pb2 import Operation, Put, WriteRequest, WriteResponse
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import Authorizer, MethodAccess
-from quiesce_core.server.calls import Context
+from quiesce_core.server.calls import Context, get_remaining_timeout_s
 from quiesce_node.api.validation import validate_and_encode_write
 from quiesce_node.api.views import ViewProvider
-from quiesce_node.serving.calls import ClientCalls, get_remaining_timeout_s
+from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer, WriteId, raise_on_failure
 
 _MAX_RESERVE_WRITE_BYTES = 256 << 10

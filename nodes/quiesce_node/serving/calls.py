@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 
 from quiesce.client.connections import CLUSTER_ID_KEY
 from quiesce.errors import DamagedStore, DiskFailed, NodeOverloaded, NoLeader, OutOfService, QuiesceError, WrongCluster
-from quiesce_core.server.calls import Context
+from quiesce_core.server.calls import Context, get_remaining_timeout_s
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Slot
 from quiesce_node.serving.gate import GateState, ServingGate
@@ -29,17 +29,9 @@ NODE = "quiesce.v1.Node"
 RECORDS = "quiesce.v1.Records"
 # The gRPC health status of these services shows whether the node is serving clients.
 CLIENT_SERVICES = (RECORDS, "quiesce.v1.Databases")
-# How long a call may wait for the cluster, even if it has no deadline or a later one.
-MAX_WAIT_S = 10.0
 _RETRY_MS = 100
 # A scan or view is considered long-running after this time. Backups prefer to drain a node that has none.
 _LONG_READ_S = 0.2
-
-
-def get_remaining_timeout_s(context: Context) -> float:
-    """Return the seconds that a call may still wait for the cluster."""
-    remaining = context.time_remaining()
-    return MAX_WAIT_S if remaining is None else max(0.0, min(remaining, MAX_WAIT_S))
 
 
 class ClientCalls:

@@ -792,7 +792,6 @@ class SnapshotRecords(base.SnapshotRecordsBase):
 
         Raises:
             ChangeLogOff, NoArchive: continuous backup is off, or uses another repository.
-            HistoryTimeout: the search timed out.
 
         Example:
             >>> history = coordinator.snapshot_records.get_history("shop", since=datetime.now(UTC) - timedelta(hours=1))

@@ -37,7 +37,7 @@ from quiesce.records import arguments
 from quiesce.records.arguments import Duration
 from quiesce.rpc.conversion import Model
 from quiesce.rpc.credentials import Credentials
-from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
+from quiesce.rpc.method import SILENCE_KEY, Idempotency, ResponseT, RpcCall
 from quiesce.text import format_duration
 
 ModelT = TypeVar("ModelT", bound=Model[Any])
@@ -147,10 +147,13 @@ class CoordinatorDispatcher:
         if not call.method.is_stream:
             yield await self.connections.call(address, call, timeout_s)
             return
+        call = replace(call, metadata=(*call.metadata, (SILENCE_KEY, str(math.ceil(timeout_s * 1000)))))
         try:
             async with contextlib.aclosing(self.connections.stream(address, call, timeout_s)) as responses:
                 async for response in responses:
-                    yield response
+                    is_keepalive = not response.ByteSize()
+                    if not is_keepalive:
+                        yield response
         finally:
             if isinstance(call.request, FileUpload):
                 call.request.end_call()
@@ -191,10 +194,10 @@ class ServiceClient:
         self._timeout_s = self._timeout_s if timeout is None else arguments.to_seconds("timeout", timeout)
         self._idle_s = self._idle_s if idle_timeout is None else arguments.to_seconds("idle_timeout", idle_timeout)
 
-    async def _call(self, call: RpcCall[ResponseT], extra_s: float = 0.0) -> ResponseT:
-        """Send a unary call and return its response. `extra_s` extends the timeout."""
+    async def _call(self, call: RpcCall[ResponseT]) -> ResponseT:
+        """Send a unary call and return its response."""
         try:
-            [response] = [response async for response in self._dispatcher.send(call, self._timeout_s + extra_s)]
+            [response] = [response async for response in self._dispatcher.send(call, self._timeout_s)]
         except DeadlineExceeded as error:
             if call.idempotency is not Idempotency.READ_ONLY or isinstance(error, NoAnswer):
                 raise
@@ -206,6 +209,12 @@ class ServiceClient:
 
     def _stream(self, call: RpcCall[ResponseT]) -> AsyncGenerator[ResponseT, None]:
         return self._dispatcher.send(call, self._idle_s)
+
+    async def _stream_result(self, call: RpcCall[ResponseT]) -> ResponseT:
+        """Send a call whose stream has keepalives and one result, and return the result, however long that takes."""
+        results = [response async for response in self._stream(call)]
+        # A result in which no field is set was taken for a keepalive.
+        return results[0] if results else call.method.response_class()
 
     async def _upload(self, path: str | Path, call: RpcCall[Any]) -> AsyncGenerator[Any, None]:
         """Upload a file, with `call.request` as the header message, and yield the responses."""

@@ -303,7 +303,8 @@ class AsyncRetention(ServiceClient):
             >>> coordinator.retention.apply("nightly").removed
             [...]
         """
-        return models.ApplyRetentionResponse.from_proto(await self._call(rpc.Retention.Apply(policy=policy)))
+        response = await self._stream_result(rpc.Retention.Apply(policy=policy))
+        return models.ApplyRetentionResponse.from_proto(response)
 
     async def collect(
         self, *, repository: str = "", dry_run: bool = False, grace: Duration | None = None
@@ -328,7 +329,8 @@ class AsyncRetention(ServiceClient):
         """
         # A grace period of zero is valid, and differs from the default.
         grace_ms = None if grace is None else to_duration_ms("grace", grace or None)
-        response = await self._call(rpc.Retention.Collect(repository=repository, dry_run=dry_run, grace_ms=grace_ms))
+        call = rpc.Retention.Collect(repository=repository, dry_run=dry_run, grace_ms=grace_ms)
+        response = await self._stream_result(call)
         return models.CollectGarbageResponse.from_proto(response)
 
 

@@ -156,7 +156,6 @@ class AsyncSnapshotRecords(ServiceClient):
 
         Raises:
             ChangeLogOff, NoArchive: continuous backup is off, or uses another repository.
-            HistoryTimeout: the search timed out.
 
         Example:
             >>> history = coordinator.snapshot_records.get_history("shop", since=datetime.now(UTC) - timedelta(hours=1))
@@ -175,7 +174,7 @@ class AsyncSnapshotRecords(ServiceClient):
             repository=repository,
             max_response_bytes=MESSAGE_BYTES,
         )
-        return models.GetHistoryResponse.from_proto(await self._call(call))
+        return models.GetHistoryResponse.from_proto(await self._stream_result(call))
 
 
 class AsyncServedDatabase:

@@ -219,7 +219,7 @@ class AsyncSnapshots(ServiceClient):
         request = _build_restore_request(
             snapshot_id, members, repository, exclusions, until, staging=staging, standby=standby
         )
-        return models.RestorePlan.from_proto(await self._call(rpc.Snapshots.PlanRestore.with_request(request)))
+        return models.RestorePlan.from_proto(await self._stream_result(rpc.Snapshots.PlanRestore.with_request(request)))
 
     async def accept_loss(self, *, repository: str = "", dry_run: bool = False) -> models.OtherSnapshots:
         """Acknowledge a LineageConflict or a shortened recovery window.

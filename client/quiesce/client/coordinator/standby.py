@@ -67,7 +67,7 @@ class AsyncStandby(ServiceClient):
         """
         wait_ms = to_duration_ms("wait", wait)
         call = rpc.Standby.Demote(force=force, allow_undeclared=allow_undeclared, wait_ms=wait_ms)
-        response = await self._call(call, extra_s=wait_ms / 1000)
+        response = await self._stream_result(call)
         for warning in response.warnings:
             on_warning(warning)
         return str(WatchToken.from_message(response.token))
@@ -137,5 +137,4 @@ class AsyncStandby(ServiceClient):
         )
         if after:
             call.request.after.CopyFrom(WatchToken(after).to_message())
-        # Allow twice the wait time, because a failover also waits for unreachable repositories.
-        return models.PromoteResponse.from_proto(await self._call(call, extra_s=2 * call.request.wait_ms / 1000))
+        return models.PromoteResponse.from_proto(await self._stream_result(call))

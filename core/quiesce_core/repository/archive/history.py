@@ -244,16 +244,11 @@ def _scan_backwards(
                     yield _ChainFile(number, file.span, changes)
 
 
-def list_statements(
-    source: ArchiveChain | Timeline,
-    selection: StatementFilter,
-    limit: int,
-    should_stop: Callable[[int], bool] = lambda _: False,
-) -> list[ArchivedStatement]:
+def list_statements(source: ArchiveChain | Timeline, selection: StatementFilter, limit: int) -> list[ArchivedStatement]:
     """Return the newest `limit` statements that match the filter, newest first.
 
     The archive is scanned backwards until older changes can no longer affect the result. Hidden changes and gaps are
-    skipped. After each file, `should_stop` is called with the time reached, and can end the scan early.
+    skipped.
 
     Raises:
         DamagedObject: a file is damaged, and no repository check has detected that yet.
@@ -264,7 +259,7 @@ def list_statements(
     with closing(_scan_backwards(source, start_ms)) as files:
         for file in files:
             collector.add_file(file)
-            if collector.is_done_after(file) or should_stop(file.span.after_ms):
+            if collector.is_done_after(file):
                 break
     return collector.finish()
 

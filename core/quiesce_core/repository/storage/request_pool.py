@@ -7,9 +7,11 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable
 from concurrent.futures import FIRST_COMPLETED, Future, wait
+from functools import partial
 from queue import SimpleQueue
 from typing import Generic, TypeVar
 
+from quiesce_core.repository.storage.abandonment import pass_read_guard
 from quiesce_core.repository.storage.link import HangDetector
 
 Request = TypeVar("Request")
@@ -34,7 +36,7 @@ class RequestPool(Generic[Request, Result]):
         self._run = run
         self._parallel = parallel
         self._thread_name = thread_name
-        self._queue: SimpleQueue[tuple[Request, Future[Result]] | None] = SimpleQueue()
+        self._queue: SimpleQueue[tuple[Callable[[], Result], Future[Result]] | None] = SimpleQueue()
         self._thread_count = 0
         self._closed = False
         self._created_s = time.monotonic()
@@ -42,7 +44,7 @@ class RequestPool(Generic[Request, Result]):
     def submit(self, request: Request) -> Future[Result]:
         """Add a request to the queue."""
         future: Future[Result] = Future()
-        self._queue.put((request, future))
+        self._queue.put((pass_read_guard(partial(self._run, request)), future))
         if self._thread_count < self._parallel:
             self._thread_count += 1
             threading.Thread(target=self._run_requests, name=self._thread_name, daemon=True).start()
@@ -76,13 +78,13 @@ class RequestPool(Generic[Request, Result]):
 
     def _run_requests(self) -> None:
         while (entry := self._queue.get()) is not None and not self._closed:
-            request, future = entry
+            run_request, future = entry
             try:
-                future.set_result(self._run(request))
+                future.set_result(run_request())
             except BaseException as error:  # noqa: BLE001 - the consumer raises it
                 future.set_exception(error)
             # An idle thread must not keep its last result in memory.
-            del entry, future
+            del entry, run_request, future
 
 
 def run_ahead(

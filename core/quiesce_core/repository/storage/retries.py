@@ -24,6 +24,7 @@ from quiesce.errors import RepositoryUnreachable
 from quiesce.text import format_duration
 from quiesce_core.base import event_log
 from quiesce_core.base.store_timeouts import RetryLimit, get_store_timeouts
+from quiesce_core.repository.storage.abandonment import check_read_wanted
 from quiesce_core.repository.storage.link import Link
 
 Result = TypeVar("Result")
@@ -86,6 +87,8 @@ class Retrier:
         """
         with self._visible_problem:
             while True:
+                # One operation can send many requests, as a listing does, and a retry can follow minutes later.
+                check_read_wanted()
                 self._attempt_began_s = time.monotonic()
                 self._deadline = None
                 try:

@@ -39,6 +39,7 @@ from quiesce.v1.records_pb2 import RecordId
 from quiesce.v1.snapshot_records_pb2_grpc import add_SnapshotRecordsServicer_to_server
 from quiesce.v1.snapshots_pb2 import GetSnapshotRequest
 from quiesce.v1.users_pb2 import User
+from quiesce_coordinator.api import read_slots
 from quiesce_coordinator.api import snapshot_records as records
 from quiesce_coordinator.api.snapshot_records import SnapshotRecordsService
 from quiesce_coordinator.repositories.access import Repositories
@@ -46,6 +47,7 @@ from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.server import calls
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, CallerClass, Principal
@@ -57,6 +59,7 @@ from tests.support.nodes.entries import alter, create, new_class, new_database, 
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta
 from tests.support.repository.archived import ArchivedReplica
 from tests.support.repository.stores import HangingMount
+from tests.support.virtual_time import ThreadGate
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(120)]
 Result = TypeVar("Result")
@@ -244,8 +247,7 @@ async def test_hanging_repository_keeps_its_slots_and_delays_no_other(
     mount.hang(site.repository.location)
     try:
         with monkeypatch.context() as impatient:
-            impatient.setattr(records, "SNAPSHOT_READ_S", 0)
-            impatient.setattr(records, "QUEUE_S", 0.01)
+            impatient.setattr(calls, "DEFAULT_WAIT_S", 0.2)
             # The rest is for other callers.
             share = SNAPSHOT_READS - 1
             for position in range(1, share + 1):
@@ -257,7 +259,7 @@ async def test_hanging_repository_keeps_its_slots_and_delays_no_other(
         assert (await site.get("s1", "other")).records
     finally:
         mount.repair()
-    monkeypatch.setattr(records, "QUEUE_S", 60)
+    monkeypatch.setattr(read_slots, "QUEUE_S", 60)
     assert (await site.get("s1")).records
 
 
@@ -371,29 +373,39 @@ async def test_https_proxy_does_not_capture_calls(site: Site, monkeypatch: pytes
         await asyncio.to_thread(client.snapshot_records.open, "s1", "world")
 
 
-async def test_retry_joins_the_read_that_timed_out(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_retry_resumes_the_read_that_timed_out(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     mount = HangingMount(monkeypatch)
-    timeouts: list[object] = []
-
-    def count_timeout(**fields: Any) -> QuiesceError:
-        timeouts.append(fields)
-        return SnapshotReadTimeout(**fields)
-
-    monkeypatch.setattr(records, "SnapshotReadTimeout", count_timeout)
-
-    def count_records() -> int:
-        with Coordinator(site.address, insecure=True, repository_wait=60) as client:
-            database = client.snapshot_records.open("s1", "world")
-            pages = database.list_pages()[:1]
-            mount.hang(site.repository.location, "get_range")
-            monkeypatch.setattr(records, "SNAPSHOT_READ_S", 0.05)
-            return sum(map(len, database.read_pages(pages)))
-
-    reader = asyncio.create_task(asyncio.to_thread(count_records))
+    mount.hang(site.repository.location, "get_range")
     try:
-        await async_until(lambda: reader.done() or (bool(mount.waiting_calls) and len(timeouts) >= 4))
-        # The first page has a base and a delta at most.
-        assert len(mount.waiting_calls) <= 2
+        with monkeypatch.context() as impatient:
+            impatient.setattr(calls, "DEFAULT_WAIT_S", 0.05)
+            # Without resuming, the retries would use up the slots.
+            for _ in range(2 * SNAPSHOT_READS):
+                with pytest.raises(SnapshotReadTimeout):
+                    await site.get("s1")
     finally:
         mount.repair()
-    assert await reader > 0
+    assert (await site.get("s1")).records
+
+
+async def test_caller_that_leaves_does_not_fail_a_shared_load(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both calls need the page table, which is loaded once."""
+    opening = ThreadGate()
+    open_database = RecoveryPoint.open_database
+    loads = []
+
+    def open_slowly(point: RecoveryPoint, name: str) -> Any:
+        loads.append(name)
+        opening.wait(60)
+        point.check_not_deleted()
+        return open_database(point, name)
+
+    monkeypatch.setattr(RecoveryPoint, "open_database", open_slowly)
+    leaving = asyncio.create_task(site.get("s1", position=1))
+    await async_until(lambda: bool(loads))
+    staying = asyncio.create_task(site.get("s1"))
+    await asyncio.wait([staying], timeout=0.3)
+    leaving.cancel()
+    await asyncio.wait([leaving])
+    opening.set()
+    assert (await staying).records

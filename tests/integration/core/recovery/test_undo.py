@@ -23,14 +23,13 @@ from quiesce.records import RID, LinkBag, create, create_blob, delete, update
 from quiesce.records.changes import format_statement_id
 from quiesce.sql.writes import changes as sql_changes
 from quiesce.v1.databases_pb2 import DropDatabaseRequest
-from quiesce.v1.history_pb2 import GetHistoryRequest, RecordVersion
+from quiesce.v1.history_pb2 import RecordVersion
 from quiesce.v1.jobs_pb2 import Job
 from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_WRITTEN_SINCE, RecoverRequest, Recovery
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.commands.backups.recover import describe_plan
 from quiesce_cli.terminal.main import run
 from quiesce_core.recovery import undo, worksheet
-from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.part import recover_part
 from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
 from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, NAME, RecordingAttempt, count_links, limit_writes
@@ -285,11 +284,6 @@ def test_the_history_finds_statements(site: ArchivedSite, monkeypatch: pytest.Mo
     assert list_ids(user="bob") == list_ids(since_ms=large_ms + 1) == list_ids(class_name="knows", limit=1) == [small]
     assert list_ids(min_records=3, until_ms=large_ms, limit=1) == [large]
     assert list_ids(user="cy") == []
-    newest = site.run("CREATE VERTEX Person")
-    site.flush()
-    hurried = read_history(site.open_chain(), GetHistoryRequest(database=NAME), search_s=-1)
-    assert [statement.id for statement in hurried.statements] == [newest]
-    assert "went back only to" in hurried.warnings[0]
     with pytest.raises(DatabaseNotInHistory):
         site.history(database="peple")
 

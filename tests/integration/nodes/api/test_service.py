@@ -36,7 +36,7 @@ from quiesce_node.api.records import (
 )
 from quiesce_node.config import parse_node_config
 from quiesce_node.restore_mode import RestoringService, parse_restore_identity
-from quiesce_node.serving.calls import MAX_WAIT_S, ClientCalls, get_remaining_timeout_s, start_rejecting_server
+from quiesce_node.serving.calls import ClientCalls, start_rejecting_server
 from quiesce_node.serving.gate import CaughtUp, GateState, LeaseGranted, ServingGate
 from quiesce_node.store.keys import RECORD, RECORD_HEADER
 from quiesce_node.store.view import pack_record_range
@@ -82,13 +82,6 @@ def make_calls(*, leader=True, caught_up=True, max_scans=1, on_damage=lambda _: 
     return calls, gate
 
 
-def test_call_timeout_is_callers_deadline_up_to_limit():
-    assert get_remaining_timeout_s(FakeContext()) == MAX_WAIT_S
-    assert get_remaining_timeout_s(FakeContext(remaining=2.5)) == 2.5
-    assert get_remaining_timeout_s(FakeContext(remaining=60)) == MAX_WAIT_S
-    assert get_remaining_timeout_s(FakeContext(remaining=-1)) == 0
-
-
 @pytest.mark.parametrize("error", [DamagedStore(path="p", detail="d"), DiskFailed(operation="reading", path="p")])
 async def test_read_that_hits_damage_is_redirected_and_reports_it(error):
     told = []
@@ -129,7 +122,7 @@ async def test_drained_node_redirects_reads_and_accepts_changes():
     with pytest.raises(OutOfService, match=r"backup, for me.*a:1, c:3"):
         async with calls.admit_read(FakeContext()):
             pass
-    assert calls.admit_change(FakeContext(remaining=2.5), REQUEST) == 2.5
+    assert 2 < calls.admit_change(FakeContext(remaining=2.5), REQUEST) <= 2.5
 
 
 def test_a_change_with_an_unknown_field_is_refused():

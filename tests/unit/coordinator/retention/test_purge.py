@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import random
 from pathlib import Path
 from typing import Any
@@ -44,7 +45,8 @@ async def call(coordinator: Coordinator, caller: Caller, method: str, request: A
     }
     token = CALLER.set(caller)
     try:
-        return await getattr(services[service], name)(request, None)
+        result = getattr(services[service], name)(request, None)
+        return [response async for response in result] if inspect.isasyncgen(result) else await result
     finally:
         CALLER.reset(token)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -10,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from quiesce.errors import ArchiveBehind, ChangeLogOff, HistoryTimeout, NoArchive, StatementRunning
+from quiesce.errors import ArchiveBehind, ChangeLogOff, NoArchive, StatementRunning
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.history_pb2 import GetHistoryRequest
@@ -108,9 +107,6 @@ async def test_an_archive_that_is_behind_or_off_is_reported(world: World) -> Non
     assert "waiting for the latest changes to be archived" in (await read_history()).warnings[0]
     with pytest.raises(NoArchive):
         await world.resolve_undo(statement_id, "c2")
-    world.site.cluster.hooks["repository"] = lambda: asyncio.sleep(3_600)
-    with pytest.raises(HistoryTimeout):
-        await read_history()
     world.site.cluster.apply(set_change_log(enabled=False))
     with pytest.raises(ChangeLogOff):
         await read_history()
