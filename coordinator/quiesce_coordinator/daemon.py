@@ -83,6 +83,7 @@ from quiesce_coordinator.upkeep.supervisor import ArchiverSettings, ArchiveSuper
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import notify_systemd, report_ready_to_systemd, schedule_forced_exit
+from quiesce_core.server.admission import Intake
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.role_guard import build_role_check
@@ -152,8 +153,7 @@ class RunningCoordinator:
         self._client = client
         self._stall_s = config.timeouts.stall_ms / 1000
 
-        translate_error = partial(translate_wrong_cluster, client, config.cluster, config.own_address)
-        self._server = RpcServer(config.listen, translate_error=translate_error)
+        self._server = RpcServer(config.listen)
         # User accounts are stored in the cluster, so the coordinator asks the nodes and caches their answers.
         if (authorizer := self._server.authorizer) is not None:
             callers = CallerCache(client.users)
@@ -172,7 +172,7 @@ class RunningCoordinator:
             self._stall_s,
             policies.build_manifest_documents,
             # Without an authorizer, `list` serves as a function that returns no CA fingerprints.
-            authorizer.list_authority_fingerprints if authorizer is not None else list,
+            list_authority_fingerprints=authorizer.list_authority_fingerprints if authorizer is not None else list,
         )
         context = UpkeepContext(client, policies, repositories, LineageChecker(client, backups), clock_ms)
 
@@ -184,12 +184,16 @@ class RunningCoordinator:
         # Calls that need the leading coordinator are forwarded to it. The hooks reject calls that the cluster's role
         # forbids, for example on a standby, and fill in the repository if a request omits it.
         self._forwarder = LeaderForwarder(self._leadership, self._jobs, get_daemon_credentials())
-        self._server.intake.wrap_handler = self._forwarder.wrap_handler
-        self._server.intake.hook_builders += [
-            partial(build_role_check, client.admin.get_replication),
-            MainRepository(context, self._monitor).build_hook,
-        ]
-        self._add_services(context)
+        intake = self._server.create_intake(
+            self._server.intake.calls,
+            translate_error=partial(translate_wrong_cluster, client, config.cluster, config.own_address),
+            wrap_handler=self._forwarder.wrap_handler,
+            hook_builders=[
+                partial(build_role_check, client.admin.get_replication),
+                MainRepository(context, self._monitor).build_hook,
+            ],
+        )
+        self._add_services(context, intake)
 
     def _build_jobs(self, context: UpkeepContext, backups: JobStore) -> None:
         """Create the handlers for backups, recoveries and restore drills, and the job manager that runs them."""
@@ -248,10 +252,10 @@ class RunningCoordinator:
         self._reporter = StandbyReporter(context, self._queue, send_heartbeat)
         self._watcher = StandbyWatcher(context)
 
-    def _add_services(self, context: UpkeepContext) -> None:
+    def _add_services(self, context: UpkeepContext, intake: Intake) -> None:
         """Create the gRPC services and register them with the server."""
         config = self._config
-        server = self._server.grpc
+        server = intake.as_server
         admission = self._server.admission
         jobs = self._jobs
         policies = PoliciesService(context, self._queue, self._scheduler, self._archive.admit_policy)
@@ -327,7 +331,7 @@ class RunningCoordinator:
 
         is_replaced = False
         try:
-            with endpoint, report_ready_to_systemd():
+            with endpoint, report_ready_to_systemd(check_progress=None):
                 await _wait_for_shutdown(stop, members_task, monitor_task, *tasks)
             is_replaced = not stop.is_set()
         finally:

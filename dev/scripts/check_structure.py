@@ -5,6 +5,8 @@
 * No file imports from a test file, and only tests import `tests`.
 * A test imports and patches no private name. ruff finds the other uses of private names.
 * In the daemons, except `raft/` and `store/`: no module starts a process, and only `THREAD_MODULES` create threads.
+* A hook that guards something cannot be forgotten: it has no default, and no placeholder that is replaced later.
+  A hook that only notifies is named `on_...`.
 """
 
 import ast
@@ -35,6 +37,7 @@ _STARTS_PROCESS = re.compile(r"subprocess|multiprocessing|ProcessPoolExecutor|^o
 _CREATES_THREAD = re.compile(r"\b(Thread|Timer|ThreadPoolExecutor)$")
 # `_native` is the module of the Rust part.
 _PRIVATE_NAME = re.compile(r"([\w.]+\.)?_(?!_|native\b)[\w.]*")
+_GUARD_NAME = re.compile(r"(accepts|admit|authorize|check|may|verify)(_\w+)?")
 
 Trees = dict[Path, ast.Module]
 
@@ -103,6 +106,32 @@ def find_processes_and_threads(trees: Trees) -> Iterator[str]:
                     yield f"{path}:{node.lineno}: {name} creates threads: use those of the repository's handle"
 
 
+def find_optional_guards(trees: Trees) -> Iterator[str]:
+    for path, tree in trees.items():
+        for node in ast.walk(tree):
+            for name, annotation, default in _list_defaults(node):
+                is_guard = _GUARD_NAME.fullmatch(name) and annotation and ast.unparse(annotation).startswith("Callable")
+                if is_guard:
+                    yield f"{path}:{default.lineno}: the guard {name} has a default: make every caller pass it"
+            if isinstance(node, ast.Assign | ast.AnnAssign) and isinstance(node.value, ast.Lambda):
+                target = node.targets[0] if isinstance(node, ast.Assign) else node.target
+                if isinstance(target, ast.Attribute) and not target.attr.startswith(("_", "on_")):
+                    yield f"{path}:{node.lineno}: the hook {target.attr} is bound late: pass it to the constructor"
+
+
+def _list_defaults(node: ast.AST) -> Iterator[tuple[str, ast.expr | None, ast.expr]]:
+    """Yield the name, type and default value of each optional parameter of a function, or field of a class."""
+    if isinstance(node, ast.arguments):
+        positional = zip(reversed(node.args), reversed(node.defaults), strict=False)
+        for argument, default in (*positional, *zip(node.kwonlyargs, node.kw_defaults, strict=True)):
+            if default is not None:
+                yield argument.arg, argument.annotation, default
+    elif isinstance(node, ast.ClassDef):
+        for field in node.body:
+            if isinstance(field, ast.AnnAssign) and field.value is not None:
+                yield ast.unparse(field.target), field.annotation, field.value
+
+
 def complaints(sources: dict[Path, str]) -> list[str]:
     """Return the faults of the given modules as `path:line: text`. The paths are relative to the project's folder."""
     parsed = {path: ast.parse(source, str(path)) for path, source in sources.items()}
@@ -117,6 +146,7 @@ def complaints(sources: dict[Path, str]) -> list[str]:
         *find_imports_of_tests(parsed),
         *find_private_names(tests),
         *find_processes_and_threads(daemons),
+        *find_optional_guards(trees),
     ]
 
 

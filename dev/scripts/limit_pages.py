@@ -1,9 +1,12 @@
 """Derives docs/reference/internal-limits.md, and the values in docs/limits.md, from the code and its comments."""
 
+import dataclasses
 import inspect
 import re
 import sys
 from collections.abc import Mapping
+from types import SimpleNamespace
+from typing import Any
 
 from quiesce import limits
 from quiesce_node.raft.options import ConsensusOptions
@@ -46,6 +49,11 @@ def list_numbers(owner: object) -> dict[str, float]:
     return {name: value for name, value in members.items() if isinstance(value, int | float)}
 
 
+def _read_defaults(options_class: type[Any]) -> SimpleNamespace:
+    """Return the default values of a dataclass that cannot be created without arguments."""
+    return SimpleNamespace(**{field.name: field.default for field in dataclasses.fields(options_class)})
+
+
 def format_limit(name: str, value: float) -> str:
     if name.upper().endswith(("BYTES", "MEMORY")):
         for unit, size in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
@@ -73,7 +81,7 @@ def render_internal_limits() -> str:
             f"| `{method.rpartition('.')[2]}` | {format_limit('BYTES', limit)} |"
             for method, limit in limits.REQUEST_BYTES_BY_METHOD.items()
         ),
-        consensus=render_table(inspect.getsource(ConsensusOptions), list_numbers(ConsensusOptions())),
+        consensus=render_table(inspect.getsource(ConsensusOptions), list_numbers(_read_defaults(ConsensusOptions))),
     )
 
 

@@ -114,7 +114,7 @@ from quiesce_node.serving.gate import GateState, ServingGate
 from quiesce_node.serving.leadership import NodeLeadership
 from quiesce_node.serving.proposals import LogClock, Proposer
 from quiesce_node.serving.readiness import ReadinessMonitor
-from quiesce_node.state import ReplicatedState
+from quiesce_node.state import ReplicatedState, StateHooks
 from quiesce_node.store.engine import FULL_WORKSPACE_BYTES, close_on_error
 from quiesce_node.store.store import StoreFileSystem
 from quiesce_node.store.verification import verify_store_file
@@ -179,7 +179,7 @@ async def _await_replacement(config: NodeConfig, data: DataDirectory, cause: Qui
     data.lock()
     try:
         metrics = serve_metrics(config.metrics, monitor.collect_metrics, monitor.is_ready, monitor.list_pools)
-        with metrics, report_ready_to_systemd():
+        with metrics, report_ready_to_systemd(check_progress=None):
             await run_until_first_completes(stop.wait(), serve_until_replaced(config, data, server, cause))
     finally:
         data.unlock()
@@ -253,7 +253,7 @@ async def _identify_and_run_node(
         if identity is None:
             return
     elif identity is None and await needs_restore(config, data):
-        with report_ready_to_systemd():
+        with report_ready_to_systemd(check_progress=None):
             identity = await serve_until_restored(config, data, server, stop)
         if identity is None:
             return
@@ -266,7 +266,7 @@ async def _identify_and_run_node(
 
     # The record exists until the initial members of a new cluster have agreed on its id, even across restarts.
     if read_bootstrap_record(data.path) is not None:
-        with report_ready_to_systemd():
+        with report_ready_to_systemd(check_progress=None):
             identity = await agree_on_cluster_id(config, identity, data, server, peer_server, stop)
         if identity is None:
             return
@@ -430,8 +430,14 @@ class RunningNode:
         files = StoreFileSystem(
             workspace_bytes, compactions_paused=watermark.free < 2 * watermark.reserve, cache_bytes=config.cache_size
         )
-        self._state = ReplicatedState(data.path, identity.node_id, files)
-        self._state.on_checkpoint = partial(self._on_checkpoint, data)
+        hooks = StateHooks(
+            # RocksDB holds the GIL while it writes, so a write to a frozen file system would hang the whole process.
+            before_write=data.wait_while_frozen,
+            # A checkpoint pins disk space, so on a nearly full disk, take none just to verify another node's snapshot.
+            may_verify=lambda: not watermark.nearly_exhausted,
+            on_checkpoint=partial(self._on_checkpoint, data),
+        )
+        self._state = ReplicatedState(data.path, identity.node_id, files, hooks=hooks)
 
         # Resolves to the first error that stops this node, such as its removal or a damaged store.
         self._failure: asyncio.Future[QuiesceError] = asyncio.get_running_loop().create_future()
@@ -451,9 +457,23 @@ class RunningNode:
             admission=server.admission,
             max_scans=config.max_scans,
         )
-        clock = LogClock(self._consensus.peers.get_quorum_time_ms, time.monotonic)
-        self._proposals = Proposer(self._consensus, clock, lambda: self._state.level, self._state.stopwatch.seconds)
-        self._proposals.compute_work_limit = self._state.compute_work_limit
+        change_log_limit_bytes = config.change_log_limit or _compute_default_change_log_limit(data.path)
+        self._create_space_upkeep(change_log_limit_bytes)
+        self._proposals = Proposer(
+            self._consensus,
+            LogClock(self._consensus.peers.get_quorum_time_ms, time.monotonic),
+            lambda: self._state.level,
+            apply_seconds=self._state.stopwatch.seconds,
+            admit_command=self._free_space.admit_command,
+            compute_work_limit=self._state.compute_work_limit,
+        )
+        self._trimmer = ChangeLogTrimmer(
+            self._consensus,
+            self._state.store,
+            self._proposals,
+            limit_bytes=change_log_limit_bytes,
+            refuses_writes=self._free_space.refuses_writes,
+        )
         self._latencies = ClientLatencies(server.requests)
 
         self._create_workers()
@@ -466,7 +486,13 @@ class RunningNode:
             readiness=ReadinessMonitor(self._consensus, config.election_timeout / 1000),
             set_health=self._set_health,
         )
-        self._create_disk_upkeep()
+        self._disk_latency = DiskLatencyMonitor(
+            path=data.path,
+            consensus=self._consensus,
+            leadership=self._leadership,
+            serving_control=self._serving_control,
+            election_timeout_s=config.election_timeout / 1000,
+        )
         self._node_service = self._create_node_service()
 
     def _create_consensus(self) -> Consensus:
@@ -536,11 +562,9 @@ class RunningNode:
             has_clients=self._has_clients,
             on_damage=self._on_damage,
         )
-        # A checkpoint pins disk space, so on a nearly full disk, take none just to verify another node's snapshot.
-        self._state.may_verify = lambda: not watermark.nearly_exhausted
 
-    def _create_disk_upkeep(self) -> None:
-        """Create the components that keep disk space free and monitor disk latency, and hook them into writes."""
+    def _create_space_upkeep(self, change_log_limit_bytes: int) -> None:
+        """Create the components that keep disk space free, and that reject commands if there is too little."""
         config = self._config
         data = self._data
         watermark = self._watermark
@@ -548,7 +572,6 @@ class RunningNode:
         ballast_bytes = min(watermark.reserve, FULL_WORKSPACE_BYTES) // 2
         ballast = Ballast(data.ballast, ballast_bytes if config.disk_ballast is None else config.disk_ballast)
         self._compactor = Compactor(self._state.store, data, watermark, ballast, self._calls.scans)
-        change_log_limit_bytes = config.change_log_limit or _compute_default_change_log_limit(data.path)
         self._free_space = FreeSpaceMonitor(
             path=data.path,
             watermark=watermark,
@@ -557,26 +580,6 @@ class RunningNode:
             leadership=self._leadership,
             count_dropped_databases=lambda: self._state.store.state.dropped_databases,
             change_log_limit_bytes=change_log_limit_bytes,
-        )
-        self._trimmer = ChangeLogTrimmer(
-            self._consensus,
-            self._state.store,
-            self._proposals,
-            limit_bytes=change_log_limit_bytes,
-            refuses_writes=self._free_space.refuses_writes,
-        )
-
-        # This cannot be a constructor argument, because the free space monitor is created after the proposer.
-        # It is set before the node accepts any call.
-        self._proposals.admit_command = self._free_space.admit_command
-        # RocksDB holds the GIL while it writes, so a write to a frozen file system would hang the whole process.
-        self._state.before_write = data.wait_while_frozen
-        self._disk_latency = DiskLatencyMonitor(
-            path=data.path,
-            consensus=self._consensus,
-            leadership=self._leadership,
-            serving_control=self._serving_control,
-            election_timeout_s=config.election_timeout / 1000,
         )
 
     def _create_node_service(self) -> NodeService:
@@ -642,9 +645,9 @@ class RunningNode:
                 **{f"/{RECORDS}/{method}": latencies.reads for method in _READ_METHODS},
                 f"/{RECORDS}/Write": latencies.writes,
             },
+            # This hook rejects the methods that are not allowed while the cluster is read-only, as a standby is.
+            hook_builders=[partial(build_role_check, self._read_replication)],
         )
-        # This hook rejects the methods that are not allowed while the cluster is read-only, as a standby is.
-        self._intake.hook_builders.append(partial(build_role_check, self._read_replication))
         clients = self._intake.as_server
 
         records_pb2_grpc.add_RecordsServicer_to_server(records, clients)

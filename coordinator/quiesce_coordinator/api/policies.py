@@ -9,7 +9,7 @@ import asyncio
 import heapq
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 
 from quiesce.errors import PolicyExists, UnknownPolicy
@@ -91,7 +91,7 @@ class PoliciesService(PoliciesServicer):
         context: UpkeepContext,
         queue: WorkQueue,
         scheduler: Scheduler,
-        admit: Callable[[policies_pb2.PolicySpec], AbstractAsyncContextManager[object]] = nullcontext,
+        admit: Callable[[policies_pb2.PolicySpec], AbstractAsyncContextManager[object]],
     ) -> None:
         self._policies = context.policies
         self._repositories = context.repositories

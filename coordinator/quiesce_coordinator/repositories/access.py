@@ -152,7 +152,8 @@ class Repositories:
         profiled_addresses: Mapping[str, str] | None = None,
         stall_s: float = 120.0,
         load_policies: Callable[[], Awaitable[list[PolicyDocument]]] | None = None,
-        list_authority_fingerprints: Callable[[], list[str]] = list,
+        *,
+        list_authority_fingerprints: Callable[[], list[str]],
     ) -> None:
         self.configured = configured
         self.profiled_addresses = profiled_addresses or {}

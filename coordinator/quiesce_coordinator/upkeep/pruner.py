@@ -324,7 +324,7 @@ class Pruner:
         try:
             async with self._route_locks[primary.location, repository.location]:
                 with share_validation():
-                    await self.apply_retention(policy.spec.name, name, self._check_is_leader)
+                    await self.apply_retention(policy.spec.name, name)
         except RepositoryMissing:
             # It is normal for the repository not to exist before the first backup.
             if policy.backups.last_success_ms:
@@ -426,15 +426,14 @@ class Pruner:
         local_ms = self._clock()
         return min(cluster_ms, local_ms) if cluster_ms else local_ms
 
-    async def apply_retention(
-        self, policy_name: str, only_repository: str = "", check_allowed: Callable[[], None] = lambda: None
-    ) -> ApplyRetentionResponse:
+    async def apply_retention(self, policy_name: str, only_repository: str = "") -> ApplyRetentionResponse:
         """Delete a policy's expired snapshots and change files, record that in its event log, and collect garbage.
 
-        This covers all of the policy's repositories, unless `only_repository` is set. `check_allowed` is called before
-        each deletion, and may raise an error to prevent it.
+        This covers all of the policy's repositories, unless `only_repository` is set. The leadership is checked
+        before each deletion, because another coordinator may take over in the meantime.
 
         Raises:
+            CoordinatorNotLeader: this coordinator has lost the leadership.
             ObjectsNotDeleted: a repository refused to delete some snapshots or change files. The rest were deleted.
             UnknownPolicy: no policy has this name.
         """
@@ -448,7 +447,7 @@ class Pruner:
                 continue
             removed_before = len(result.removed)
             try:
-                await self._prune_repository(name, policy, now_ms, result, check_allowed)
+                await self._prune_repository(name, policy, now_ms, result)
             except QuiesceError as error:
                 # Continue with the other repositories, and raise the error at the end.
                 log.warning("retention failed", policy=policy_name, repository=name, error=error.message())
@@ -461,19 +460,14 @@ class Pruner:
         for name in pruned_names:
             # If this fails, the work queue retries the collection and raises the alarm.
             with warn_on_error("garbage collection after retention failed", QuiesceError, repository=name):
-                check_allowed()
+                self._check_is_leader()
                 await self.collect_garbage(name)
         if last_error is not None:
             raise last_error
         return result
 
     async def _prune_repository(
-        self,
-        name: str,
-        policy: BackupPolicy,
-        now_ms: int,
-        result: ApplyRetentionResponse,
-        check_allowed: Callable[[], None],
+        self, name: str, policy: BackupPolicy, now_ms: int, result: ApplyRetentionResponse
     ) -> None:
         """Delete a policy's expired snapshots and change files in one repository, and add the outcome to `result`.
 
@@ -498,7 +492,7 @@ class Pruner:
                     is_removed = remove_expired_snapshot(opened, owner, constraints, snapshot_id, kept_ids, now_ms)
                 return is_removed  # noqa: RET504 - the block may end early
 
-            async with self._fence_deletion(policy, check_allowed) as owner:
+            async with self._fence_deletion(policy) as owner:
                 return await repository.run(remove_or_defer)
 
         # Delete the oldest snapshots first, so that an interruption leaves the newer ones.
@@ -516,21 +510,19 @@ class Pruner:
                 result.refused.add(snapshot_id=decision.snapshot_id, reason=reason)
                 log.warning("snapshot not deleted", snapshot=decision.snapshot_id, reason=reason)
 
-        async with self._fence_deletion(policy, check_allowed) as owner:
+        async with self._fence_deletion(policy) as owner:
             result.removed_change_files += await repository.run(
                 lambda opened: prune_change_files(opened, owner, now_ms)
             )
         deleter.raise_failures()
 
     @contextlib.asynccontextmanager
-    async def _fence_deletion(
-        self, policy: BackupPolicy, check_allowed: Callable[[], None]
-    ) -> AsyncIterator[SnapshotOwner]:
+    async def _fence_deletion(self, policy: BackupPolicy) -> AsyncIterator[SnapshotOwner]:
         """Confirm the protection and the lineage with a majority, and yield whose snapshots the block may delete."""
         with share_validation():
             await self._context.repositories.known.load()
             owner = await self._build_owner(policy)
-            check_allowed()
+            self._check_is_leader()
             yield owner
 
     async def collect_garbage(

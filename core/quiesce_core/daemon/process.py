@@ -241,12 +241,11 @@ def notify_systemd(state: str) -> None:
 
 
 @contextlib.contextmanager
-def report_ready_to_systemd(
-    check_progress: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0),
-) -> Iterator[None]:
+def report_ready_to_systemd(check_progress: Callable[[], Awaitable[object]] | None) -> Iterator[None]:
     """Report that the daemon is ready. Within the block, reset the watchdog each time `check_progress` returns.
 
-    If `check_progress` or the event loop hangs, systemd kills and restarts the process.
+    If `check_progress` or the event loop hangs, systemd kills and restarts the process. With None, only the
+    event loop is watched.
     """
     notify_systemd("READY=1")
     watchdog_task = asyncio.create_task(_ping_watchdog(check_progress))
@@ -256,9 +255,10 @@ def report_ready_to_systemd(
         watchdog_task.cancel()
 
 
-async def _ping_watchdog(check_progress: Callable[[], Awaitable[object]]) -> None:
+async def _ping_watchdog(check_progress: Callable[[], Awaitable[object]] | None) -> None:
     period_s = int(os.environ.get("WATCHDOG_USEC", "0")) / 1_000_000
     while period_s:
-        await check_progress()
+        if check_progress is not None:
+            await check_progress()
         notify_systemd("WATCHDOG=1")
         await asyncio.sleep(period_s / _PINGS_PER_PERIOD)

@@ -340,7 +340,7 @@ class Authorizer:
         # Buffers the first entries until the daemon starts `audit.run`.
         self.audit = AuditTrail()
         self.authenticate_user: Callable[[str, bool], Awaitable[Caller]] | None = None
-        self.find_cached_user: Callable[[str, bool], Caller | None] = lambda _, __: None
+        self.find_cached_user: Callable[[str, bool], Caller | None] | None = None
         # Builds the error that users get until `authenticate_user` is set.
         self.build_not_ready_error: Callable[[], QuiesceError] = NoLeader
         self._token_cache: dict[str, _VerifiedToken] = {}
@@ -376,7 +376,7 @@ class Authorizer:
             return self._authenticate_daemon(token)
         if self.authenticate_user is None:
             raise self.build_not_ready_error()
-        if (caller := self.find_cached_user(token, confirmed)) is not None:
+        if self.find_cached_user and (caller := self.find_cached_user(token, confirmed)) is not None:
             return caller
         with limit(context):
             return await self.authenticate_user(token, confirmed)

@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, contextmanager, nullcontext
 from typing import Any, Protocol, TypeVar, cast
 
@@ -114,8 +114,6 @@ class Intake:
             its cancellation or its deadline.
         requests: counts calls for the metrics.
         translate_error: maps a raised error to the error that is sent to the caller.
-
-    Attributes:
         wrap_handler: takes a method name and its handler, and returns the handler to use for admitted calls.
         hook_builders: functions that take a method name, and return a request hook for it or None.
     """
@@ -126,12 +124,14 @@ class Intake:
         pools: ServerPools,
         calls: Pool,
         *,
-        authorizer: Authorizer | None = None,
+        authorizer: Authorizer | None,
         admit: Mapping[str, Callable[[Context], None]] | None = None,
         packed: Container[str] = (),
         latencies: Mapping[str, RecentLatencies] | None = None,
         requests: RequestCounts | None = None,
         translate_error: ErrorTranslator | None = None,
+        wrap_handler: HandlerWrapper = lambda _, handler: handler,
+        hook_builders: Sequence[Callable[[str], RequestHook | None]] = (),
     ) -> None:
         """Set up admission control for a group of services on `server`. `calls` limits their open calls.
 
@@ -147,11 +147,8 @@ class Intake:
         self._latencies = dict(latencies or {})
         self._requests = requests or RequestCounts()
         self._translate_error = translate_error
-
-        # Extension point: (method name, handler) -> the handler to use for admitted calls.
-        self.wrap_handler: HandlerWrapper = lambda _, handler: handler
-        # Extension point: each takes a method name, and returns a hook for that method's requests, or None.
-        self.hook_builders: list[Callable[[str], RequestHook | None]] = []
+        self._wrap_handler = wrap_handler
+        self._hook_builders = hook_builders
 
     @property
     def as_server(self) -> grpc.aio.Server:
@@ -190,10 +187,10 @@ class Intake:
             serializers["response_serializer"] = lambda message: message if message is KEEPALIVE else serialize(message)
 
         inner_handler = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
-        for build_hook in reversed(self.hook_builders):
+        for build_hook in reversed(self._hook_builders):
             if hook := build_hook(method):
                 inner_handler = _wrap_with_hook(inner_handler, hook)
-        inner_handler = self.wrap_handler(method, access.wrap_with_audit(inner_handler))
+        inner_handler = self._wrap_handler(method, access.wrap_with_audit(inner_handler))
 
         metrics = self._requests.get_method_counts(method.rpartition(".")[2]) if access.exists else MethodCounts()
         if handler.unary_unary is not None:

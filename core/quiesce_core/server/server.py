@@ -21,7 +21,7 @@ from quiesce.limits import CONNECTIONS, OPEN_CALLS, RESERVED_FILES, SERVER_OPTIO
 from quiesce.rpc.error_status import abort_call, to_grpc_status
 from quiesce_core.server import tls
 from quiesce_core.server.access import Authorizer
-from quiesce_core.server.admission import ErrorTranslator, Intake, ServerPools
+from quiesce_core.server.admission import Intake, ServerPools
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import RequestCounts
 from quiesce_core.server.shares import AdmissionController, Pool
@@ -91,7 +91,6 @@ class RpcServer:
         address: `host:port` to listen on. Port 0 selects a free port.
         credentials: returns the TLS credentials, or None to disable TLS.
         make_authorizer: returns the authorizer, or None to allow all calls.
-        translate_error: passed to the `Intake` behind the `grpc` attribute.
     """
 
     def __init__(
@@ -99,7 +98,6 @@ class RpcServer:
         address: str,
         credentials: Callable[[], grpc.ServerCredentials | None] = tls.create_server_credentials,
         make_authorizer: Callable[[], Authorizer | None] = tls.create_authorizer,
-        translate_error: ErrorTranslator | None = None,
     ) -> None:
         """Create the gRPC server with its authorization and resource limits. It does not listen until it is started."""
         self.address = address
@@ -114,7 +112,7 @@ class RpcServer:
         self.pools = ServerPools(self.admission)
         calls = self.admission.create_pool("calls", OPEN_CALLS)
         # The intake wraps every handler in admission control. `grpc` exposes it as a server to register services with.
-        self.intake = self.create_intake(calls, translate_error=translate_error)
+        self.intake = self.create_intake(calls)
         self.grpc = self.intake.as_server
 
         # A gRPC server cannot be started a second time.

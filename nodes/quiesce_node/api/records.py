@@ -78,7 +78,7 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
         latencies: ClientLatencies,
         *,
         scan_stall_s: float,
-        authorizer: Authorizer | None = None,
+        authorizer: Authorizer | None,
     ) -> None:
         """Set up the handlers for record reads, writes and batches of both.
 

@@ -49,7 +49,7 @@ class WriteHandler:
     """Validates and authorizes writes, and proposes them to the Raft log."""
 
     def __init__(
-        self, calls: ClientCalls, reads: ViewProvider, proposals: Proposer, authorizer: Authorizer | None = None
+        self, calls: ClientCalls, reads: ViewProvider, proposals: Proposer, authorizer: Authorizer | None
     ) -> None:
         self._calls = calls
         self._reads = reads

@@ -31,7 +31,7 @@ from quiesce_node.raft import INDEX_STEP, CommittedEntry, initialise_log
 from quiesce_node.raft.disk import read_rollback_marker
 from quiesce_node.raft.log import LogPosition
 from quiesce_node.raft.startup import RecoveredLog, align_log_with_store, recover_log
-from quiesce_node.state import ReplicatedState
+from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState
 from quiesce_node.store import CheckpointReader
 from quiesce_node.store.engine import FAMILIES
 from quiesce_node.store.keys import get_prefix_end
@@ -111,7 +111,7 @@ def salvage_node(
 
 
 def _replay_log(data: DataDirectory, survivor: Survivor, index: int, term: int, members: Membership) -> None:
-    state = ReplicatedState(data.path, _UNUSED_NODE_ID)
+    state = ReplicatedState(data.path, _UNUSED_NODE_ID, hooks=OFFLINE_HOOKS)
     try:
         for first in range(0, len(survivor.entries), _BATCH_ENTRIES):
             state.apply(survivor.entries[first : first + _BATCH_ENTRIES], awaited_ids=())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import secrets
 import time
 from collections.abc import Awaitable, Callable
@@ -46,9 +45,12 @@ class StateTransferChecks:
     on_damage_found: Callable[[], None]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ConsensusOptions:
-    """Intervals, limits and callbacks for Raft. The defaults are the values that the daemon uses."""
+    """Intervals, limits and callbacks for Raft. The defaults are the values that the daemon uses.
+
+    The callbacks about free space have no defaults, because a forgotten one would let the log fill the disk.
+    """
 
     # Raft measures time in ticks of this length.
     tick_ms: int = 50
@@ -92,14 +94,14 @@ class ConsensusOptions:
     # The daemon sets it to `log_retention`.
     hold_bytes: int = HOLD_BYTES
     # Whether the disk is nearly full. The log is then not kept for nodes that are down.
-    is_space_low: Callable[[], bool] = lambda: False
+    is_space_low: Callable[[], bool]
     # By how many bytes the log may still grow. If negative, it must give that much back, so that writes can continue.
-    get_spare_bytes: Callable[[], float] = lambda: math.inf
+    get_spare_bytes: Callable[[], float]
 
     # Bytes per second for all checkpoint transfers together. 0: no limit.
     checkpoint_rate: int = DEFAULT_CHECKPOINT_RATE
     # Returns the free space that an incoming checkpoint must leave, in bytes.
-    get_reserve_bytes: Callable[[], int] = lambda: 0
+    get_reserve_bytes: Callable[[], int]
     # Both sides give up a state transfer that has made no progress for this long, at the latest.
     checkpoint_keep_s: float = 600.0
     # A checkpoint is sent in messages of this size.
@@ -122,7 +124,7 @@ class ConsensusOptions:
     disk: Disk = field(default_factory=Disk)
     new_salt: SaltGenerator = generate_salt
     # Whether the disk has free space for an append message of this size in bytes. If not, the message is dropped.
-    accepts_append: Callable[[int], bool] = lambda _: True
+    accepts_append: Callable[[int], bool]
     # Unix time in seconds.
     clock: Callable[[], float] = time.time
     monotonic: Callable[[], float] = time.monotonic

@@ -15,7 +15,6 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from quiesce.errors import LevelTooLow, NotApplied, QuiesceError, build_error_from_reason
@@ -93,15 +92,12 @@ class LogClock:
 class Proposer:
     """Timestamps and proposes commands. Writes and database changes are paced per user.
 
-    Two hooks impose no limit until the daemon sets them during startup:
-
-    * `admit_command` becomes `FreeSpaceMonitor.admit_command`, which rejects commands that do not fit on the disk.
-      It cannot be a constructor argument, because the monitor depends on `ServingControl`, which needs this object.
-    * `compute_work_limit` becomes `ReplicatedState.compute_work_limit`, which bounds the apply work of a user's writes.
-
     Args:
         level: returns the cluster level.
         apply_seconds: the total time spent applying each user's commands.
+        admit_command: rejects a command that does not fit on the disk, and otherwise sets its space aside. It takes
+            the size in bytes, and whether the command may use the disk's reserve.
+        compute_work_limit: returns the bound on the apply work of a user's writes.
     """
 
     def __init__(
@@ -109,10 +105,13 @@ class Proposer:
         consensus: Consensus,
         clock: LogClock,
         level: Callable[[], ClusterLevel],
-        apply_seconds: Mapping[str, float] = MappingProxyType({}),
+        *,
+        apply_seconds: Mapping[str, float],
+        admit_command: Callable[[int, bool], AbstractContextManager[None]],
+        compute_work_limit: Callable[[str], int],
     ) -> None:
-        self.admit_command: Callable[[int, bool], AbstractContextManager[None]] = lambda _, __: nullcontext()
-        self.compute_work_limit: Callable[[str], int] = lambda _: 0
+        self._admit_command = admit_command
+        self._compute_work_limit = compute_work_limit
         self.pacer = ProposalPacer(apply_seconds)
         self._consensus = consensus
         self.clock = clock
@@ -181,7 +180,7 @@ class Proposer:
         async def propose_now(remaining_s: float) -> peer_pb2.Outcome:
             # Refresh the timestamp, because the pacer may have delayed the command.
             proposed.time_ms = self.clock.now_ms()
-            with self.admit_command(size, may_use_reserve) if needs_space else nullcontext():
+            with self._admit_command(size, may_use_reserve) if needs_space else nullcontext():
                 return await self._consensus.propose(proposed, timeout_s=remaining_s)
 
         if is_for_system or _PACED_COMMANDS.isdisjoint(command):
@@ -223,8 +222,8 @@ class Proposer:
         async def append_to_log(remaining_s: float) -> Sequence[peer_pb2.Outcome]:
             header.time_ms = self.clock.now_ms()
             if not is_control:
-                header.work_limit = self.compute_work_limit(header.user)
-            with self.admit_command(size, may_use_reserve):
+                header.work_limit = self._compute_work_limit(header.user)
+            with self._admit_command(size, may_use_reserve):
                 return await self._consensus.propose_writes(writes, header, timeout_s=remaining_s)
 
         async def propose_now(remaining_s: float) -> Sequence[peer_pb2.Outcome]:

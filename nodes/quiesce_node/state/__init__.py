@@ -4,6 +4,6 @@
 replicas must reach the same state, so no result may depend on the clock, on randomness, or on the node that runs it.
 """
 
-from quiesce_node.state.replicated_state import ReplicatedState
+from quiesce_node.state.replicated_state import OFFLINE_HOOKS, ReplicatedState, StateHooks
 
-__all__ = ["ReplicatedState"]
+__all__ = ["OFFLINE_HOOKS", "ReplicatedState", "StateHooks"]

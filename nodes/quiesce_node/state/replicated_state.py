@@ -12,6 +12,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
@@ -48,6 +49,23 @@ SYNC_BYTES = 16 << 20
 _KEPT_DIGESTS = 8
 
 
+@dataclass(frozen=True, slots=True)
+class StateHooks:
+    """What the state machine needs from the node around it. All hooks are called on the applier's thread."""
+
+    # Called before applied entries are written to the store. It blocks while the data directory is frozen.
+    before_write: Callable[[], None]
+    # Whether there is enough free space for a checkpoint that verifies another node's snapshot. A checkpoint for the
+    # node's own lease is always taken.
+    may_verify: Callable[[], bool]
+    # Called with the lease epoch and the log position after a checkpoint is taken.
+    on_checkpoint: Callable[[int, CheckpointPosition], None]
+
+
+# For replaying a log outside a running node, where no client waits and no backup reads the checkpoints.
+OFFLINE_HOOKS = StateHooks(before_write=lambda: None, may_verify=lambda: True, on_checkpoint=lambda _, __: None)
+
+
 class ReplicatedState:
     """The state machine in `<directory>/store`, with its checkpoints in `<directory>/checkpoints`.
 
@@ -60,7 +78,9 @@ class ReplicatedState:
         NodeBelowLevel: the cluster needs a newer version of this program.
     """
 
-    def __init__(self, directory: Path, node_id: int, files: StoreFileSystem | None = None) -> None:
+    def __init__(
+        self, directory: Path, node_id: int, files: StoreFileSystem | None = None, *, hooks: StateHooks
+    ) -> None:
         """Open the Raft state machine's store, and delete stale checkpoints.
 
         A backup's checkpoint lives only as long as the backup lease under which it was taken. A lease is identified
@@ -68,20 +88,14 @@ class ReplicatedState:
         """
         files = files or StoreFileSystem()
         self.node_id = node_id
+        self.hooks = hooks
 
-        # The callables below are hooks, which the daemon replaces after construction.
+        # `ServingControl` subscribes here while it runs.
         self.on_lease_changed: Callable[[Leases], None] = lambda _: None
-        # Called with the lease epoch and the log position after a checkpoint is taken.
-        self.on_checkpoint: Callable[[int, CheckpointPosition], None] = lambda _, __: None
         # Measures the time spent applying each user's commands.
         self.stopwatch = UserStopwatch()
         # When the last client write was applied, on the monotonic clock. No replicated state depends on it.
         self.last_client_write_s = -math.inf
-        # Whether there is enough free space for a checkpoint that verifies another node's snapshot. A checkpoint for
-        # the node's own lease is always taken.
-        self.may_verify: Callable[[], bool] = lambda: True
-        # Called before applied entries are written to the store. It blocks while the data directory is frozen.
-        self.before_write: Callable[[], None] = lambda: None
         # The digests from recent replica comparisons, by log index. Never modified in place, so any thread may read it.
         self.digests: Mapping[int, bytes] = {}
         # The log index of the last checkpoint that this process installed, or 0.
@@ -197,13 +211,13 @@ class ReplicatedState:
                     self._create_checkpoint()
                     unflushed_bytes = 0
                 elif unflushed_bytes >= FLUSH_BYTES:
-                    self.before_write()
+                    self.hooks.before_write()
                     self._working.flush()
                     unflushed_bytes = 0
 
             has_unflushed_changes = self._working.state is not self.store.state
             if has_unflushed_changes:
-                self.before_write()
+                self.hooks.before_write()
                 self._working.flush()
             # Stop charging apply time to the user of the last command.
             self.stopwatch.switch_user(None)
@@ -355,7 +369,7 @@ class ReplicatedState:
             self.checkpoints.create(self.store, log_position.epoch)
             self._has_new_checkpoint = True
             hit_failpoint("node.checkpoint.taken")
-            self.on_checkpoint(log_position.epoch, log_position)
+            self.hooks.on_checkpoint(log_position.epoch, log_position)
             hit_failpoint("node.checkpoint.noted")
 
     def _get_lease_epoch(self) -> int | None:
@@ -370,7 +384,7 @@ class ReplicatedState:
     def _should_checkpoint_for_verification(self) -> bool:
         """Return whether this node keeps a checkpoint to verify the snapshot of another node."""
         members = self._working.state.membership
-        return (members is None or self.node_id in membership.list_voter_ids(members)) and self.may_verify()
+        return (members is None or self.node_id in membership.list_voter_ids(members)) and self.hooks.may_verify()
 
     def _notify_lease_change(self) -> None:
         leases = self.store.state.leases

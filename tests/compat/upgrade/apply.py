@@ -9,11 +9,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TextIO
 
-from quiesce_node.state import ReplicatedState
+from quiesce_node import state as state_package
 from quiesce_node.store.engine import FAMILIES
 
 # Above all keys. This file imports only names that each version has.
 _KEYS_END = b"\xff" * 18
+# Versions up to 0.5 take no hooks.
+_HOOKS = {"hooks": state_package.OFFLINE_HOOKS} if hasattr(state_package, "OFFLINE_HOOKS") else {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +28,7 @@ class Entry:
 def results(entries: list[Entry]) -> dict[str, object]:
     """Return the outcome of each entry, and all keys and values of the store after the last one."""
     with tempfile.TemporaryDirectory() as directory:
-        state = ReplicatedState(Path(directory), 1)
+        state = state_package.ReplicatedState(Path(directory), 1, **_HOOKS)
         outcomes = [
             [outcome.SerializeToString(deterministic=True).hex() for _, outcome in state.apply([entry])]
             for entry in entries

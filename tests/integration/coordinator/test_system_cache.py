@@ -126,7 +126,7 @@ async def write_note(cluster: InProcessCluster, text: str) -> Any:
 @contextlib.asynccontextmanager
 async def lead_after_one_backup(cluster: BackupCluster, repository: str) -> AsyncIterator[LeadingJobs]:
     """Yield a coordinator whose cache is warm."""
-    repositories = Repositories(cluster.async_client, {"default": repository})
+    repositories = Repositories(cluster.async_client, {"default": repository}, list_authority_fingerprints=list)
     leader = LeadingJobs(cluster, repositories=repositories, ttl_ms=3_600_000)
     leader.start()
     try:
@@ -207,7 +207,7 @@ async def test_change_by_another_coordinator_stops_a_deletion(tmp_path: Path, ch
             check_is_leader.side_effect = errors.CoordinatorNotLeader
         return 0
 
-    repositories = Repositories(cluster.async_client, {"default": repository})
+    repositories = Repositories(cluster.async_client, {"default": repository}, list_authority_fingerprints=list)
     context = make_context(cluster, repositories, lambda: coordinator.time_ms)
     pruner = Pruner(context, change_after_the_first_read, HOUR, check_is_leader)
     retention, _collection = pruner.plan(await context.policies.load_policies(), LineageDecisions())

@@ -17,11 +17,10 @@ from quiesce_node.raft.applier import Applier, StateMachine
 from quiesce_node.raft.log import initialise_log
 from quiesce_node.raft.membership import read_logged_membership
 from quiesce_node.raft.node import RaftEffects, RaftEvent, RaftNode
-from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.startup import recover_raft_state
 from quiesce_node.repair.repairing_node import MissingStore
 from quiesce_node.serving.proposals import LogClock
-from quiesce_node.state import ReplicatedState
+from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState
 from tests.robustness.simulation.checkpoints import SimulatedStateTransfer
 from tests.robustness.simulation.clock import NodeClock
 from tests.robustness.simulation.disk import PowerLoss, SimulatedDisk
@@ -31,6 +30,7 @@ from tests.robustness.simulation.engine import StoreImage, Tables
 from tests.robustness.simulation.files import SimulatedFileSystem
 from tests.robustness.simulation.observed import ObservedState
 from tests.robustness.simulation.peers import SimulatedPeers
+from tests.support.nodes.unguarded import build_consensus_options
 
 if TYPE_CHECKING:
     from tests.robustness.simulation.simulator import Simulator
@@ -54,7 +54,7 @@ class SimulatedNode:
         self.disk = SimulatedDisk(self.root, self.rng, self._sync_cost)
         self.durable = DurableState(self.disk, self.root / "raft", self.root / "store")
         self.clock = NodeClock(world.scheduler, plan.rates[node_id % len(plan.rates)])
-        self.options = ConsensusOptions(
+        self.options = build_consensus_options(
             tick_ms=max(1, plan.tick_us // 1000),
             election_ticks=plan.election_ticks,
             heartbeat_ticks=plan.heartbeat_ticks,
@@ -90,7 +90,7 @@ class SimulatedNode:
         self.incoming_transfer: StateTransferStatus | None = None
         self.paused_until = 0
         # The disk has too little free space for appends.
-        self.low = False
+        self.low: bool = False
         self.dies_by_kill = False
         # A joining node starts at index 0, before all entries that the cluster's log still contains.
         where = {"voters": members} if is_initial else {"voters": (), "index": 0, "term": 0}
@@ -121,7 +121,7 @@ class SimulatedNode:
         self.options = replace(self.options, has_store=self.has_store)
         observed: StateMachine
         if self.has_store:
-            self.state = ReplicatedState(self.root, self.id, files)
+            self.state = ReplicatedState(self.root, self.id, files, hooks=OFFLINE_HOOKS)
             observed = ObservedState(self, self.state, self.world.applied)
         else:
             observed = MissingStore(DataDirectory(self.root), files, partial(self.world.repairs.finish_repair, self))

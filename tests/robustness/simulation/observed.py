@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -25,7 +26,7 @@ class ObservedState:
         self._node = node
         self._state = state
         self._all = applied
-        state.on_checkpoint = self._checkpoint_taken
+        state.hooks = replace(state.hooks, on_checkpoint=self._checkpoint_taken)
         self._check_state()
 
     @property

@@ -12,7 +12,7 @@ from quiesce.internal.v1.peer_pb2 import LogEntry, Membership, Outcome
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_node.raft.applier import CommittedEntry
-from quiesce_node.state import ReplicatedState
+from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState
 from quiesce_node.state.membership import list_voter_ids
 from quiesce_node.store.engine import PAGES, RECORDS
 from quiesce_node.store.keys import PAGE_SHIFT, RECORD, STAMP
@@ -41,7 +41,7 @@ class ReferenceState:
     def __init__(self) -> None:
         root = Path("/reference")
         disk = SimulatedDisk(root, random.Random(0))
-        self._state = ReplicatedState(root, 0, SimulatedFileSystem(disk))
+        self._state = ReplicatedState(root, 0, SimulatedFileSystem(disk), hooks=OFFLINE_HOOKS)
         image = disk.names[self._state.store.engine.directory]
         assert isinstance(image, StoreImage)
         self._image = image

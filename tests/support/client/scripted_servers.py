@@ -21,7 +21,7 @@ from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.v1 import databases_pb2, databases_pb2_grpc, node_pb2, node_pb2_grpc, records_pb2, records_pb2_grpc
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.server.server import RpcServer
-from quiesce_node.state import ReplicatedState
+from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState
 from quiesce_node.state.sessions import EXPIRES_AFTER_MS
 from tests.robustness.simulation.disk import SimulatedDisk
 from tests.robustness.simulation.files import SimulatedFileSystem
@@ -50,7 +50,7 @@ class ScriptedServers:
         # What scans asked for.
         self.min_indexes: list[int] = []
         root = Path("/node")
-        self._state = ReplicatedState(root, 1, SimulatedFileSystem(SimulatedDisk(root, Random(0))))
+        self._state = ReplicatedState(root, 1, SimulatedFileSystem(SimulatedDisk(root, Random(0))), hooks=OFFLINE_HOOKS)
         self._create_database()
 
     @property

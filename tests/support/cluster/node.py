@@ -7,6 +7,7 @@ import math
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import Executor, Future
+from dataclasses import replace
 from typing import Any, NoReturn
 
 from dev.harness.waiting import async_until
@@ -38,12 +39,13 @@ from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.control import ServingControl
 from quiesce_node.serving.gate import CaughtUp, GateState, ServingGate
 from quiesce_node.serving.leadership import NodeLeadership
-from quiesce_node.serving.proposals import LogClock, Proposer
+from quiesce_node.serving.proposals import LogClock
 from quiesce_node.serving.readiness import ReadinessMonitor
 from quiesce_node.store.index_sort import BATCH_BYTES
 from quiesce_node.worker.runner import CheckpointWorkers
 from tests.support.cluster.network import Services
 from tests.support.nodes.entries import Replica, sort_index
+from tests.support.nodes.unguarded import build_proposer
 
 _PACKED_METHODS = {"/quiesce.v1.Records/Scan", "/quiesce.v1.Changes/Watch", "/quiesce.internal.v1.ChangeLog/WatchAll"}
 _STALL_S = 600.0
@@ -94,10 +96,10 @@ class NodeServices(Services):
         latencies = ClientLatencies()
         # Otherwise the clock starts at 0 if no virtual time passes before the first command.
         clock.observe(clock_ms())
-        proposals = self._proposals = Proposer(consensus, clock, lambda: state.level)
+        proposals = self._proposals = build_proposer(consensus, clock, lambda: state.level)
         reads = ViewProvider(consensus, state)
         scheduler = ReadScheduler(calls, _InlineExecutor())
-        records = RecordsService(calls, reads, proposals, scheduler, latencies, scan_stall_s=_STALL_S)
+        records = RecordsService(calls, reads, proposals, scheduler, latencies, scan_stall_s=_STALL_S, authorizer=None)
         databases = DatabasesService(calls, reads, proposals, scheduler)
         changes = ChangesService(
             calls, consensus, state, proposals, scheduler, get_limit_bytes=lambda: CHANGE_LOG_BYTES, stall_s=_STALL_S
@@ -167,7 +169,7 @@ class NodeServices(Services):
         self._run_until(self._control_serving, is_idle)
 
     async def _control_serving(self) -> None:
-        self._state.on_checkpoint = self._record_checkpoint
+        self._state.hooks = replace(self._state.hooks, on_checkpoint=self._record_checkpoint)
         try:
             await self._control.run()
         finally:

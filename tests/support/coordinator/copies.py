@@ -31,7 +31,11 @@ class CopierFixture:
         self.here = source or directory / "here"
         self.there = directory / "there"
         cluster = self.cluster = InProcessCluster()
-        self.repositories = Repositories(cluster.async_client, {"default": str(self.here), "offsite": str(self.there)})
+        self.repositories = Repositories(
+            cluster.async_client,
+            {"default": str(self.here), "offsite": str(self.there)},
+            list_authority_fingerprints=list,
+        )
         context = make_context(cluster, self.repositories, lambda: self.time_ms)
         self.policies = context.policies
         self.lineage_checker = context.lineage_checker

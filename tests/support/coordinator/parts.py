@@ -75,6 +75,7 @@ class AnyRepositories(Repositories):
     """Accepts every address, as if the configuration had it. Their protection is kept in a cluster of its own."""
 
     def __init__(self, default: str = "", **options: Any) -> None:
+        options.setdefault("list_authority_fingerprints", list)
         super().__init__(InProcessCluster().async_client, {"default": default} if default else {}, **options)
 
     def get(self, name: str, lane: Lane = Lane.REQUESTS) -> RepositoryHandle:

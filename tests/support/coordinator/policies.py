@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -53,14 +54,14 @@ class Coordinator:
         self.time_ms = START + 1
         self.cluster = cluster
         names = {"default": repository, "offsite": f"{repository}-offsite"}
-        self.repositories = TwoSites(cluster.async_client, names)
+        self.repositories = TwoSites(cluster.async_client, names, list_authority_fingerprints=list)
         self.leading = LeadingJobs(cluster, name=name, ttl_ms=ttl_ms, repositories=self.repositories)
         context = make_context(cluster, self.repositories, lambda: self.time_ms)
         self.jobs = self.leading.jobs
         self.policies = context.policies
         self.published = list[str]()
         self.scheduler = Scheduler(context, self.jobs, lambda policy_name, _: self.published.append(policy_name))
-        self.service = PoliciesService(context, WorkQueue(context), self.scheduler)
+        self.service = PoliciesService(context, WorkQueue(context), self.scheduler, admit=nullcontext)
         self.dead = False
 
     async def start(self, *, leads: bool = True) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from quiesce.internal.v1 import checkpoints_pb2, peer_pb2
@@ -14,7 +14,7 @@ from quiesce_node.offline.check_files import read_entries_after
 from quiesce_node.raft import CommittedEntry, initialise_log
 from quiesce_node.raft.log import INITIAL_INDEX, HardState, StoredEntry
 from quiesce_node.raft.startup import align_log_with_store, recover_log
-from quiesce_node.state import ReplicatedState
+from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState
 from tests.support.nodes.entries import (
     alter,
     command,
@@ -68,7 +68,7 @@ def make_survivor_node(
     opened.append(HardState(term, 0, INITIAL_INDEX + committed), [to_stored_entry(one) for one in log])
     opened.close()
     if applied:
-        state = ReplicatedState(directory, node_id)
+        state = ReplicatedState(directory, node_id, hooks=OFFLINE_HOOKS)
         state.apply(log[:applied])
         state.close()
     write_identity(directory, NodeIdentity(node_id, cluster_id, MEMBERS, cluster_name=cluster_id))
@@ -131,8 +131,8 @@ def make_killed_node(directory: Path) -> KilledNode:
     live.mkdir(parents=True)
     initialise_log(data.raft, voters=sorted(MEMBERS))
     log = recover_log(data.raft, segment_bytes=_SEGMENT_BYTES).log
-    state = ReplicatedState(live, 1)
-    state.on_checkpoint = lambda _, log_position: data.record_log_position(log_position)
+    state = ReplicatedState(live, 1, hooks=OFFLINE_HOOKS)
+    state.hooks = replace(state.hooks, on_checkpoint=lambda _, log_position: data.record_log_position(log_position))
     write_identity(live, NodeIdentity(1, "shop", MEMBERS, cluster_name="shop"))
     entries: list[CommittedEntry] = []
     epoch = 0
@@ -166,7 +166,7 @@ def start_state(directory: Path) -> ReplicatedState:
     Raises:
         QuiesceError: it refuses.
     """
-    state = ReplicatedState(directory, 1)
+    state = ReplicatedState(directory, 1, hooks=OFFLINE_HOOKS)
     try:
         recovered = recover_log(directory / "raft", segment_bytes=_SEGMENT_BYTES)
         try:

@@ -15,7 +15,7 @@ from quiesce.v1 import databases_pb2 as db
 from quiesce.v1 import node_pb2, records_pb2
 from quiesce_node.index_build.steps import iter_build_steps
 from quiesce_node.raft.applier import CommittedEntry
-from quiesce_node.state import ReplicatedState
+from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState
 from quiesce_node.store import SnapshotReader, keys
 from quiesce_node.store.engine import FAMILIES, PAGES
 from quiesce_node.store.store import Store, StoreFileSystem
@@ -190,7 +190,7 @@ class Replica:
     def __init__(self, directory: Path, node_id: int = 1, files: StoreFileSystem | None = None) -> None:
         self.directory = directory
         self.node_id = node_id
-        self.state = ReplicatedState(directory, node_id, files)
+        self.state = ReplicatedState(directory, node_id, files, hooks=OFFLINE_HOOKS)
         self.log: list[CommittedEntry] = []
 
     def __call__(self, *commands: peer_pb2.Command) -> list[peer_pb2.Outcome]:
@@ -234,7 +234,7 @@ class Replica:
 
     def reopen(self) -> None:
         self.state.close()
-        self.state = ReplicatedState(self.directory, self.node_id)
+        self.state = ReplicatedState(self.directory, self.node_id, hooks=OFFLINE_HOOKS)
 
 
 def copy_open_store(source: Path, target: Path) -> None:

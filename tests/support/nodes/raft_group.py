@@ -36,6 +36,7 @@ from quiesce_node.raft import (
 from quiesce_node.raft.transport import PeerServer, open_peer_call
 from quiesce_node.state.membership import adopt_initial_members, apply_change, change_addresses
 from quiesce_node.store.verification import verify_store_file
+from tests.support.nodes.unguarded import build_consensus_options
 
 CLUSTER_ID = "c1"
 # The state machines of these tests have neither rolling checksums nor ties, so only their files can be verified.
@@ -223,7 +224,7 @@ class RaftGroup:
         self.failures: list[BaseException] = []
         # One slow fsync must not cost the leader its quorum. A single node has none to lose.
         quick = {"tick_ms": 10, "election_ticks": 20 if size == 1 else 80, "on_fatal": self.failures.append}
-        self.options = ConsensusOptions(**{**quick, **options})
+        self.options = build_consensus_options(**{**quick, **options})
         self.members = {node: free_address(node) for node in range(1, size + 1)}
         self.nodes: dict[int, RaftMember] = {}
 

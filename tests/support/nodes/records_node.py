@@ -84,7 +84,7 @@ class FakeRecordsNode:
         latencies = ClientLatencies()
         self.scheduler = ReadScheduler(self.calls, threads)
         self.service: Any = RecordsService(
-            self.calls, reads, proposals, self.scheduler, latencies, scan_stall_s=stall_s
+            self.calls, reads, proposals, self.scheduler, latencies, scan_stall_s=stall_s, authorizer=None
         )
 
     async def open_view(self, *_: object, **_options: object) -> StoreView:

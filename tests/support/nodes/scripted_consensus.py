@@ -8,10 +8,11 @@ from typing import Any
 from quiesce.errors import NoLeader, NotLeader, QuiesceError
 from quiesce.internal.v1.peer_pb2 import DivergedNodes
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, ReplicaLease, StateTransferStatus
-from quiesce_node.raft import ConsensusOptions, ConsensusStatus, PeerProgress
+from quiesce_node.raft import ConsensusStatus, PeerProgress
 from quiesce_node.raft.peers import DiskState, Peers
 from quiesce_node.serving.leadership import NodeLeadership
 from quiesce_node.store.metadata import Leases, StoreState
+from tests.support.nodes.unguarded import build_consensus_options
 
 
 class ScriptedConsensus:
@@ -29,7 +30,7 @@ class ScriptedConsensus:
             node_id=1,
             cluster_id="c",
             members={node: f"h:{node}" for node in self.progress},
-            options=ConsensusOptions(),
+            options=build_consensus_options(),
             on_unreachable=lambda _: None,
             on_refused=lambda _: None,
         )

@@ -19,7 +19,7 @@ from quiesce_node.membership.addresses import (
     find_unreplicated_addresses,
     resolve_initial_members,
 )
-from quiesce_node.raft.options import ConsensusOptions
+from tests.support.nodes.unguarded import build_consensus_options
 from tests.support.sampling import sample
 
 MINIMAL = {"node_id": 2, "data": "d", "members": "1=a:1,2=b:2,3=c:3", "cluster_name": "x"}
@@ -72,7 +72,7 @@ def test_invalid_value_error_names_its_key(key, value):
 
 @pytest.mark.parametrize("timeout_ms", [200, 219, 999, 1_000, 1_049, 60_000])
 def test_election_timeout_covers_ten_heartbeats_and_never_slows_them_down(timeout_ms):
-    options = ConsensusOptions().with_election_timeout(timeout_ms)
+    options = build_consensus_options().with_election_timeout(timeout_ms)
     assert options.election_ticks * options.tick_ms == pytest.approx(timeout_ms, rel=0.05)
     assert options.heartbeat_ticks * options.tick_ms <= min(timeout_ms / 10, 100)
 

@@ -12,10 +12,10 @@ from quiesce.internal.v1.peer_pb2 import AdvanceClock, Command, Outcome
 from quiesce.v1.node_pb2 import ClusterLevel, HoldLevelRequest, ReleaseLeaseRequest
 from quiesce_node import levels
 from quiesce_node.levels import compute_next_level
-from quiesce_node.serving.proposals import Proposer
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META
 from tests.support.nodes.entries import Replica, command, tick
+from tests.support.nodes.unguarded import build_proposer
 
 # The commands of the first level. Never add one: newer commands need a level in nodes/quiesce_node/levels.py.
 FIRST_COMMANDS = {
@@ -120,7 +120,7 @@ class Clock:
 async def test_command_above_cluster_level_is_not_proposed() -> None:
     log = FakeConsensus()
     level = ClusterLevel(level=1)
-    proposals = Proposer(log, Clock(), lambda: level)  # type: ignore[arg-type]
+    proposals = build_proposer(log, Clock(), lambda: level)
     with pytest.raises(LevelTooLow, match=r"requires cluster level .* 2, but the cluster is at level 1"):
         await proposals.propose(timeout_s=1, release_lease=ReleaseLeaseRequest(), level=2)
     assert not log.proposed
@@ -148,6 +148,6 @@ def test_version_list_starts_with_current_version() -> None:
 async def test_joining_node_redirects_to_leader_before_level_check() -> None:
     log = FakeConsensus()
     log.is_leader = False
-    proposals = Proposer(log, Clock(), lambda: ClusterLevel(level=1))  # type: ignore[arg-type]
+    proposals = build_proposer(log, Clock(), lambda: ClusterLevel(level=1))
     with pytest.raises(NotLeader):
         await proposals.propose(timeout_s=1, append_audit_entries={}, level=2)

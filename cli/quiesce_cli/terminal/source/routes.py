@@ -57,7 +57,7 @@ def open_point(source: Source, database: str) -> Iterator[OpenedPoint]:
     """
 
     def open_locally(point: RecoveryPoint, resolved: ResolvedTarget | None) -> OpenedPoint:
-        snapshot = summarise_for_reader(point.manifest)
+        snapshot = summarise_for_reader(point.manifest, may_read=None)
         is_encrypted = point.repository.protection.encrypted
         return OpenedPoint(source, point.open_database(database), snapshot, is_encrypted, resolved)
 

@@ -196,8 +196,8 @@ def read_snapshot_details(
     )
 
 
-def summarise_for_reader(manifest: Manifest, may_read: Callable[[str], bool] | None = None) -> ReadableSnapshot:
-    """Return the summary that a reader may see. `may_read` filters the database names; by default all are listed."""
+def summarise_for_reader(manifest: Manifest, may_read: Callable[[str], bool] | None) -> ReadableSnapshot:
+    """Return the summary that a reader may see. `may_read` filters the database names; None lists them all."""
     return ReadableSnapshot(
         id=manifest.snapshot_id,
         log_position=node_pb2.CheckpointPosition(**msgspec.structs.asdict(manifest.log_position)),

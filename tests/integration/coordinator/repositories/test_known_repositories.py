@@ -29,7 +29,7 @@ KEY = generate_key()
 
 
 def start(cluster: InProcessCluster, location: str) -> Repositories:
-    return Repositories(cluster.async_client, {"default": location})
+    return Repositories(cluster.async_client, {"default": location}, list_authority_fingerprints=list)
 
 
 @pytest.fixture
@@ -82,7 +82,9 @@ async def test_the_remedy_for_a_missing_copy_has_the_locks_of_its_source(
 ) -> None:
     source, target = (s3.address(os.urandom(8).hex(), bucket=LOCKED_BUCKET) for _ in range(2))
     create_repository(source, {}, 1, lock_days=3)
-    repositories = Repositories(cluster.async_client, {"default": source, "offsite": target})
+    repositories = Repositories(
+        cluster.async_client, {"default": source, "offsite": target}, list_authority_fingerprints=list
+    )
     await repositories.get(source).check_writable()
     assert "--lock-days 3`" in (await repositories.get(target).get_status("offsite", [source])).error_fields["detail"]
 

@@ -109,7 +109,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
         return models.MemberList.from_proto(members)
 
     service = SnapshotRecordsService(
-        repositories=Repositories(InProcessCluster().async_client, configured),
+        repositories=Repositories(InProcessCluster().async_client, configured, list_authority_fingerprints=list),
         fetch_members=fetch_members,
         statements=StatementSearch(cast("Any", None), cast("Any", None), cast("Any", None)),
         admission=AdmissionController("here"),

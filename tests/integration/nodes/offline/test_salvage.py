@@ -17,7 +17,7 @@ from quiesce_node.offline.salvage import read_survivor, salvage_node
 from quiesce_node.offline.salvage import salvage_node as salvage_function
 from quiesce_node.raft.applier import CommittedEntry
 from quiesce_node.raft.startup import recover_log
-from quiesce_node.state import ReplicatedState
+from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState
 from tests.support.nodes.directories import MEMBERS, make_survivor_node, read_tree
 from tests.support.nodes.entries import (
     acquire_lease,
@@ -55,7 +55,7 @@ def old(tmp_path: Path) -> Path:
 
 def salvage_and_open(old: Path, new: Path) -> ReplicatedState:
     salvage_node(read_survivor(old), new, cluster_name="new", node_id=7, address=ADDRESS)
-    return ReplicatedState(new, 7)
+    return ReplicatedState(new, 7, hooks=OFFLINE_HOOKS)
 
 
 def list_names(state: ReplicatedState) -> list[str]:
@@ -94,7 +94,7 @@ def test_all_of_the_log_is_kept_and_counters_are_past_the_old_ones(old: Path, tm
 
 
 def test_no_node_is_drained_in_new_cluster(old: Path, tmp_path: Path) -> None:
-    state = ReplicatedState(old, 1)
+    state = ReplicatedState(old, 1, hooks=OFFLINE_HOOKS)
     assert state.store.state.leases.maintenance is not None
     state.close()
     assert salvage_and_open(old, tmp_path / "new").store.state.leases.maintenance is None
@@ -212,7 +212,7 @@ def test_a_failure_leaves_an_empty_directory(old: Path, tmp_path: Path, monkeypa
 def test_tables_are_copied_where_they_cannot_be_linked(
     old: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    state = ReplicatedState(old, 1)
+    state = ReplicatedState(old, 1, hooks=OFFLINE_HOOKS)
     state.store.engine.flush()
     state.close()
 
@@ -260,7 +260,7 @@ def test_damaged_log_is_reported(old: Path) -> None:
 
 def test_a_damaged_table_is_found_before_there_is_a_new_cluster(tmp_path: Path) -> None:
     old = make_survivor_node(tmp_path / "old", *SETUP, [create_people("x" * 5_000)] * 20, committed=3, applied=3)
-    state = ReplicatedState(old, 1)
+    state = ReplicatedState(old, 1, hooks=OFFLINE_HOOKS)
     state.store.engine.flush()
     state.close()
     table = max((old / "store").rglob("*.sst"), key=lambda path: path.stat().st_size)

@@ -16,11 +16,11 @@ from quiesce.internal.v1.peer_pb2 import PeerHello, RaftBatch
 from quiesce.limits import MEBIBYTE
 from quiesce_node.raft.disk import Disk
 from quiesce_node.raft.node import APPEND_MESSAGE
-from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.peer_link import PeerLink
 from quiesce_node.raft.peers import PeerClocks
 from quiesce_node.raft.transport import IncomingCall, PeerServer
 from tests.support.nodes.raft_group import RaftGroup, RaftMember, command, free_address
+from tests.support.nodes.unguarded import build_consensus_options
 
 APPEND = APPEND_MESSAGE + bytes(100)
 HEARTBEAT = b"\x08\x08"
@@ -50,7 +50,7 @@ def create_link(address: str, on_unreachable: Callable[[int], None] = lambda _: 
         hello=PeerHello(cluster_id="c", from_node_id=1),
         peer_id=2,
         address=address,
-        options=ConsensusOptions(),
+        options=build_consensus_options(),
         build_batch=RaftBatch,
         on_unreachable=on_unreachable,
         on_refused=lambda _: None,

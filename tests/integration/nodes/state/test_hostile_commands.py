@@ -13,7 +13,7 @@ from quiesce.errors import QuiesceError, Scope
 from quiesce.internal.v1 import peer_pb2
 from quiesce.v1 import databases_pb2 as db
 from quiesce_node.raft.applier import CommittedEntry
-from quiesce_node.state import ReplicatedState, commands, replicated_state
+from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState, commands, replicated_state
 from quiesce_node.store import index_entries
 from tests.support.nodes.entries import (
     Replica,
@@ -72,7 +72,7 @@ def test_no_command_crashes_a_replica(sent: list[peer_pb2.Command], keys: list[b
         patch.setattr(
             "quiesce_node.state.commands.UnexpectedFault", lambda detail: pytest.fail(f"a command raised {detail}")
         )
-        single = ReplicatedState(Path(directory, "single"), 1)
+        single = ReplicatedState(Path(directory, "single"), 1, hooks=OFFLINE_HOOKS)
         everything = [*prelude(), *sent]
         outcomes: list[peer_pb2.Outcome] = []
         for index, it in enumerate(everything, 1):
@@ -89,16 +89,16 @@ def test_no_command_crashes_a_replica(sent: list[peer_pb2.Command], keys: list[b
         read_all(single, keys)
         expected = dump_store(single.store, progress=True)
         single.close()
-        again = ReplicatedState(Path(directory, "single"), 1)
+        again = ReplicatedState(Path(directory, "single"), 1, hooks=OFFLINE_HOOKS)
         assert dump_store(again.store, progress=True) == expected
         again.close()
         # The same entries, handed over in other groups, and with a restart between.
-        grouped = ReplicatedState(Path(directory, "grouped"), 2)
+        grouped = ReplicatedState(Path(directory, "grouped"), 2, hooks=OFFLINE_HOOKS)
         entries = [entry(index, it) for index, it in enumerate(everything, 1)]
         cut = data.draw(st.integers(0, len(entries)))
         found = apply_all(grouped, entries[:cut])
         grouped.close()
-        grouped = ReplicatedState(Path(directory, "grouped"), 2)
+        grouped = ReplicatedState(Path(directory, "grouped"), 2, hooks=OFFLINE_HOOKS)
         found += apply_all(grouped, entries[cut:])
         assert dump_store(grouped.store, progress=True) == expected
         assert found == outcomes

@@ -6,6 +6,7 @@ import random
 import signal
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,7 @@ from quiesce.v1 import databases_pb2, records_pb2
 from quiesce_core.base import durable_files
 from quiesce_node.data_directory import DataDirectory
 from quiesce_node.raft.applier import CommittedEntry
-from quiesce_node.state import ReplicatedState, replicated_state
+from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState, replicated_state
 from quiesce_node.store import CheckpointReader
 from quiesce_node.store.engine import Engine
 from tests.support.nodes.entries import (
@@ -91,11 +92,11 @@ def generate_entries(seed: int) -> list[CommittedEntry]:
 @given(seed=st.integers(0, 10_000))
 def test_grouping_and_restarts_change_nothing(tmp_path_factory: pytest.TempPathFactory, seed: int) -> None:
     entries = generate_entries(seed)
-    one = ReplicatedState(tmp_path_factory.mktemp("one"), 1)
+    one = ReplicatedState(tmp_path_factory.mktemp("one"), 1, hooks=OFFLINE_HOOKS)
     answers = one.apply(entries)
     rng = random.Random(seed)
     directory = tmp_path_factory.mktemp("two")
-    two = ReplicatedState(directory, 2)
+    two = ReplicatedState(directory, 2, hooks=OFFLINE_HOOKS)
     answers_two = []
     at = 0
     while at < len(entries):
@@ -105,7 +106,7 @@ def test_grouping_and_restarts_change_nothing(tmp_path_factory: pytest.TempPathF
         at += count
         if rng.random() < 0.3:
             two.close()
-            two = ReplicatedState(directory, 2)
+            two = ReplicatedState(directory, 2, hooks=OFFLINE_HOOKS)
     assert answers_two == answers
     assert dump_store(two.store, progress=True) == dump_store(one.store, progress=True)
     assert two.applied == one.applied == (47, 1)
@@ -114,7 +115,7 @@ def test_grouping_and_restarts_change_nothing(tmp_path_factory: pytest.TempPathF
 
 
 def test_missing_entry_is_noticed(tmp_path: Path) -> None:
-    state = ReplicatedState(tmp_path, 1)
+    state = ReplicatedState(tmp_path, 1, hooks=OFFLINE_HOOKS)
     state.apply([entry(5, new_database())])
     with pytest.raises(DamagedStore, match="6 is missing before entry 7"):
         state.apply([entry(7)])
@@ -155,15 +156,15 @@ def test_crash_between_two_parts_of_an_entry(tmp_path: Path, monkeypatch: pytest
         write(create("Person", name="c")),
     )
     prepare = [entry(1, new_database()), entry(2, alter(new_class("Person")))]
-    whole = ReplicatedState(tmp_path / "whole", 1)
+    whole = ReplicatedState(tmp_path / "whole", 1, hooks=OFFLINE_HOOKS)
     whole.apply([*prepare, entry(3, *commands)])
     for writes in range(1, 12):
         directory = tmp_path / str(writes)
-        state = ReplicatedState(directory, 1)
+        state = ReplicatedState(directory, 1, hooks=OFFLINE_HOOKS)
         state.apply(prepare)
         crashed = _crash_at_write(state, writes, entry(3, *commands), monkeypatch)
         state.close()
-        state = ReplicatedState(directory, 1)
+        state = ReplicatedState(directory, 1, hooks=OFFLINE_HOOKS)
         with state.store.open_view() as view:
             assert view.applied[0] in (2, 3)
             # A view with a part of the entry must not have the index of the state before it.
@@ -237,7 +238,9 @@ def test_full_disk_stops_the_node_and_keeps_applied_entries(tmp_path: Path) -> N
 def test_checkpoint_is_exactly_at_log_position(tmp_path: Path) -> None:
     replica = Replica(tmp_path, node_id=2)
     taken: list[tuple[int, int]] = []
-    replica.state.on_checkpoint = lambda epoch, log_position: taken.append((epoch, log_position.index))
+    replica.state.hooks = replace(
+        replica.state.hooks, on_checkpoint=lambda epoch, log_position: taken.append((epoch, log_position.index))
+    )
     replica.apply_ok(new_database())
     [outcome] = replica.apply_ok(acquire_backup_lease(2))
     epoch = outcome.lease.epoch
@@ -278,7 +281,9 @@ def test_the_store_is_not_synced_for_the_checkpoint_of_a_backup(
         monkeypatch.setattr(Engine, name, stop)
     monkeypatch.setattr(os, "fsync", stop)
     data = DataDirectory(tmp_path)
-    replica.state.on_checkpoint = lambda _, log_position: data.record_log_position(log_position)
+    replica.state.hooks = replace(
+        replica.state.hooks, on_checkpoint=lambda _, log_position: data.record_log_position(log_position)
+    )
     replica.apply_ok(checkpoint_command(outcome.lease.epoch))
     monkeypatch.undo()
     assert data.find_checkpoint(outcome.lease.epoch) is not None
@@ -344,7 +349,7 @@ def test_every_voter_keeps_verification_checkpoint_until_lease_ends(tmp_path: Pa
 
 def test_full_node_skips_verification_checkpoint_but_not_its_own(tmp_path: Path) -> None:
     replica = Replica(tmp_path, node_id=1)
-    replica.state.may_verify = lambda: False
+    replica.state.hooks = replace(replica.state.hooks, may_verify=lambda: False)
     replica.apply_ok(acquire_backup_lease(2))
     replica.apply_ok(checkpoint_command(1, verify=True))
     assert replica.state.checkpoints.list_epochs() == []

@@ -55,7 +55,9 @@ def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str
     copy = open_repository(str(shutil.copytree(place, tmp_path / "copy")))
     repository = open_repository(place)
     names = {"default": place, "unused": str(tmp_path / "unused")}
-    watch = make_monitor(cluster, Repositories(cluster.async_client, names), lambda: now[0])
+    watch = make_monitor(
+        cluster, Repositories(cluster.async_client, names, list_authority_fingerprints=list), lambda: now[0]
+    )
 
     def reported() -> list[str]:
         return [one.id for one in watch.list_missing(place, repository.list_snapshot_ids())]
@@ -73,7 +75,9 @@ def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str
         collect_garbage(repository, now[0])
         await watch.check_repository(place)
         # Another coordinator learns it from the cluster.
-        other = make_monitor(cluster, Repositories(cluster.async_client, names), lambda: now[0])
+        other = make_monitor(
+            cluster, Repositories(cluster.async_client, names, list_authority_fingerprints=list), lambda: now[0]
+        )
         assert await count_missing(other) == {"default": 2, "unused": 0}
         assert "since 2026-11-18" in other.list_missing(place, ())[0].damage
         copy_snapshot(copy, repository, copy.read_manifest("s2"), lambda _done, _total: None)
@@ -85,7 +89,7 @@ def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str
         shutil.rmtree(place)
         with pytest.raises(RepositoryMissing):
             await watch.check_repository(place)
-        await Repositories(cluster.async_client, names).known.store_protection(
+        await Repositories(cluster.async_client, names, list_authority_fingerprints=list).known.store_protection(
             place, open_repository(place, create=True).protection, accept=True
         )
         await watch.check_repository(place)
@@ -101,7 +105,9 @@ async def test_last_snapshot_of_a_policy_is_lost_also_after_a_deletion(place: st
         await PolicyStore(cluster.async_client).put(
             None, replace(BackupPolicy.from_spec(spec, 1), last_snapshot_id=snapshot_id)
         )
-    watch = make_monitor(cluster, Repositories(cluster.async_client, {"default": place}), lambda: START)
+    watch = make_monitor(
+        cluster, Repositories(cluster.async_client, {"default": place}, list_authority_fingerprints=list), lambda: START
+    )
     for deleted_id, lost_ids in (("s3", set()), ("s4", {"s4"})):
         remove_snapshot(open_repository(place), deleted_id, lambda _: None, now_ms=START)
         await watch.check_repository(place)
@@ -111,7 +117,9 @@ async def test_last_snapshot_of_a_policy_is_lost_also_after_a_deletion(place: st
 async def test_forged_tombstone_does_not_hide_missing_snapshot(place: str) -> None:
     cluster = InProcessCluster()
     objects = open_repository(place).objects
-    watch = make_monitor(cluster, Repositories(cluster.async_client, {"default": place}), lambda: START)
+    watch = make_monitor(
+        cluster, Repositories(cluster.async_client, {"default": place}, list_authority_fingerprints=list), lambda: START
+    )
     await watch.check_repository(place)
     objects.delete(storage.format_manifest_name("s4"))
     objects.put_if_absent(f"{storage.TOMBSTONES}/s4.0123456789abcdef.json", b"forged")
@@ -127,7 +135,11 @@ async def test_damaged_snapshot_counts_until_it_is_repaired_or_deleted(
     location = str(tmp_path / "backups")
     store = build_sample_store(pages=1, per_page=3)
     repository = open_repository(location, create=True)
-    watch = make_monitor(cluster, Repositories(cluster.async_client, {"default": location}), lambda: START)
+    watch = make_monitor(
+        cluster,
+        Repositories(cluster.async_client, {"default": location}, list_authority_fingerprints=list),
+        lambda: START,
+    )
 
     async def count_damaged() -> int:
         await watch.check_repository(location)
@@ -158,7 +170,9 @@ async def test_damaged_snapshot_counts_until_it_is_repaired_or_deleted(
 async def test_failed_check_is_recorded_until_the_next_one_succeeds(place: str, tmp_path: Path) -> None:
     cluster = InProcessCluster()
     names = {"default": place, "unused": str(tmp_path / "unused")}
-    context = make_context(cluster, Repositories(cluster.async_client, names), clock_ms)
+    context = make_context(
+        cluster, Repositories(cluster.async_client, names, list_authority_fingerprints=list), clock_ms
+    )
     queue = WorkQueue(context)
     running = asyncio.create_task(queue.run([RepositoryMonitor(context, queue, AsyncMock(), Throttle(0), 0).plan]))
     await asyncio.sleep(1)

@@ -56,7 +56,9 @@ async def test_archiver_follows_its_policy(tmp_path: Path, monkeypatch: pytest.M
     spec = make_rules(continuous_ms=DAY_MS)
     client = cluster.async_client
     settings = supervisor.ArchiverSettings([], tmp_path / "archiver", 1)
-    context = make_context(cluster, Repositories(client, {"default": new_repository(tmp_path)}), clock_ms)
+    context = make_context(
+        cluster, Repositories(client, {"default": new_repository(tmp_path)}, list_authority_fingerprints=list), clock_ms
+    )
     queue = WorkQueue(context)
     policies = context.policies
     archive = supervisor.ArchiveSupervisor(context, queue, Mock(), Mock(), settings)

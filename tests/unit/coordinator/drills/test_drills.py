@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -310,7 +311,9 @@ async def test_only_readers_see_the_query_of_an_assertion(
 ) -> None:
     assertions = (Assertion(database="shop", query="SELECT secret"),)
     await coordinator.add(spec=make_spec("hourly", cron="0 0 1 1 *", assertions=assertions))
-    service = PoliciesService(coordinator.context, WorkQueue(coordinator.context), coordinator.scheduler)
+    service = PoliciesService(
+        coordinator.context, WorkQueue(coordinator.context), coordinator.scheduler, admit=nullcontext
+    )
     CALLER.set(Caller.from_user(User(roles=[role], databases=databases)))
     policy = await service.Get(GetPolicyRequest(name="hourly"), None)
     assert policy.spec.assertions[0].query == query

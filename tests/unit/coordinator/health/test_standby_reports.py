@@ -44,7 +44,7 @@ class WatchingPrimary:
         self.directory = directory
         self.reports = StandbyReports(open_repository(directory, create=True), "c1")
         cluster = InProcessCluster()
-        repositories = Repositories(cluster.async_client, {"default": str(directory)})
+        repositories = Repositories(cluster.async_client, {"default": str(directory)}, list_authority_fingerprints=list)
         self.context = make_context(cluster, repositories, lambda: self.time_ms)
         self.queue = WorkQueue(self.context)
         self.rosters = StandbyRosterStore(cluster.async_client)

@@ -65,7 +65,9 @@ class StubRecordsService(RecordsService):
         nothing: Any = self
         with ThreadPoolExecutor(1) as threads:
             self.latencies = ClientLatencies()
-            super().__init__(nothing, nothing, nothing, new_scheduler(threads), self.latencies, scan_stall_s=1.0)
+            super().__init__(
+                nothing, nothing, nothing, new_scheduler(threads), self.latencies, scan_stall_s=1.0, authorizer=None
+            )
         self.may_end = asyncio.Event()
         self.limits: list[int] = []
         self.cancelled = 0

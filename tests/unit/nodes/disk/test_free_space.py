@@ -25,8 +25,8 @@ from quiesce_node.disk.free_space import FreeSpaceMonitor
 from quiesce_node.disk.watermark import SMALL_APPEND_BYTES, Watermark
 from quiesce_node.raft import PeerProgress
 from quiesce_node.raft.peers import DiskState
-from quiesce_node.serving.proposals import Proposer
 from tests.support.nodes.scripted_consensus import ScriptedConsensus
+from tests.support.nodes.unguarded import build_proposer
 from tests.support.virtual_time import in_virtual_time
 
 RESERVE = 1000
@@ -207,8 +207,9 @@ def test_leader_refuses_a_session_only_if_a_majority_has_no_reserve() -> None:
 async def test_full_disk_refuses_growth_first_and_backups_last(free: int) -> None:
     """Both values are below the reserve. 100 is also below the floor, which is 1/8 of the reserve."""
     node = FakeNode()
-    proposals = Proposer(node, FakeLogClock(), ClusterLevel)  # type: ignore[arg-type]
-    proposals.admit_command = make_monitor(free, node)[2].admit_command
+    proposals = build_proposer(
+        node, FakeLogClock(), ClusterLevel, admit_command=make_monitor(free, node)[2].admit_command
+    )
     with pytest.raises(DiskFull):
         await proposals.propose_writes([b"data"], timeout_s=1)
     with pytest.raises(DiskFull):

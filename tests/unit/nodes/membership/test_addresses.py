@@ -9,7 +9,7 @@ from quiesce.errors import InvalidConfiguration, MembershipChangeRefused, NodeRe
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce_node.data_directory import NodeIdentity, read_identity, write_identity
 from quiesce_node.membership.addresses import AddressReconciler
-from quiesce_node.state import ReplicatedState
+from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState
 from tests.support.nodes.entries import adopt, change, entry, readdress
 from tests.support.virtual_time import in_virtual_time
 
@@ -21,7 +21,7 @@ class FakeNode:
 
     def __init__(self, directory, *commands):
         self.directory = directory
-        self.state = ReplicatedState(directory, 2)
+        self.state = ReplicatedState(directory, 2, hooks=OFFLINE_HOOKS)
         self.peers = self
         self.addresses = {}
         self.index = 0

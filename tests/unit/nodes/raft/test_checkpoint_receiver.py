@@ -26,9 +26,10 @@ from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver, ReceiverPo
 from quiesce_node.raft.checkpoint_sender import list_files, read_missing_chunks, sum_file_sizes
 from quiesce_node.raft.checkpoint_staging import CheckpointStagingArea
 from quiesce_node.raft.disk import Disk
-from quiesce_node.raft.options import ConsensusOptions, StateTransferChecks
+from quiesce_node.raft.options import StateTransferChecks
 from quiesce_node.store.verification import verify_store_file
 from tests.support.nodes.raft_group import FILE_CHECKS
+from tests.support.nodes.unguarded import build_consensus_options
 
 # The index of every checkpoint.
 INDEX = 9
@@ -89,7 +90,7 @@ class ReceiverHarness:
         for number in range(5):
             (root / "source" / f"{number}.dat").write_bytes(bytes([number]) * 2500)
         self.checks = checks
-        self.options = ConsensusOptions(**options)
+        self.options = build_consensus_options(**options)
         self.receiver: CheckpointReceiver
 
     async def start(self) -> None:
@@ -236,7 +237,7 @@ async def test_only_a_node_under_repair_accepts_a_checkpoint_below_its_commit_in
     assert (await world.send_offer(world.sender(), is_repair=True)).is_declined
     world.commit_index = INDEX + 100
     assert (await world.send_offer(world.sender())).is_declined
-    world.options = ConsensusOptions(has_store=False)
+    world.options = build_consensus_options(has_store=False)
     await world.restart()
     assert not (await world.send_offer(world.sender(), is_repair=True)).is_declined
 

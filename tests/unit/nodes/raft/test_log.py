@@ -22,10 +22,10 @@ from quiesce_node.raft.log import (
     initialise_log,
 )
 from quiesce_node.raft.log_cache import is_segment_intact, read_segment_entries
-from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.startup import align_log_with_store, recover_log
 from tests.robustness.simulation.disk import PowerLoss, SimulatedDisk
 from tests.support.nodes.durable_logs import entry, recover, write
+from tests.support.nodes.unguarded import build_consensus_options
 from tests.support.sampling import sample
 
 RAFT = Path("/in-memory/raft")
@@ -555,7 +555,7 @@ def test_missing_old_segment_moves_the_base_past_it(raft):
 
 
 def test_log_limits_match_documentation():
-    options = ConsensusOptions()
+    options = build_consensus_options()
     text = (ROOT / "docs" / "limits.md").read_text()
     for size in (options.cache_bytes, options.memory_bytes, options.memory_bytes + 2 * options.peer_inbox_bytes):
         assert f"{size >> 20} MiB" in text

@@ -11,7 +11,6 @@ from quiesce.internal.v1.peer_pb2 import GetAcknowledgedResponse, TermHistory
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce_core._native import RaftCore
 from quiesce_node.raft.lost_entries import LostEntryGuard
-from quiesce_node.raft.options import ConsensusOptions
 from tests.robustness.simulation.messages import APPEND, APPEND_RESPONSE, HEARTBEAT
 from tests.support.nodes.raft_messages import (
     VOTERS,
@@ -21,6 +20,7 @@ from tests.support.nodes.raft_messages import (
     exchange_messages,
     read_committed_entries,
 )
+from tests.support.nodes.unguarded import build_consensus_options
 
 pytestmark = pytest.mark.promise("P24")
 _DELAY_TICKS = 100
@@ -68,7 +68,7 @@ def build_history(starts: dict[int, int], last_index: int) -> TermHistory:
 
 
 def create_guard(core: RaftCore) -> LostEntryGuard:
-    return LostEntryGuard(1, core, Mock(is_tail_lost=lambda: False), ConsensusOptions(), lambda _: None)
+    return LostEntryGuard(1, core, Mock(is_tail_lost=lambda: False), build_consensus_options(), lambda _: None)
 
 
 # --- a node whose committed entries the cluster has lost

@@ -19,14 +19,14 @@ from quiesce.internal.v1.peer_pb2 import GetAcknowledgedResponse, TermHistory
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce_core._native import RaftCore
 from quiesce_node.raft.lost_entries import LostEntryGuard
-from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.read_barriers import ReadBarriers
 from tests.support.nodes.raft_messages import read_committed_entries
+from tests.support.nodes.unguarded import build_consensus_options
 
 pytestmark = pytest.mark.promise("P24")
 _BASE_INDEX = 5
 _ELECTION_TICKS = 10
-_OPTIONS = ConsensusOptions(election_ticks=_ELECTION_TICKS, vote_delay_s=2.0)
+_OPTIONS = build_consensus_options(election_ticks=_ELECTION_TICKS, vote_delay_s=2.0)
 _SKIPPED_TERMS = 1000
 _FAULTY_TICKS = 500
 _HEALED_TICKS = 200

@@ -10,7 +10,6 @@ from quiesce.errors import LogRolledBack
 from quiesce.internal.v1.peer_pb2 import GetAcknowledgedResponse, TermHistory
 from quiesce_node.raft.log import HardState, StoredEntry, initialise_log
 from quiesce_node.raft.node import PeerMessages, Proposal, RaftNode, pack_proposals
-from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.startup import recover_log, recover_raft_state
 from tests.robustness.simulation.disk import SimulatedDisk
 from tests.robustness.simulation.durable import DurableState
@@ -24,6 +23,7 @@ from tests.robustness.simulation.messages import (
     VOTE_RESPONSE,
     read_message,
 )
+from tests.support.nodes.unguarded import build_consensus_options
 
 RAFT = Path("/data/raft")
 
@@ -75,7 +75,7 @@ def replica(node_id: int, voters: list[int], learners: list[int], entries: Seque
     initialise_log(RAFT, voters=voters, learners=learners, disk=disk)
     if entries:
         recover_log(RAFT, disk=disk).log.append(HardState(1, 1, 5), entries)
-    options = ConsensusOptions(disk=disk, **bounds)
+    options = build_consensus_options(disk=disk, **bounds)
     core, log, _ = recover_raft_state(node_id, RAFT, EmptyState(), options, priority=0)
     sent = RecordingEffects(DurableState(disk, RAFT, RAFT.parent / "store"))
     made = RaftNode(
@@ -251,7 +251,7 @@ def test_learner_does_not_report_a_silent_leader():
     learner.process_events([PeerMessages(2, [commits(2, 2, 5)], 0)])
     learner.tick()
     assert learner.build_status().leader_id == 2
-    for _ in range(ConsensusOptions().election_ticks):
+    for _ in range(build_consensus_options().election_ticks):
         learner.tick()
     assert learner.build_status().leader_id == 0
 

@@ -15,7 +15,7 @@ from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.limits import APPLY_DELAY_S, MEBIBYTE
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_node.serving.pacing import ProposalPacer
-from quiesce_node.serving.proposals import Proposer
+from tests.support.nodes.unguarded import build_proposer
 from tests.support.virtual_time import in_virtual_time
 
 
@@ -156,8 +156,7 @@ async def test_control_commands_and_coordinators_never_wait() -> None:
             return 1
 
     log: Any = Log()
-    proposals = Proposer(log, log, ClusterLevel, apply.seconds)
-    proposals.compute_work_limit = lambda _: 7
+    proposals = build_proposer(log, log, ClusterLevel, apply_seconds=apply.seconds, compute_work_limit=lambda _: 7)
     await proposals.propose_writes([b""], timeout_s=1)
     await proposals.propose(timeout_s=100, alter_schema={"database": "people"})
     with pytest.raises(UserThrottled):
@@ -183,7 +182,7 @@ async def test_commands_without_a_budget_go_one_at_a_time(kind: str) -> None:
         return Outcome()
 
     log: Any = SimpleNamespace(propose=propose, now_ms=lambda: 1)
-    proposals = Proposer(log, log, ClusterLevel)
+    proposals = build_proposer(log, log, ClusterLevel)
     command = dict[str, Any]({kind: {}})
     await asyncio.gather(*(proposals.propose(timeout_s=10, **command) for _ in range(3)))
     assert started_s == [0, 1, 2]

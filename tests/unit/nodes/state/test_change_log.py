@@ -22,7 +22,7 @@ from quiesce.records.changes import (
 )
 from quiesce.v1 import databases_pb2 as db
 from quiesce.v1.records_pb2 import OpenSessionRequest
-from quiesce_node.state import ReplicatedState, change_log, replicated_state
+from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState, change_log, replicated_state
 from quiesce_node.store import SnapshotReader
 from quiesce_node.store.engine import CHANGES, Engine
 from tests.support.nodes.changes import ChangeReplay, LoggingReplica, read_changes, set_change_log, trim
@@ -270,7 +270,7 @@ def test_column_family_exists_only_after_the_log_was_on(tmp_path: Path) -> None:
     with contextlib.closing(Engine(tmp_path / "backup", read_only=True, strict_wal=True)) as engine:
         assert len(list(engine.scan(CHANGES, b"", b"\xff"))) == 1
     for name in ("killed", "follower"):
-        with contextlib.closing(ReplicatedState(tmp_path / name, 2)) as other:
+        with contextlib.closing(ReplicatedState(tmp_path / name, 2, hooks=OFFLINE_HOOKS)) as other:
             if name == "follower":
                 other.install_checkpoint(tmp_path / "transfer")
             assert read_changes(other.store) == read_changes(store) != []
