@@ -327,8 +327,9 @@ CHANNEL_OPTIONS: list[tuple[str, int]] = [
     ("grpc.http2.max_pings_without_data", 0),
     # Reconnect quickly when a server comes back. By default, the backoff grows to two minutes.
     ("grpc.initial_reconnect_backoff_ms", 100),
-    # This is also the timeout for one connection attempt, and 100 ms is too short on a busy machine.
-    ("grpc.min_reconnect_backoff_ms", 1_000),
+    # Despite its name, this is the timeout for one connection attempt: TCP, TLS and HTTP/2 together. It equals the time
+    # that a server allows. A call does not wait for it, but goes to another server in the meantime.
+    ("grpc.min_reconnect_backoff_ms", 10_000),
     ("grpc.max_reconnect_backoff_ms", 1_000),
     # On Kubernetes, a restarted pod keeps its name but gets a new IP address. By default, gRPC resolves a name at
     # most once every 30 s.

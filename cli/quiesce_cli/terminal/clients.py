@@ -12,7 +12,6 @@ from typing import TypeVar
 import click
 
 from quiesce.client import Client, Coordinator
-from quiesce.client.coordinator.calls import FAILOVER_S
 from quiesce.errors import Unavailable
 from quiesce_cli.terminal.options import TIMEOUT_S, find_credentials
 from quiesce_cli.terminal.output import Output
@@ -20,6 +19,7 @@ from quiesce_core.base.store_timeouts import get_store_timeouts
 
 Result = TypeVar("Result")
 _CONNECT_PAUSE_S = 0.5
+_RESTART_WAIT_MS = 20_000
 
 
 def connect_cluster(addresses: str, timeout_s: float = TIMEOUT_S) -> Client:
@@ -77,4 +77,4 @@ class DaemonStartWait:
 
 def wait_for_coordinator(output: Output, request: Callable[[], Result]) -> Result:
     """Call `request`, allowing a single coordinator as much time to restart as a failover may take."""
-    return DaemonStartWait(output, int(FAILOVER_S * 1000)).call(request)
+    return DaemonStartWait(output, _RESTART_WAIT_MS).call(request)

@@ -15,6 +15,7 @@ from quiesce import models
 from quiesce.audit import check_chain, check_copies
 from quiesce.client.admin import AsyncAdmin
 from quiesce.client.calls import CallDispatcher, fetch_pages
+from quiesce.client.connections import build_selector
 from quiesce.errors import AuditLogChanged, NotLeader, QuiesceError
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
@@ -64,15 +65,13 @@ class AsyncUsers:
         addresses = deque(self._calls.router.addresses)
         attempts = self._calls.new_retry_state(call.method.operation, call.idempotency)
         while True:
-            now_s = time.monotonic()
             address = addresses[0]
-            # Allow at least half of the remaining time, because a busy node takes seconds to check a password and
-            # counts an abandoned attempt as a failed login.
-            timeout_s = max(attempts.start_attempt(now_s), attempts.check_remaining_s(now_s) / 2)
+            attempts.check_remaining_s(time.monotonic())
             try:
-                return models.Token.from_proto(await self._calls.connections.call(address, call, timeout_s))
+                token = await self._calls.watchdog.call(address, attempts, build_selector(call), call.request)
+                return models.Token.from_proto(token)
             except QuiesceError as error:
-                if not attempts.record_failure(self._calls.router, address, error, time.monotonic()):
+                if not attempts.record_failure(address, error):
                     raise
                 leader = error.fields.get("leader_address") if isinstance(error, NotLeader) else None
             if leader is not None and leader != address:

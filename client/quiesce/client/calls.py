@@ -3,7 +3,8 @@
 A call is one operation that the application requested. It consists of attempts, each of which goes to one node.
 
 * `CallDispatcher` runs the retry loop.
-* `RetryState` sets the timeout of each attempt, decides whether to retry, and chooses the final error.
+* `RetryState` holds the deadline, decides whether to retry, and chooses the final error.
+* `Watchdog` ends an attempt whose node fails a probe.
 * `Discovery` fetches the member list, tracks which node is drained, and probes failed nodes until they serve again.
 
 `quiesce.client.routing` chooses the node, and `quiesce.client.sites` chooses the cluster. The client "moves" when it
@@ -20,13 +21,14 @@ from typing import TYPE_CHECKING, Any
 
 from quiesce.client.connections import Connection, ConnectionPool, Request, Response, build_selector
 from quiesce.client.discovery import Discovery
-from quiesce.client.retries import RetryState, compute_first_attempt_timeout_s, is_unanswered
+from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_unanswered, to_routing_event
 from quiesce.client.routing import (
     NodeResponded,
     Router,
     RoutingTarget,
 )
 from quiesce.client.sites import PrimaryTracker
+from quiesce.client.watchdog import Watchdog
 from quiesce.errors import (
     AwaitingRestore,
     ClusterAwaitsRestore,
@@ -41,6 +43,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import CLIENT_REQUESTS
 from quiesce.records import arguments
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
 from quiesce.v1 import node_pb2
@@ -48,13 +51,11 @@ from quiesce.v1.records_pb2 import READ_CONSISTENCY_LINEARIZABLE
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
-ATTEMPT_TIMEOUT_S = 2.0
+
 # The client avoids a node whose reads wait longer than this for it to catch up with the leader.
 MAX_READ_DELAY_S = 0.5
 # A call avoids a failed leader for this long, because the other nodes are probably electing a new one.
 ELECTION_WAIT_S = 5.0
-# Added to the error of a rejected retry, because the rejection does not prove that earlier attempts had no effect.
-LOST_ATTEMPT = "An earlier attempt received no response and may have been applied"
 # These errors mean that the cluster is not the primary.
 _ROLE_REFUSALS = (ReadOnlyCluster, ClusterReplaced)
 # These errors mean that an address no longer belongs to the client's cluster.
@@ -72,17 +73,18 @@ class CallDispatcher:
         credentials: Credentials,
         *,
         timeout_s: float,
-        attempt_timeout_s: float,
         follow_primary: bool,
     ) -> None:
         self.timeout_s = timeout_s
-        self._attempt_timeout_s = attempt_timeout_s
         self._random = Random()  # noqa: S311  for load balancing, not for security
         self.connections = ConnectionPool(credentials)
         self.router = Router(seeds, self._random)
         self.tracker = PrimaryTracker(self.router, self.connections, self._move_to if follow_primary else None)
-        max_read_delay_s = min(MAX_READ_DELAY_S, compute_first_attempt_timeout_s(attempt_timeout_s, timeout_s) / 2)
+        max_read_delay_s = min(MAX_READ_DELAY_S, timeout_s / 6)
         self.discovery = Discovery(self.router, self.connections, self.tracker, max_read_delay_s)
+        self.watchdog = Watchdog(self.connections, _fetch_status)
+        # For each kind of call: whether a node with this status can still finish it.
+        self._is_suitable = {RoutingTarget.SERVING: self.discovery.is_usable, RoutingTarget.LEADER: _knows_leader}
         self._slots = {target: asyncio.Semaphore(CLIENT_REQUESTS) for target in RoutingTarget}
         # The node that will receive the currently queued batch of reads.
         self._batch_address: str | None = None
@@ -99,7 +101,7 @@ class CallDispatcher:
         """Create the retry state for a call that starts now. `operation` describes the call in error messages."""
         self.connections.check_usable()
         total_s = self.timeout_s if timeout_s is None else arguments.to_seconds("timeout_s", timeout_s)
-        return RetryState(operation, idempotency, time.monotonic(), total_s, self._attempt_timeout_s, self._random)
+        return RetryState(operation, idempotency, time.monotonic(), total_s, self._random)
 
     async def call_any_node(self, call: RpcCall[ResponseT]) -> ResponseT:
         """Send a call to any serving node, with retries."""
@@ -142,10 +144,10 @@ class CallDispatcher:
             while True:
                 address = await self._choose_next_node(target, attempts)
                 self._bind_attempt_to_cluster(attempts, request)
-                timeout_s = attempts.start_attempt(time.monotonic())
+                attempts.check_remaining_s(time.monotonic())
                 try:
-                    response = await self.connections.call_unary(
-                        address, select_method, request, attempts.operation, timeout_s
+                    response = await self.watchdog.call(
+                        address, attempts, select_method, request, self._is_suitable[target]
                     )
                 except QuiesceError as error:
                     await self._prepare_retry_or_raise(attempts, address, error)
@@ -177,15 +179,8 @@ class CallDispatcher:
         while True:
             address = await self._choose_next_node(target, attempts, is_stream=True)
             self._bind_attempt_to_cluster(attempts, request)
-            first_timeout_s = attempts.start_attempt(time.monotonic())
-            responses = self.connections.read_stream(
-                address,
-                select_method,
-                request,
-                attempts.operation,
-                first_timeout_s=first_timeout_s,
-                idle_timeout_s=attempts.timeout_s,
-            )
+            attempts.check_remaining_s(time.monotonic())
+            responses = self.watchdog.stream(address, attempts, select_method, request, self._is_suitable[target])
             delivered = False
             try:
                 async for response in responses:
@@ -295,7 +290,8 @@ class CallDispatcher:
         `final` forbids a retry, for example because a stream has already delivered responses.
         """
         now_s = time.monotonic()
-        can_retry = attempts.record_failure(self.router, address, error, now_s)
+        self.router.handle_event(to_routing_event(address, error), now_s)
+        can_retry = attempts.record_failure(address, error)
         if isinstance(error, AwaitingRestore):
             # This node is empty and waiting for a restore. If all nodes are, retrying cannot help.
             attempts.awaiting_restore |= {address}
@@ -323,6 +319,15 @@ class CallDispatcher:
             # If an attempt may have taken effect, the error must not claim that nothing was changed.
             with wrap_errors_after_change(LOST_ATTEMPT, has_changed=attempts.maybe_changed):
                 raise attempts.choose_final_error(error, now_s)
+
+
+async def _fetch_status(connections: ConnectionPool, address: str, timeout_s: float) -> node_pb2.NodeStatus:
+    return await connections.call(address, rpc.Node.GetStatus(), timeout_s)
+
+
+def _knows_leader(status: node_pb2.NodeStatus) -> bool:
+    """Return whether a node can finish a write. One that is cut off keeps its proposals until it rejoins."""
+    return status.leader_id != 0
 
 
 async def fetch_pages(

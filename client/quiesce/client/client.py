@@ -56,7 +56,6 @@ class AsyncClient:
         token: TokenSource | None = None,
         insecure: bool | None = None,
         timeout: Duration | None = None,
-        attempt_timeout: Duration | None = None,
         name: str = "",
         follow_primary: bool | None = None,
     ) -> None:
@@ -74,8 +73,7 @@ class AsyncClient:
                 Defaults to QUIESCE_TOKEN, or else to the token of that context, unless its CA differs from `ca`.
             insecure: if `ca` is not set, connect without TLS, even to remote hosts, and ignore the defaults above.
             timeout: the time limit for a call, including retries, in seconds or as a timedelta (default: 10 seconds).
-            attempt_timeout: how long to wait for the first attempt before trying another node. It is capped at a
-                third of `timeout`, and grows each time an attempt times out.
+                For a scan or a watch, it limits the time without a response.
             name: a name for this client, which the cluster stores with the client's sessions.
             follow_primary: switch to a standby at one of the addresses when it is promoted (default: True). Pass False
                 in a program that administers one particular cluster.
@@ -96,14 +94,11 @@ class AsyncClient:
         )
         if timeout is None:
             timeout = parsed.timeout or _DEFAULT_TIMEOUT_S
-        if attempt_timeout is None:
-            attempt_timeout = parsed.attempt_timeout
         name = name or parsed.name
         self._calls = CallDispatcher(
             parsed.addresses,
             credentials,
             timeout_s=arguments.to_seconds("timeout", timeout),
-            attempt_timeout_s=arguments.to_seconds("attempt_timeout", attempt_timeout),
             follow_primary=parsed.follow_primary if follow_primary is None else follow_primary,
         )
         name = arguments.check_text("name", name or f"{socket.gethostname()}:{os.getpid()}", "a name for this client")

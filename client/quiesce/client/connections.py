@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from pathlib import Path
@@ -46,6 +47,10 @@ Request = TypeVar("Request")
 Response = TypeVar("Response")
 
 CLUSTER_ID_KEY = "quiesce-cluster-id"
+# A healthy server answers a probe within this time, plus a few round trips for connecting or for a lost packet.
+PROBE_TIMEOUT_S = 1.0
+_PROBE_ROUND_TRIPS = 4
+_CONNECTING_STATES = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING)
 
 
 class Connection:
@@ -53,6 +58,10 @@ class Connection:
 
     def __init__(self, channel: grpc.aio.Channel, read_batcher: Batcher, write_batcher: Batcher) -> None:
         self.channel = channel
+        # An upper bound on the round trip: the shortest time that a call, or setting up the connection, has taken.
+        self.round_trip_s = math.inf
+        # When the latest response to a unary call arrived, on the monotonic clock.
+        self.responded_s = -math.inf
         self.records: RecordsAsyncStub = records_pb2_grpc.RecordsStub(channel)
         # Batching versions of the methods that handle many small requests.
         self.get: UnaryUnaryMultiCallable[GetRequest, GetResponse] = cast(
@@ -94,17 +103,13 @@ class ConnectionPool(ProcessLocal):
     Args:
         credentials: the CA certificate to trust, and the token to send with each call.
         cluster_id: sent with every call, so that a node of another cluster at the same address rejects it.
-        connect_timeout_ms: passed to `open_channel`.
     """
 
-    def __init__(
-        self, credentials: Credentials, *, cluster_id: str = "", connect_timeout_ms: int | None = None
-    ) -> None:
+    def __init__(self, credentials: Credentials, *, cluster_id: str = "") -> None:
         self.cluster_id = cluster_id
         self.credentials = credentials
         self.read_batcher = Batcher()
         self._write_batcher = Batcher()
-        self._connect_timeout_ms = connect_timeout_ms
         self._authorities = TrustedAuthorities(Path(credentials["ca"])) if credentials["ca"] else None
         self._trusted_certificates = b""
         self._by_address: dict[str, Connection] = {}
@@ -152,17 +157,66 @@ class ConnectionPool(ProcessLocal):
 
         connection = self._by_address.get(address)
         if connection is None:
-            self._channels.append(
-                open_channel(address, self.credentials, self._authorities, connect_timeout_ms=self._connect_timeout_ms)
-            )
+            self._channels.append(open_channel(address, self.credentials, self._authorities))
             connection = Connection(self._channels[-1], self.read_batcher, self._write_batcher)
             self._by_address[address] = connection
         return connection
 
+    def is_connected(self, address: str) -> bool:
+        """Return whether a call to an address would be sent, or fail, without waiting for a connection."""
+        return self.get_connection(address).channel.get_state() not in _CONNECTING_STATES
+
+    async def connect(self, address: str, timeout_s: float) -> None:
+        """Wait until a connection is established or has failed. In the second case, the next call reports the cause.
+
+        If a request were sent right away, gRPC would not tell after a timeout whether it had left this process.
+
+        Raises:
+            Unavailable: with `never_sent`, if `timeout_s` has passed. gRPC continues to connect in the background.
+        """
+        connection = self.get_connection(address)
+        started_s = time.monotonic()
+        first_state = state = connection.channel.get_state(try_to_connect=True)
+        error: BaseException | None = None
+        try:
+            async with asyncio.timeout(timeout_s):
+                while state in _CONNECTING_STATES:
+                    await connection.channel.wait_for_state_change(state)
+                    state = connection.channel.get_state(try_to_connect=True)
+        except TimeoutError:
+            error = Unavailable(addresses=address, seconds=f"{timeout_s:.3g}", detail=f"{_NOT_CONNECTED}: timed out")
+            error.never_sent = True
+        except (grpc.aio.UsageError, asyncio.CancelledError) as failure:
+            error = self._translate_failure(failure, address, "connecting", timeout_s)
+        if first_state is grpc.ChannelConnectivity.IDLE and state is grpc.ChannelConnectivity.READY:
+            connection.round_trip_s = min(connection.round_trip_s, time.monotonic() - started_s)
+        del connection
+        if error is not None:
+            raise error
+
+    def compute_probe_timeout_s(self, address: str) -> float:
+        """Return the time in which a healthy server answers a small request. It grows with the measured round trip.
+
+        A server that has never responded is assumed to be as far away as the nearest one that has.
+        """
+        round_trips_s = {name: connection.round_trip_s for name, connection in self._by_address.items()}
+        round_trip_s = round_trips_s.get(address, math.inf)
+        if round_trip_s == math.inf:
+            round_trip_s = min(round_trips_s.values(), default=math.inf)
+        return PROBE_TIMEOUT_S + (_PROBE_ROUND_TRIPS * round_trip_s if round_trip_s < math.inf else 0.0)
+
+    def has_responded_since(self, address: str, time_s: float) -> bool:
+        """Return whether a unary call to an address has succeeded since a time on the monotonic clock."""
+        return address in self._by_address and self._by_address[address].responded_s >= time_s
+
     async def call(
         self, address: str, call: RpcCall[ResponseT], timeout_s: float, *, any_cluster: bool = False
     ) -> ResponseT:
-        """Send a call to one daemon, without retries."""
+        """Send a call to one daemon, without retries. `timeout_s` includes the time for connecting."""
+        if not self.is_connected(address):
+            started_s = time.monotonic()
+            await self.connect(address, timeout_s)
+            timeout_s -= time.monotonic() - started_s
         return await self.call_unary(
             address,
             build_selector(call),
@@ -198,10 +252,18 @@ class ConnectionPool(ProcessLocal):
     ) -> Response:
         """Send one request and return its response. `any_cluster` skips the node's check of the cluster id."""
         metadata += self._build_metadata(any_cluster=any_cluster)
+        connection = self.get_connection(address)
+        started_s = time.monotonic()
         try:
-            return await select_method(self.get_connection(address))(request, timeout=timeout_s, metadata=metadata)
+            response = await select_method(connection)(request, timeout=timeout_s, metadata=metadata)
         except (grpc.aio.AioRpcError, grpc.aio.UsageError, QuiesceError, asyncio.CancelledError) as failure:
-            error = self._translate_failure(failure, address, operation, timeout_s)
+            waited_s = max(round(time.monotonic() - started_s, 1), 0.1)
+            error = self._translate_failure(failure, address, operation, waited_s)
+        else:
+            connection.responded_s = time.monotonic()
+            connection.round_trip_s = min(connection.round_trip_s, connection.responded_s - started_s)
+            return response
+        del connection
         raise error
 
     async def read_stream(

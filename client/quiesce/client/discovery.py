@@ -31,7 +31,6 @@ from quiesce.v1 import node_pb2
 
 if TYPE_CHECKING:
     pass
-PROBE_TIMEOUT_S = 1.0
 # Probe intervals start short, so that a recovered node is used again quickly. They then grow, so that a large number of
 # clients does not overload a node that is down.
 MIN_PROBE_INTERVAL_S = 0.2
@@ -117,7 +116,7 @@ class Discovery:
             remaining_s = attempts.check_remaining_s(time.monotonic())
             # All callers share one task, because many tasks may make their first call at the same time.
             if self._discover_task is None or self._discover_task.done():
-                self._discover_task = asyncio.create_task(self._discover_cluster(grace_s=remaining_s / 4))
+                self._discover_task = asyncio.create_task(self._discover_cluster(remaining_s))
             discover_task = self._discover_task
             await asyncio.wait({discover_task}, timeout=remaining_s)
             self._connections.check_usable()
@@ -196,12 +195,12 @@ class Discovery:
             self._slow_node_task = asyncio.create_task(self._block_node_if_lagging(address))
 
     async def _block_node_if_lagging(self, address: str) -> None:
-        with contextlib.suppress(QuiesceError):
-            if not self._is_usable(await self._connections.call(address, rpc.Node.GetStatus(), PROBE_TIMEOUT_S)):
-                self._router.handle_event(NodeNotServing(address), time.monotonic())
-                self.start_probing()
+        await self._probe_node(address)
+        if self._router.list_blocked_nodes(time.monotonic()):
+            self.start_probing()
 
-    def _is_usable(self, status: node_pb2.NodeStatus) -> bool:
+    def is_usable(self, status: node_pb2.NodeStatus) -> bool:
+        """Return whether a node with this status answers reads promptly."""
         # A node stays in service for some seconds after its reads have become slow.
         is_prompt = status.readiness.read_delay_ms <= self.max_read_delay_s * 1000
         return is_prompt and status.serving == node_pb2.SERVING_STATE_SERVING
@@ -217,9 +216,9 @@ class Discovery:
         self._drain_known.set()
         self._drain_known = asyncio.Event()
 
-    async def _discover_cluster(self, grace_s: float) -> QuiesceError | None:
+    async def _discover_cluster(self, timeout_s: float) -> QuiesceError | None:
         """Query the seed addresses and choose the initial cluster. Return an error if no node responds."""
-        survey = await self._tracker.survey_addresses(PROBE_TIMEOUT_S, grace_s)
+        survey = await self._tracker.survey_addresses(timeout_s)
         if not survey.clusters:
             return self._merge_discovery_errors(survey.errors)
         self.update_members(choose_first_cluster(survey.clusters))
@@ -253,10 +252,11 @@ class Discovery:
                 return error
         causes = (error.fields.get("detail", "timed out").rpartition(": ")[2] for error in errors)
         details = "; ".join(dict.fromkeys(causes))
-        return Unavailable(addresses=", ".join(self._seeds), seconds=f"{PROBE_TIMEOUT_S:g}", detail=details)
+        return Unavailable(addresses=", ".join(self._seeds), seconds=errors[0].fields.get("seconds"), detail=details)
 
     async def _fetch_members(self, address: str) -> node_pb2.MemberList:
-        return await self._connections.call(address, rpc.Node.ListMembers(), PROBE_TIMEOUT_S)
+        timeout_s = self._connections.compute_probe_timeout_s(address)
+        return await self._connections.call(address, rpc.Node.ListMembers(), timeout_s)
 
     def update_members(self, member_list: node_pb2.MemberList) -> None:
         """Update the router with the member list that a node reported.
@@ -309,12 +309,13 @@ class Discovery:
         return [*self._router.addresses, *self._seeds]
 
     async def _probe_node(self, address: str) -> None:
+        timeout_s = self._connections.compute_probe_timeout_s(address)
         try:
-            status = await self._connections.call(address, rpc.Node.GetStatus(), PROBE_TIMEOUT_S)
+            status = await self._connections.call(address, rpc.Node.GetStatus(), timeout_s)
         except QuiesceError:
             self._router.handle_event(NodeFailed(address), time.monotonic())
             return
-        if self._is_usable(status):
+        if self.is_usable(status):
             self._router.mark_serving(address)
         else:
             self._router.handle_event(NodeNotServing(address), time.monotonic())

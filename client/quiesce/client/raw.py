@@ -10,9 +10,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, S
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from quiesce.client import schema
-from quiesce.client.calls import LOST_ATTEMPT, CallDispatcher, fetch_pages
+from quiesce.client.calls import CallDispatcher, fetch_pages
 from quiesce.client.results import WriteResult, scan_batches
-from quiesce.client.retries import RetryState
+from quiesce.client.retries import LOST_ATTEMPT, RetryState
 from quiesce.client.sql.options import StatementOptions
 from quiesce.client.watch import RawWatchEvent, build_watch_request, stream_raw_events
 from quiesce.client.writes import SessionWriter, check_batch

@@ -1,4 +1,8 @@
-"""Decides whether a failed attempt is retried, and which error ends a call."""
+"""One deadline for each call. It covers all attempts, and both the node and the coordinator client use it.
+
+`RetryState` gives each attempt the time that is left, decides whether a failed attempt is retried, and chooses the
+error that ends the call. `quiesce.client.watchdog` decides when an attempt leaves a server that does not respond.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,6 @@ import asyncio
 import time
 from dataclasses import dataclass, field
 from random import Random
-from typing import TYPE_CHECKING
 
 from quiesce.client.routing import (
     NodeFailed,
@@ -14,7 +17,6 @@ from quiesce.client.routing import (
     NodeNotLeading,
     NodeNotServing,
     NodeResponded,
-    Router,
     RoutingEvent,
 )
 from quiesce.errors import (
@@ -30,19 +32,12 @@ from quiesce.errors import (
 )
 from quiesce.rpc.method import Idempotency
 
-if TYPE_CHECKING:
-    pass
-# Each timeout extends the next attempt by this factor, so that calls that are always slow can eventually succeed.
-TIMEOUT_GROWTH = 1.5
+# Added to the error of a rejected retry, because the rejection does not prove that earlier attempts had no effect.
+LOST_ATTEMPT = "An earlier attempt received no response and may have been applied"
 INITIAL_BACKOFF_S = 0.02
 MAX_BACKOFF_S = 1.0
 # If less time than this is left, no further attempt is started.
 MIN_ATTEMPT_S = 0.05
-
-
-def compute_first_attempt_timeout_s(attempt_timeout_s: float, call_timeout_s: float) -> float:
-    """Return the timeout of a call's first attempt, which leaves time for two more."""
-    return min(attempt_timeout_s, call_timeout_s / 3)
 
 
 def is_unanswered(error: QuiesceError) -> bool:
@@ -91,8 +86,6 @@ class RetryState:
     started_s: float
     # The timeout of the whole call, including retries.
     timeout_s: float
-    # The timeout of the first attempt. `start_attempt` increases it after each timeout.
-    attempt_timeout_s: float
     random: Random
     # The node of the latest attempt.
     address: str = ""
@@ -100,12 +93,13 @@ class RetryState:
     tried_in_round: set[str] = field(default_factory=set)
     # The nodes that reported that they are waiting for a restore.
     awaiting_restore: frozenset[str] = frozenset()
-    timeout_count: int = 0
+    # How often the call has left a server that failed a probe.
+    abandoned_count: int = 0
     backoff_count: int = 0
     # Whether any failed attempt may have taken effect.
     maybe_applied: bool = False
     last_error: QuiesceError | None = None
-    # Whether the call's deadline leaves the current attempt less time than usual.
+    # Whether the call's deadline leaves the current attempt so little time that its timeout proves nothing.
     attempt_shortened: bool = False
     # For error messages: the ordered set of nodes that were tried in any round.
     contacted: dict[str, None] = field(default_factory=dict)
@@ -115,8 +109,6 @@ class RetryState:
     cluster_id: str = ""
     # Whether the call may be retried on a new primary that has replaced that cluster.
     may_move: bool = True
-    # The time that each attempt gets in addition, to send and replicate a large request.
-    transmission_s: float = 0.0
 
     @property
     def maybe_changed(self) -> bool:
@@ -135,7 +127,6 @@ class RetryState:
             idempotency=self.idempotency,
             started_s=time.monotonic(),
             timeout_s=round(max(0.0, timeout_s), 2),
-            attempt_timeout_s=self.attempt_timeout_s,
             random=self.random,
             last_error=self.last_error,
             contacted=self.contacted,
@@ -154,34 +145,21 @@ class RetryState:
         return remaining_s
 
     def start_attempt(self, now_s: float) -> float:
-        """Start an attempt and return its timeout in seconds.
+        """Start an attempt and return its timeout in seconds, which is all of the time that the call has left."""
+        remaining_s = self.started_s + self.timeout_s - now_s
+        self.attempt_shortened = remaining_s < self.timeout_s / 5
+        return remaining_s
 
-        Raises:
-            QuiesceError: no time is left.
-        """
-        remaining_s = self.check_remaining_s(now_s)
-        base_timeout_s = compute_first_attempt_timeout_s(self.attempt_timeout_s, self.timeout_s)
-        self.attempt_shortened = remaining_s < base_timeout_s
-        if self.idempotency is Idempotency.NOT_IDEMPOTENT:
-            # The call cannot be retried after a lost response, so this attempt gets all of the remaining time.
-            return remaining_s
-        limit_s = min(remaining_s, base_timeout_s * TIMEOUT_GROWTH**self.timeout_count + self.transmission_s)
-        # If the rest would be too short for another attempt, this attempt gets all of the remaining time.
-        return remaining_s if remaining_s - limit_s < base_timeout_s / 4 else limit_s
-
-    def record_failure(self, router: Router, address: str, error: QuiesceError, now_s: float) -> bool:
+    def record_failure(self, address: str, error: QuiesceError) -> bool:
         """Record why an attempt failed, and return whether the call can be retried."""
-        router.handle_event(to_routing_event(address, error), now_s)
         self.contacted[address] = None
 
         # Keep the most informative error for the final message. A redirect does not explain why the leader failed to
         # respond, and neither does the timeout of a last attempt that only had a few milliseconds.
-        timed_out = isinstance(error, DeadlineExceeded)
+        timed_out = isinstance(error, DeadlineExceeded | Unavailable) and not error.is_remote
         is_uninformative = isinstance(error, NotLeader) or (self.attempt_shortened and timed_out)
         if self.last_error is None or not is_uninformative:
             self.last_error = error
-        if timed_out:
-            self.timeout_count += 1
 
         if is_outcome_ambiguous(error):
             self.maybe_applied = True
@@ -190,7 +168,11 @@ class RetryState:
 
     def choose_final_error(self, error: QuiesceError, now_s: float) -> QuiesceError:
         """Return the error to raise when the call is not retried any further."""
-        return self.build_timeout_error(max(now_s - self.started_s, 0.1)) if is_outcome_ambiguous(error) else error
+        is_explained = error.is_remote and isinstance(error, OutcomeUnknown) and self.maybe_changed
+        if is_explained or not is_outcome_ambiguous(error):
+            return error
+        self.last_error = error
+        return self.build_timeout_error(max(now_s - self.started_s, 0.1))
 
     def build_timeout_error(self, waited_s: float | None = None) -> QuiesceError:
         """Build the error for a call that timed out, or that gave up after `waited_s` seconds.
@@ -204,8 +186,13 @@ class RetryState:
             return OutcomeUnknown(
                 detail=f"no response from {addresses} within {seconds} s: {describe_failure(self.last_error)}"
             )
+        if isinstance(self.last_error, NoAnswer) and self.last_error.is_remote:
+            # The server has responded. It is the one that got no answer, from the addresses that its error names.
+            return self.last_error
         if self.last_error is None or is_unanswered(self.last_error):
-            return NoAnswer(addresses=addresses, seconds=seconds, detail=describe_failure(self.last_error))
+            no_answer = NoAnswer(addresses=addresses, seconds=seconds, detail=describe_failure(self.last_error))
+            no_answer.never_sent = isinstance(self.last_error, Unavailable) and self.last_error.never_sent
+            return no_answer
         if isinstance(self.last_error, NotLeader) and (leader := self.last_error.fields.get("leader_address")):
             return NoAnswer(
                 addresses=leader, seconds=seconds, detail="this node is the leader, but the client cannot reach it"

@@ -25,7 +25,6 @@ from quiesce.v1.node_pb2 import MemberList
 SEARCH_INTERVAL_S = 5.0
 # The minimum interval between searches while calls are failing.
 _SEARCH_PAUSE_S = 0.3
-_ANSWER_TIMEOUT_S = 1.0
 
 
 def _accepts_writes(cluster: MemberList) -> bool:
@@ -136,12 +135,12 @@ class PrimaryTracker:
         own_id = self._connections.cluster_id
         return any(self._cluster_ids.get(address) != own_id for address in self.list_foreign_addresses())
 
-    async def survey_addresses(self, timeout_s: float, grace_s: float) -> AddressSurvey:
+    async def survey_addresses(self, timeout_s: float) -> AddressSurvey:
         """Ask all configured addresses concurrently for their member list, and return one response per cluster.
 
         The addresses may belong to several clusters, such as a primary and its standby, so one response is not enough.
-        Each request may take `timeout_s`, but the survey stops at most `grace_s` after the first response. Once a node
-        that knows its leader has responded, its peers are no longer awaited, so a node that hangs causes no delay.
+        Each request may take `timeout_s`, but after the first response the others get only the time of a probe. Once a
+        node that knows its leader has responded, its peers are no longer awaited, so a node that hangs causes no delay.
         """
         survey = AddressSurvey()
         answers: dict[str, MemberList] = {}
@@ -169,7 +168,8 @@ class PrimaryTracker:
                         if not pending_addresses:
                             break
                         if answers and grace.when() is None:
-                            grace.reschedule(asyncio.get_running_loop().time() + grace_s)
+                            probe_timeout_s = self._connections.compute_probe_timeout_s(next(iter(answers)))
+                            grace.reschedule(asyncio.get_running_loop().time() + min(probe_timeout_s, timeout_s / 4))
         finally:
             await cancel_tasks(*tasks)
         survey.clusters = _keep_newest([answers[address] for address in self._router.seeds if address in answers])
@@ -217,7 +217,7 @@ class PrimaryTracker:
         try:
             await asyncio.sleep(max(0.0, self._next_search_s - time.monotonic()))
             self._next_search_s = time.monotonic() + _SEARCH_PAUSE_S
-            survey = await self.survey_addresses(_ANSWER_TIMEOUT_S, grace_s=_ANSWER_TIMEOUT_S)
+            survey = await self.survey_addresses(SEARCH_INTERVAL_S)
             primary = choose_next_cluster(self._connections.cluster_id, survey.clusters)
             if primary is not None:
                 self.former_ids.add(self._connections.cluster_id)

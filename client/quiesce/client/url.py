@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import unquote
 
-from quiesce.client.calls import ATTEMPT_TIMEOUT_S
 from quiesce.client.connections import split_addresses
 from quiesce.errors import InvalidRequest
 from quiesce.records import arguments
@@ -37,7 +36,6 @@ class ConnectionUrl:
     insecure: bool = False
     # None selects the default, which differs between Client and Coordinator.
     timeout: float | None = None
-    attempt_timeout: float = ATTEMPT_TIMEOUT_S
     name: str = ""
     follow_primary: bool = True
 
@@ -124,7 +122,6 @@ _OPTION_PARSERS: dict[str, Callable[[str, str], object]] = {
     "token": _parse_string,
     "insecure": _parse_boolean,
     "timeout": _parse_seconds,
-    "attempt_timeout": _parse_seconds,
     "name": _parse_string,
     "follow_primary": _parse_boolean,
 }

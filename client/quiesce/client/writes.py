@@ -21,9 +21,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import cast
 
-from quiesce.client.calls import LOST_ATTEMPT, CallDispatcher
+from quiesce.client.calls import CallDispatcher
 from quiesce.client.connections import cancel_tasks
-from quiesce.client.retries import RetryState, describe_failure, is_outcome_ambiguous
+from quiesce.client.retries import LOST_ATTEMPT, RetryState, describe_failure, is_outcome_ambiguous
 from quiesce.client.routing import RoutingTarget
 from quiesce.errors import (
     FINAL_OUTCOME_FIELD,
@@ -98,9 +98,6 @@ class ClientSession:
 
 # The fraction of a write's timeout that is reserved for settling it if its response is lost.
 SETTLE_TIME_FRACTION = 0.2
-# A write crosses the network three times: to the leader, and from there to two followers. This is its speed at
-# 50 Mbit/s. An attempt that gave up sooner would only add another copy to the busy links.
-_SLOWEST_WRITE_BYTES_PER_S = 50e6 / 8 / 3
 
 
 @dataclass(eq=False, slots=True)
@@ -216,7 +213,6 @@ class SessionWriter:
             request.session_id = session.session_id
             request.sequence = pending.sequence
             request.acknowledged_through = session.acknowledged_through
-            send_attempts.transmission_s = request.ByteSize() / _SLOWEST_WRITE_BYTES_PER_S
 
             try:
                 response = await self._calls.call_with_retries(

@@ -124,6 +124,8 @@ class QuiesceError(Exception):
     status: Status = Status.INTERNAL
     # If true, the request had no effect, and may succeed if it is retried later or on another node.
     retryable: bool = False
+    # If true, a server sent this error. Otherwise this process raised it, for example because no response arrived.
+    is_remote: bool = False
 
     def __init_subclass__(
         cls,
@@ -211,13 +213,14 @@ def build_error_from_reason(
     sender's `message`, `status` and `retryable` used.
     """
     if reason in ERROR_CLASSES:
-        return ERROR_CLASSES[reason](**fields)
-    error = UnrecognizedError(**{**fields, "message": message or f"Unexpected error: {reason} {dict(fields)}."})
-    error.reason = reason
-    error.retryable = retryable
-    if status is not None:
-        error.status = status
-        error.exit_code = EXIT_CODES.get(status, error.exit_code)
+        error = ERROR_CLASSES[reason](**fields)
+    else:
+        error = UnrecognizedError(**{**fields, "message": message or f"Unexpected error: {reason} {dict(fields)}."})
+        error.reason = reason
+        error.retryable = retryable
+        error.status = status or error.status
+        error.exit_code = EXIT_CODES.get(error.status, error.exit_code)
+    error.is_remote = True
     return error
 
 

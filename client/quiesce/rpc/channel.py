@@ -49,8 +49,6 @@ def open_channel(
     address: str,
     credentials: Credentials | None = None,
     authorities: TrustedAuthorities | None = None,
-    *,
-    connect_timeout_ms: int | None = None,
 ) -> grpc.aio.Channel:
     """Return a channel to `host:port`. It connects on first use, and reconnects when necessary.
 
@@ -59,7 +57,6 @@ def open_channel(
         credentials: determines the trusted CA (default: resolved as for a client). The channel does not send the
             token, so each call must add it.
         authorities: the loaded `ca` file of the credentials, if the caller has already read it.
-        connect_timeout_ms: the timeout for one connection attempt (default: one second).
 
     Raises:
         FileUnusable: the CA certificate cannot be read.
@@ -69,12 +66,8 @@ def open_channel(
     # A client also connects to addresses that nodes report, so checking only the configured addresses is not enough.
     check_connection_allowed(address, credentials)
 
-    limits = dict(CHANNEL_OPTIONS)
-    if connect_timeout_ms is not None:
-        # Despite its name, gRPC uses this option as the minimum timeout for a connection attempt.
-        limits["grpc.min_reconnect_backoff_ms"] = connect_timeout_ms
     # Use a separate subchannel pool, because clients of different clusters must not share their reconnect backoff.
-    options: list[tuple[str, int | str]] = [*limits.items(), ("grpc.use_local_subchannel_pool", 1)]
+    options: list[tuple[str, int | str]] = [*CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1)]
     # `https_proxy` is meant for buckets and webhooks. Only `grpc_proxy` applies to the cluster.
     uses_proxy = bool(os.environ.get("grpc_proxy"))  # noqa: SIM112 - gRPC's name
     options.append(("grpc.enable_http_proxy", int(uses_proxy)))

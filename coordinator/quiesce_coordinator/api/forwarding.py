@@ -28,9 +28,9 @@ import structlog
 from grpc_health.v1.health_pb2 import HealthCheckRequest
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
-from quiesce.client.calls import LOST_ATTEMPT
 from quiesce.client.connections import ConnectionPool
 from quiesce.client.coordinator.jobs import is_unfinished
+from quiesce.client.retries import LOST_ATTEMPT
 from quiesce.errors import (
     CoordinatorNotLeader,
     DeadlineExceeded,

@@ -26,8 +26,6 @@ from quiesce_coordinator.health.state import (
 
 # A coordinator responds within 7 s.
 _REPORT_TIMEOUT_S = 8.0
-# Each coordinator gets only one attempt. With the default of one second, a busy one would appear unreachable.
-_CONNECT_TIMEOUT_MS = 4_000
 
 
 def build_report(state: HealthState, conditions: Sequence[Condition], *, leads: bool = False) -> HealthReport:
@@ -120,7 +118,7 @@ async def ask_coordinators(
         return answer
 
     answers: list[HealthReport | QuiesceError] = []
-    connections = ConnectionPool(credentials, connect_timeout_ms=_CONNECT_TIMEOUT_MS)
+    connections = ConnectionPool(credentials)
     tasks = [asyncio.create_task(ask_coordinator(address)) for address in split_addresses(addresses)]
     try:
         for next_answer in asyncio.as_completed(tasks):

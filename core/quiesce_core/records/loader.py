@@ -21,7 +21,6 @@ BATCH_RECORDS = 1_000
 BATCH_BYTES = MEBIBYTE
 # Enough to keep the leader's disk and two followers busy. Each batch needs memory on both sides.
 BATCHES_IN_FLIGHT = 8
-WRITE_TIMEOUT_S = 60.0
 # A slower write must have been queued behind others. The leader starts to throttle a user at about this latency.
 _SLOW_WRITE_S = 2.0
 
@@ -45,7 +44,7 @@ async def load_records(
     concurrency, one batch could therefore keep being rejected until it times out.
 
     Args:
-        client: a client connected to the cluster.
+        client: a client connected to the cluster. Its timeout applies to each batch.
         database: the name of the database.
         records: the records, with their final ids.
         on_progress: called with the number of records written so far.
@@ -59,7 +58,8 @@ async def load_records(
     written_count = 0
     max_window = 1 if ordered else BATCHES_IN_FLIGHT
     # The limit on batches in flight. Like TCP's congestion window, it grows additively and shrinks multiplicatively.
-    window = max_window
+    # It starts at one, because on a slow link concurrent batches would delay each other until all of them time out.
+    window = 1
     clock = asyncio.get_running_loop().time
 
     async def write_and_report(batch: list[RecordTuple]) -> None:
@@ -120,7 +120,7 @@ async def _write_batch(client: AsyncClient, database: str, records: Sequence[Rec
     count = len(records)
     while part := records[done : done + count]:
         try:
-            await client.database(database).write(list(_build_operations(part)), timeout=WRITE_TIMEOUT_S)
+            await client.database(database).write(list(_build_operations(part)))
         except BatchTooLarge:
             if len(part) == 1:
                 raise

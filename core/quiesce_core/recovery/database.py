@@ -36,7 +36,7 @@ from quiesce.v1.databases_pb2 import (
 from quiesce.v1.recovery_job_pb2 import RecoverRequest, RecoveryReport
 from quiesce_core._native import segment_checksum
 from quiesce_core.base.failpoints import hit_failpoint
-from quiesce_core.records.loader import BATCH_RECORDS, WRITE_TIMEOUT_S, RecordTuple, load_records
+from quiesce_core.records.loader import BATCH_RECORDS, RecordTuple, load_records
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.hidden import (
     build_report,
@@ -130,7 +130,7 @@ class _DatabaseCopy:
         await self._attempt.check_ownership()
         hit_failpoint("recovery.hidden")
         for changes in filter(None, self._build_schema_changes()):
-            await self._client.raw.alter_schema(self._hidden_name, changes, timeout_s=WRITE_TIMEOUT_S)
+            await self._client.raw.alter_schema(self._hidden_name, changes)
         try:
             await self._load_records()
         except InvalidDocument:
@@ -201,9 +201,7 @@ class _DatabaseCopy:
             await self._client.raw.alter_schema(self._hidden_name, [SchemaChange(drop_index=index.name)])
         await self._load_records()
         for index in indexes:
-            await self._client.raw.alter_schema(
-                self._hidden_name, [SchemaChange(create_index=index)], timeout_s=WRITE_TIMEOUT_S
-            )
+            await self._client.raw.alter_schema(self._hidden_name, [SchemaChange(create_index=index)])
             self._attempt.report_progress("keys")
 
     async def _load_records(self) -> None:

@@ -97,7 +97,7 @@ class MajorityReader:
         comparisons = 0
         while True:
             voters = await self._list_voters()
-            timeout_s = attempts.start_attempt(time.monotonic())
+            timeout_s = attempts.check_remaining_s(time.monotonic())
             try:
                 answers = await self._collect_agreement(
                     voters,
@@ -106,6 +106,7 @@ class MajorityReader:
                     subject=subject,
                     get_key=get_key,
                     timeout_s=timeout_s,
+                    abandoned_count=attempts.abandoned_count,
                     tiebreak_s=_HEDGE_DELAY_S * 2**comparisons,
                 )
                 key = get_key(answers[0].response)
@@ -164,14 +165,9 @@ class MajorityReader:
         self, source: str, request: WatchRequest, attempts: RetryState
     ) -> AsyncGenerator[WatchResponse, None]:
         """Yield one voter's responses as they are confirmed, advancing `request.after` past each one."""
-        messages = self._calls.connections.read_stream(
-            source,
-            build_selector(internal_rpc.ChangeLog.WatchAll.with_request(request)),
-            request,
-            attempts.operation,
-            first_timeout_s=attempts.start_attempt(time.monotonic()),
-            idle_timeout_s=attempts.timeout_s,
-        )
+        attempts.check_remaining_s(time.monotonic())
+        select_method = build_selector(internal_rpc.ChangeLog.WatchAll.with_request(request))
+        messages = self._calls.watchdog.stream(source, attempts, select_method, request)
         async with contextlib.aclosing(join_fragments(messages)) as responses:
             async for response in responses:
                 await self._confirm_changes(source, request, response)
@@ -267,6 +263,7 @@ class MajorityReader:
         timeout_s: float,
         min_answers: int = 1,
         tiebreak_s: float = math.inf,
+        abandoned_count: int = 0,
     ) -> list[_VoterAnswer[ResponseT]]:
         """Query each node at most once, until `required` responses match, and return the matching responses.
 
@@ -275,6 +272,9 @@ class MajorityReader:
 
         Once enough nodes have responded but disagree, the rest get `tiebreak_s` to break the tie. The usual cause is
         a concurrent write, so a retry by the caller is faster than waiting for a hung node.
+
+        A node that fails a probe counts as unreachable. `abandoned_count` is the number of earlier rounds that failed
+        for that reason, and makes the probes more patient.
 
         A node that knows its store is damaged abstains. If all other reachable nodes agree, each abstention lowers
         `required` by one, but not below `min_answers`.
@@ -285,8 +285,11 @@ class MajorityReader:
         """
 
         async def ask(address: str) -> _VoterAnswer[ResponseT] | QuiesceError:
+            attempts = self._calls.new_retry_state(call.method.operation, Idempotency.READ_ONLY, timeout_s)
+            attempts.abandoned_count = abandoned_count
             try:
-                return _VoterAnswer(address, await self._calls.connections.call(address, call, timeout_s))
+                response = await self._calls.watchdog.call(address, attempts, build_selector(call), call.request)
+                return _VoterAnswer(address, response)
             except QuiesceError as error:
                 return error
 
@@ -338,8 +341,8 @@ class MajorityReader:
             raise error
         self._voters_expire_s = -math.inf
         attempts.last_error = error
-        if isinstance(error, DeadlineExceeded):
-            attempts.timeout_count += 1
+        if is_unanswered(error):
+            attempts.abandoned_count += 1
         attempts.contacted["a majority of the nodes"] = None
         await attempts.back_off()
 

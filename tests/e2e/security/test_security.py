@@ -138,7 +138,7 @@ def test_a_user_keeps_its_limits_through_a_restart(cluster: Cluster) -> None:
 def test_password_guessing_is_throttled(cluster: Cluster) -> None:
     # On a busy machine the hash of a password takes seconds.
     with (
-        Client(cluster.addresses, timeout=60, attempt_timeout=30, **get_daemon_credentials()) as client,
+        Client(cluster.addresses, timeout=60, **get_daemon_credentials()) as client,
         cluster.client(timeout_s=3) as guesser,
     ):
         client.users.create("mallory", password=PASSWORD)

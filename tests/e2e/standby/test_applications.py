@@ -27,7 +27,7 @@ pytestmark = pytest.mark.promise("P21")
 def connect(*clusters: Cluster) -> Client:
     """Return a client whose timeout outlasts a switchover, and which repeats no attempt on a busy machine."""
     addresses = [cluster.addresses for cluster in clusters]
-    return Client(addresses, timeout=120, attempt_timeout=30, **clusters[0].credentials)
+    return Client(addresses, timeout=120, **clusters[0].credentials)
 
 
 def write_number(client: Client, number: int, timeout_s: float | None = None) -> None:

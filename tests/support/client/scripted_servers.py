@@ -15,6 +15,7 @@ from typing import Any
 import grpc.aio
 import pytest
 
+from dev.harness.waiting import async_until
 from quiesce.client import AsyncClient
 from quiesce.errors import NodeOverloaded, NotLeader, QuiesceError, WrongCluster, build_error_from_reason
 from quiesce.internal.v1.peer_pb2 import Command, Outcome
@@ -112,6 +113,8 @@ class ScriptedNode:
         self.serving = node_pb2.SERVING_STATE_SERVING
         self.read_delay_ms = 0
         self.batches = 3
+        # The node answers no probe while a call is in the fault `freeze`.
+        self.frozen_calls = 0
         # How many answers `Combine` leaves out next.
         self.dropped = 0
         # Views that are open, and how many there may be.
@@ -140,11 +143,18 @@ class ScriptedNode:
         if sent is not None and sent != self.cluster.cluster_id:
             raise WrongCluster(actual=self.cluster.cluster_id, expected=sent)
         if faults := self.before.get(method):
-            await faults.pop(0)()
+            await self._run_fault(faults.pop(0))
 
     async def leave(self, method: str) -> None:
         if faults := self.after.get(method):
-            await faults.pop(0)()
+            await self._run_fault(faults.pop(0))
+
+    async def _run_fault(self, fault: Fault) -> None:
+        self.frozen_calls += fault is freeze
+        try:
+            await fault()
+        finally:
+            self.frozen_calls -= fault is freeze
 
     def lead(self) -> None:
         if self.cluster.leader_id != self.node_id:
@@ -164,6 +174,11 @@ def hang(seconds: float = 30.0) -> Fault:
         await asyncio.sleep(seconds)
 
     return fault
+
+
+async def freeze() -> None:
+    """Like `hang`, but the node also stops answering probes until the client has left."""
+    await asyncio.sleep(30)
 
 
 def drop_response(context_error: str = "the connection broke") -> Fault:
@@ -301,7 +316,9 @@ class NodeService(_Services, node_pb2_grpc.NodeServicer):
         return await self._unary("ListMembers", context, lambda: answer)
 
     async def GetStatus(self, request: Any, context: Any) -> node_pb2.NodeStatus:  # noqa: N802
-        status = node_pb2.NodeStatus(node_id=self._node.node_id, serving=self._node.serving)
+        await async_until(lambda: not self._node.frozen_calls)
+        leader_id = self._node.cluster.leader_id
+        status = node_pb2.NodeStatus(node_id=self._node.node_id, serving=self._node.serving, leader_id=leader_id)
         status.readiness.read_delay_ms = self._node.read_delay_ms
         return await self._unary("GetStatus", context, lambda: status)
 
@@ -316,6 +333,6 @@ async def cluster() -> AsyncIterator[ScriptedServers]:
 
 @pytest.fixture
 async def client(cluster: ScriptedServers) -> AsyncIterator[AsyncClient]:
-    """A client that gives up no attempt only because the machine is busy."""
-    async with AsyncClient(cluster.addresses[:1], timeout=60, attempt_timeout=20) as client:
+    """A client whose calls do not time out on a busy machine."""
+    async with AsyncClient(cluster.addresses[:1], timeout=60) as client:
         yield client

@@ -112,12 +112,12 @@ class InProcessCluster(Faults):
 
     def client(self, *, timeout_s: float = _TIMEOUT_S) -> Client:
         """Return a new blocking client. Scripted faults do not apply to it."""
-        return Client(self.addresses, insecure=True, timeout=timeout_s, attempt_timeout=timeout_s)
+        return Client(self.addresses, insecure=True, timeout=timeout_s)
 
     def connect(self, *, has_faults: bool = True) -> DaemonClient:
         """Return a new asynchronous client."""
         credentials = resolve_credentials(self.addresses, insecure=True)
-        client = DaemonClient(self.addresses, credentials, timeout=_TIMEOUT_S, attempt_timeout=_TIMEOUT_S)
+        client = DaemonClient(self.addresses, credentials, timeout=_TIMEOUT_S)
         if has_faults:
             self.instrument(client)
         return client

@@ -104,6 +104,9 @@ class _Channel:
     # Stubs ask for all four kinds. Streams of requests are not supported, and fail in the serializer.
     unary_stream = stream_unary = stream_stream = unary_unary
 
+    def get_state(self) -> grpc.ChannelConnectivity:
+        return grpc.ChannelConnectivity.READY
+
     async def close(self) -> None:
         for task in self.handler_tasks:
             task.cancel()

@@ -65,7 +65,6 @@ class Client(base.BlockingClient[AsyncClient]):
         token: TokenSource | None = None,
         insecure: bool | None = None,
         timeout: Duration | None = None,
-        attempt_timeout: Duration | None = None,
         name: str = "",
         follow_primary: bool | None = None,
     ) -> None:
@@ -83,8 +82,7 @@ class Client(base.BlockingClient[AsyncClient]):
                 Defaults to QUIESCE_TOKEN, or else to the token of that context, unless its CA differs from `ca`.
             insecure: if `ca` is not set, connect without TLS, even to remote hosts, and ignore the defaults above.
             timeout: the time limit for a call, including retries, in seconds or as a timedelta (default: 10 seconds).
-            attempt_timeout: how long to wait for the first attempt before trying another node. It is capped at a
-                third of `timeout`, and grows each time an attempt times out.
+                For a scan or a watch, it limits the time without a response.
             name: a name for this client, which the cluster stores with the client's sessions.
             follow_primary: switch to a standby at one of the addresses when it is promoted (default: True). Pass False
                 in a program that administers one particular cluster.
@@ -97,14 +95,7 @@ class Client(base.BlockingClient[AsyncClient]):
         """
         super().__init__(
             AsyncClient(
-                url,
-                ca=ca,
-                token=token,
-                insecure=insecure,
-                timeout=timeout,
-                attempt_timeout=attempt_timeout,
-                name=name,
-                follow_primary=follow_primary,
+                url, ca=ca, token=token, insecure=insecure, timeout=timeout, name=name, follow_primary=follow_primary
             )
         )
         self.raw = RawClient(self._thread, self._async_client.raw)

@@ -60,7 +60,6 @@ class Coordinator(base.BlockingClient[AsyncCoordinator]):
         token: TokenSource | None = None,
         insecure: bool | None = None,
         timeout: Duration | None = None,
-        idle_timeout: Duration | None = None,
         repository_wait: Duration = 0,
     ) -> None:
         """Create a client.
@@ -72,24 +71,18 @@ class Coordinator(base.BlockingClient[AsyncCoordinator]):
             ca: the path to the cluster's CA certificate, which enables TLS. See AsyncClient for the defaults.
             token: a user's token, or a function that returns the current token.
             insecure: if `ca` is not set, connect without TLS, even to remote hosts, and ignore the default credentials.
-            timeout: the time limit for a call (default: 10 s; 60 s for `snapshots` and `retention`; 120 s for
-                `snapshot_records`).
-            idle_timeout: the time limit for each response in a stream (default: 180 s; 700 s for `orientdb_files`).
+            timeout: the time limit for a call, including retries (default: 60 seconds). A job, an import or another
+                call that reports its progress may take any time, and there it limits the time without a response.
             repository_wait: how long to keep retrying a call, with logged warnings, while its repository is
-                unreachable. By default, the call raises RepositoryUnreachable. Jobs always wait.
+                unreachable. This time is added to `timeout`. By default, the call raises RepositoryUnreachable. Jobs
+                always wait.
 
         Raises:
             SecretWithoutTls, PlainTextRefused, FileUnusable: as for AsyncClient.
         """
         super().__init__(
             AsyncCoordinator(
-                url,
-                ca=ca,
-                token=token,
-                insecure=insecure,
-                timeout=timeout,
-                idle_timeout=idle_timeout,
-                repository_wait=repository_wait,
+                url, ca=ca, token=token, insecure=insecure, timeout=timeout, repository_wait=repository_wait
             )
         )
         self.backups = Backups(self._thread, self._async_client.backups)

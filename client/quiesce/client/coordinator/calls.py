@@ -1,7 +1,7 @@
 """Sends each call to the leading coordinator, and fails over to another coordinator when that is safe.
 
 A cluster may have several coordinators, one of which is the leader. `CoordinatorDispatcher` follows redirects to it and
-handles retries. `ServiceClient` adds the timeouts and file uploads that the individual services share.
+handles retries. `ServiceClient` adds the file uploads that the individual services share.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 from typing import Any, BinaryIO, TypeVar
 
-from quiesce.client.calls import LOST_ATTEMPT
-from quiesce.client.connections import ConnectionPool
-from quiesce.client.retries import is_outcome_ambiguous
+from quiesce.client.connections import ConnectionPool, build_selector
+from quiesce.client.retries import LOST_ATTEMPT, RetryState
+from quiesce.client.watchdog import Watchdog
 from quiesce.errors import (
     CoordinatorNotLeader,
     DeadlineExceeded,
     FileUnusable,
     JobTakenOver,
-    NoAnswer,
     QuiesceError,
     RepositoryUnreachable,
     ServerOverloaded,
@@ -33,21 +33,14 @@ from quiesce.errors import (
     wrap_errors_after_change,
 )
 from quiesce.limits import WINDOW_BYTES
-from quiesce.records import arguments
-from quiesce.records.arguments import Duration
 from quiesce.rpc.conversion import Model
 from quiesce.rpc.credentials import Credentials
-from quiesce.rpc.method import SILENCE_KEY, Idempotency, ResponseT, RpcCall
+from quiesce.rpc.method import SILENCE_KEY, ResponseT, RpcCall
 from quiesce.text import format_duration
 
 ModelT = TypeVar("ModelT", bound=Model[Any])
 _log = logging.getLogger(__name__)
 
-# How long to wait for another coordinator to take over after the leader fails.
-FAILOVER_S = 20.0
-# The connect timeout when there is only one coordinator, in which case a failed connection is not retried. It fits
-# within the 5 s call timeout of most commands.
-_ONLY_COORDINATOR_CONNECT_MS = 4_000
 _RETRY_PAUSE_S = 0.3
 _OUTAGE_REPORT_INTERVAL_S = 30.0
 _CHUNK_BYTES = 1 << 20
@@ -77,30 +70,32 @@ class _RepositoryOutage:
 class CoordinatorDispatcher:
     """Holds the connections to a cluster's coordinators, and sends calls to the presumed leader."""
 
-    def __init__(self, addresses: list[str], credentials: Credentials, repository_wait_s: float = 0.0) -> None:
+    def __init__(
+        self, addresses: list[str], credentials: Credentials, timeout_s: float, repository_wait_s: float = 0.0
+    ) -> None:
+        self.timeout_s = timeout_s
         self._repository_wait_s = repository_wait_s
-        connect_timeout_ms = _ONLY_COORDINATOR_CONNECT_MS if len(addresses) == 1 else None
-        self.connections = ConnectionPool(credentials, connect_timeout_ms=connect_timeout_ms)
+        self._random = Random()  # noqa: S311  for jitter, not for security
+        self.connections = ConnectionPool(credentials)
+        self._watchdog = Watchdog(self.connections, check_health)
         self.addresses = addresses
         self._address = addresses[0]
 
-    async def send(self, call: RpcCall[ResponseT], timeout_s: float) -> AsyncGenerator[ResponseT, None]:
-        """Send a call to the leading coordinator and yield its responses, waiting at most `timeout_s` for each.
+    async def send(self, call: RpcCall[ResponseT], deadline_s: float | None = None) -> AsyncGenerator[ResponseT, None]:
+        """Send a call to the leading coordinator and yield its responses.
 
-        Two kinds of failure are retried, each with its own time limit:
+        While the coordinator is down, overloaded or not the leader, the call is retried, so that another one can take
+        over. The timeout covers all attempts until the first response. In a stream, it then limits the silence.
+        Nothing is retried after the first response, because the caller would receive responses twice. A caller
+        that reopens a broken stream passes the `deadline_s` for its next response, on the monotonic clock.
 
-        * The backup repository is unreachable or slow: retry for the client's `repository_wait`.
-        * The coordinator is down, overloaded or not the leader: retry for FAILOVER_S, so that another can take over.
-          Even if that time has passed, a call gets as many attempts as there are coordinators.
-
-        Nothing is retried after the first response, because the caller would receive responses twice.
+        Only if the client has a `repository_wait` does the timeout start again, each time that the coordinator reports
+        that it is still waiting for its repository.
         """
-        # The failover period starts at the first failure. Otherwise, one attempt with a long timeout could use it up.
-        failover_deadline_s: float | None = None
-        failed_attempts = 0
+        self.connections.check_usable()
+        started_s = time.monotonic() if deadline_s is None else deadline_s - self.timeout_s
+        attempts = RetryState(call.method.operation, call.idempotency, started_s, self.timeout_s, self._random)
         repository_outage = _RepositoryOutage(self._repository_wait_s)
-        # Whether an earlier attempt may have taken effect even though it failed.
-        maybe_applied = False
         has_response = False
         # Whether any coordinator has replied that it is not the leader. If so, a takeover may be under way, and
         # connection failures are worth retrying even if there is only one address.
@@ -108,7 +103,7 @@ class CoordinatorDispatcher:
         while True:
             address = self._address
             try:
-                async with contextlib.aclosing(self._send_once(address, call, timeout_s)) as responses:
+                async with contextlib.aclosing(self._send_once(address, call, attempts)) as responses:
                     async for response in responses:
                         has_response = True
                         yield response
@@ -124,32 +119,30 @@ class CoordinatorDispatcher:
                 # with RepositoryUnreachable. A snapshot read continues after its timeout, so the retry gets its result.
                 awaits_repository = isinstance(error, RepositoryUnreachable | SnapshotReadTimeout)
                 if awaits_repository and await repository_outage.wait_before_retry(error):
-                    failover_deadline_s = None
+                    attempts.started_s = time.monotonic()
                     continue
 
-                if failover_deadline_s is None:
-                    failover_deadline_s = time.monotonic() + FAILOVER_S
-                if isinstance(error, CoordinatorNotLeader):
-                    awaits_leader = True
-                failed_attempts += 1
-                is_exhausted = time.monotonic() >= failover_deadline_s and failed_attempts >= len(self.addresses)
-                if is_exhausted or not self._can_retry(address, call, error, awaits_leader):
+                awaits_leader = awaits_leader or isinstance(error, CoordinatorNotLeader)
+                abandoned = attempts.abandoned_count > 0
+                is_safe = attempts.record_failure(address, error)
+                if not is_safe or not self._may_retry_help(address, call, error, awaits_leader or abandoned):
                     # If an attempt may have taken effect, the error must not claim that nothing was changed.
-                    with wrap_errors_after_change(LOST_ATTEMPT, has_changed=maybe_applied):
-                        raise
-                if call.idempotency is not Idempotency.READ_ONLY and is_outcome_ambiguous(error):
-                    maybe_applied = True
-            await asyncio.sleep(_RETRY_PAUSE_S)
+                    with wrap_errors_after_change(LOST_ATTEMPT, has_changed=attempts.maybe_changed):
+                        raise attempts.choose_final_error(error, time.monotonic()) from None
+            await attempts.back_off()
+            attempts.check_remaining_s(time.monotonic())
 
     async def _send_once(
-        self, address: str, call: RpcCall[ResponseT], timeout_s: float
+        self, address: str, call: RpcCall[ResponseT], attempts: RetryState
     ) -> AsyncGenerator[ResponseT, None]:
+        select_method = build_selector(call)
         if not call.method.is_stream:
-            yield await self.connections.call(address, call, timeout_s)
+            yield await self._watchdog.call(address, attempts, select_method, call.request, metadata=call.metadata)
             return
-        call = replace(call, metadata=(*call.metadata, (SILENCE_KEY, str(math.ceil(timeout_s * 1000)))))
+        metadata = (*call.metadata, (SILENCE_KEY, str(math.ceil(attempts.timeout_s * 1000))))
+        stream = self._watchdog.stream(address, attempts, select_method, call.request, metadata=metadata)
         try:
-            async with contextlib.aclosing(self.connections.stream(address, call, timeout_s)) as responses:
+            async with contextlib.aclosing(stream) as responses:
                 async for response in responses:
                     is_keepalive = not response.ByteSize()
                     if not is_keepalive:
@@ -158,19 +151,20 @@ class CoordinatorDispatcher:
             if isinstance(call.request, FileUpload):
                 call.request.end_call()
 
-    def _can_retry(self, address: str, call: RpcCall[Any], error: QuiesceError, awaits_leader: bool) -> bool:
-        """Return whether a retry is both safe and likely to help after the attempt at `address` failed."""
+    def _may_retry_help(self, address: str, call: RpcCall[Any], error: QuiesceError, may_recover: bool) -> bool:
+        """Return whether a retry is likely to help after the attempt at `address` failed.
+
+        If the only coordinator refuses connections, the call fails at once. `may_recover` is set if that coordinator
+        is running, but is slow or waiting for a takeover.
+        """
         if isinstance(error, ServerOverloaded):
             # Streams hold their share of a server's capacity for a long time, so a short wait would not help.
             return not call.method.is_stream
         if not isinstance(error, Unavailable | DeadlineExceeded):
             return isinstance(error, CoordinatorNotLeader)
-        never_sent = isinstance(error, Unavailable) and error.never_sent
-        is_safe = never_sent or call.idempotency is not Idempotency.NOT_IDEMPOTENT
         # A redirect may be stale, for example after all coordinators have restarted with new addresses.
         was_redirected = address not in self.addresses
-        # `awaits_leader` covers a coordinator that briefly closes its port before it takes over a restored cluster.
-        return is_safe and (awaits_leader or was_redirected or len(self.addresses) > 1)
+        return may_recover or was_redirected or len(self.addresses) > 1
 
     def _switch_from(self, address: str, error: QuiesceError) -> None:
         """Switch to the leader that `error` reports, or else to the coordinator that follows `address` in the list.
@@ -181,34 +175,30 @@ class CoordinatorDispatcher:
         self._address = error.fields.get("leader_address") or self.addresses[(index + 1) % len(self.addresses)]
 
 
+async def check_health(connections: ConnectionPool, address: str, timeout_s: float) -> None:
+    """Ask a server for its health. Any answer will do, so the messages need not be decoded."""
+    await connections.call_unary(
+        address,
+        lambda connection: connection.channel.unary_unary("/grpc.health.v1.Health/Check"),
+        b"",
+        "the health check",
+        timeout_s,
+    )
+
+
 class ServiceClient:
-    """The base class of AsyncCoordinator's services. Subclasses may override the default timeouts."""
+    """The base class of AsyncCoordinator's services."""
 
-    _timeout_s = 10.0
-    _idle_s = 180.0
-
-    def __init__(
-        self, dispatcher: CoordinatorDispatcher, timeout: Duration | None, idle_timeout: Duration | None
-    ) -> None:
+    def __init__(self, dispatcher: CoordinatorDispatcher) -> None:
         self._dispatcher = dispatcher
-        self._timeout_s = self._timeout_s if timeout is None else arguments.to_seconds("timeout", timeout)
-        self._idle_s = self._idle_s if idle_timeout is None else arguments.to_seconds("idle_timeout", idle_timeout)
 
     async def _call(self, call: RpcCall[ResponseT]) -> ResponseT:
         """Send a unary call and return its response."""
-        try:
-            [response] = [response async for response in self._dispatcher.send(call, self._timeout_s)]
-        except DeadlineExceeded as error:
-            if call.idempotency is not Idempotency.READ_ONLY or isinstance(error, NoAnswer):
-                raise
-            # A read changes nothing, so its outcome is not in doubt: the caller can simply try again.
-            detail = "the coordinator did not finish the request. Run `quiesce status` to find the cause"
-            addresses = ", ".join(self._dispatcher.addresses)
-            raise NoAnswer(addresses=addresses, seconds=error.fields.get("seconds"), detail=detail) from None
+        [response] = [response async for response in self._dispatcher.send(call)]
         return response
 
     def _stream(self, call: RpcCall[ResponseT]) -> AsyncGenerator[ResponseT, None]:
-        return self._dispatcher.send(call, self._idle_s)
+        return self._dispatcher.send(call)
 
     async def _stream_result(self, call: RpcCall[ResponseT]) -> ResponseT:
         """Send a call whose stream has keepalives and one result, and return the result, however long that takes."""

@@ -18,6 +18,9 @@ from quiesce.client.url import DEFAULT_COORDINATOR_PORT, parse_url
 from quiesce.records.arguments import Duration, to_seconds
 from quiesce.rpc.credentials import TokenSource, resolve_credentials
 
+# Long enough for another coordinator to take over, and to open a repository behind a slow link.
+_DEFAULT_TIMEOUT_S = 60.0
+
 
 class AsyncCoordinator:
     """A client for the coordinators of a cluster. It connects on first use and finds the leading coordinator.
@@ -50,7 +53,6 @@ class AsyncCoordinator:
         token: TokenSource | None = None,
         insecure: bool | None = None,
         timeout: Duration | None = None,
-        idle_timeout: Duration | None = None,
         repository_wait: Duration = 0,
     ) -> None:
         """Create a client.
@@ -62,18 +64,19 @@ class AsyncCoordinator:
             ca: the path to the cluster's CA certificate, which enables TLS. See AsyncClient for the defaults.
             token: a user's token, or a function that returns the current token.
             insecure: if `ca` is not set, connect without TLS, even to remote hosts, and ignore the default credentials.
-            timeout: the time limit for a call (default: 10 s; 60 s for `snapshots` and `retention`; 120 s for
-                `snapshot_records`).
-            idle_timeout: the time limit for each response in a stream (default: 180 s; 700 s for `orientdb_files`).
+            timeout: the time limit for a call, including retries (default: 60 seconds). A job, an import or another
+                call that reports its progress may take any time, and there it limits the time without a response.
             repository_wait: how long to keep retrying a call, with logged warnings, while its repository is
-                unreachable. By default, the call raises RepositoryUnreachable. Jobs always wait.
+                unreachable. This time is added to `timeout`. By default, the call raises RepositoryUnreachable. Jobs
+                always wait.
 
         Raises:
             SecretWithoutTls, PlainTextRefused, FileUnusable: as for AsyncClient.
         """
         parsed = parse_url(url, DEFAULT_COORDINATOR_PORT)
         addresses = parsed.addresses
-        timeout = parsed.timeout if timeout is None else timeout
+        if timeout is None:
+            timeout = parsed.timeout or _DEFAULT_TIMEOUT_S
         credentials = resolve_credentials(
             ",".join(addresses),
             ca=parsed.ca if ca is None else ca,
@@ -81,16 +84,18 @@ class AsyncCoordinator:
             insecure=parsed.insecure if insecure is None else insecure,
         )
         repository_wait_s = to_seconds("repository_wait", repository_wait) if repository_wait else 0.0
-        self._dispatcher = CoordinatorDispatcher(addresses, credentials, repository_wait_s)
-        self.backups = AsyncBackups(self._dispatcher, timeout, idle_timeout)
-        self.snapshots = AsyncSnapshots(self._dispatcher, timeout, idle_timeout)
-        self.snapshot_records = AsyncSnapshotRecords(self._dispatcher, timeout, idle_timeout)
-        self.policies = AsyncPolicies(self._dispatcher, timeout, idle_timeout)
-        self.retention = AsyncRetention(self._dispatcher, timeout, idle_timeout)
-        self.drills = AsyncDrills(self._dispatcher, timeout, idle_timeout)
-        self.recoveries = AsyncRecoveries(self._dispatcher, timeout, idle_timeout)
-        self.standby = AsyncStandby(self._dispatcher, timeout, idle_timeout)
-        self.orientdb_files = AsyncOrientDbFiles(self._dispatcher, timeout, idle_timeout)
+        self._dispatcher = CoordinatorDispatcher(
+            addresses, credentials, to_seconds("timeout", timeout), repository_wait_s
+        )
+        self.backups = AsyncBackups(self._dispatcher)
+        self.snapshots = AsyncSnapshots(self._dispatcher)
+        self.snapshot_records = AsyncSnapshotRecords(self._dispatcher)
+        self.policies = AsyncPolicies(self._dispatcher)
+        self.retention = AsyncRetention(self._dispatcher)
+        self.drills = AsyncDrills(self._dispatcher)
+        self.recoveries = AsyncRecoveries(self._dispatcher)
+        self.standby = AsyncStandby(self._dispatcher)
+        self.orientdb_files = AsyncOrientDbFiles(self._dispatcher)
 
     async def __aenter__(self) -> Self:
         return self

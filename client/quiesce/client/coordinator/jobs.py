@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 
 from quiesce import models
 from quiesce.client.calls import fetch_pages
-from quiesce.client.coordinator.calls import COORDINATOR_LOST, FAILOVER_S, ServiceClient
+from quiesce.client.coordinator.calls import COORDINATOR_LOST, ServiceClient
 from quiesce.client.retries import is_unanswered
 from quiesce.errors import InvalidRequest, JobStillRunning, QuiesceError, wrap_errors_after_change
 from quiesce.records import arguments
@@ -246,31 +246,29 @@ class AsyncJobClient(ServiceClient):
         """Send a call that starts or watches a job, and yield the job's progress.
 
         A job outlives the stream that reports on it. So if the stream breaks with a transient error while the job is
-        running, reattach with Jobs.Watch, possibly on another coordinator. Give up after FAILOVER_S without an update.
+        running, reattach with Jobs.Watch, possibly on another coordinator. Give up after the timeout without an update.
         """
         # Empty before the job starts and after it finishes. An error at those times comes from the request or from
         # the job itself, and is not retried here.
         running_job_id = ""
-        # When the current outage began, or 0 while connected.
-        outage_started_s = 0.0
+        timeout_s = self._dispatcher.timeout_s
+        deadline_s = time.monotonic() + timeout_s
         # All events so far. A new stream repeats earlier events, which the caller must not see twice.
         seen_events: list[JobEvent] = []
         while True:
             try:
-                async with contextlib.aclosing(self._stream(call)) as stream:
+                async with contextlib.aclosing(self._dispatcher.send(call, deadline_s)) as stream:
                     async for update in stream:
                         if update.HasField("job"):
                             running_job_id = update.job.id if is_unfinished(update.job) else ""
-                        outage_started_s = 0.0
                         _merge_and_deduplicate_events(update, seen_events)
                         yield models.JobProgress.from_proto(update)
+                        deadline_s = time.monotonic() + timeout_s
                 return
             except QuiesceError as error:
                 # A job also survives a brief cluster outage, during which the coordinator cannot read its state.
                 is_transient = isinstance(error, COORDINATOR_LOST) or error.retryable or is_unanswered(error)
-                now_s = time.monotonic()
-                outage_started_s = outage_started_s or now_s
-                has_waited_too_long = now_s - outage_started_s >= FAILOVER_S
+                has_waited_too_long = time.monotonic() + _REWATCH_PAUSE_S >= deadline_s
                 if not running_job_id or not is_transient or has_waited_too_long:
                     # Report that the job is still running. If all coordinators are lost, keep the original error,
                     # because it shows callers where the problem is.

@@ -21,8 +21,6 @@ from quiesce.v1.orientdb_files_pb2 import ImportHeader, ImportSettings
 class AsyncOrientDbFiles(ServiceClient):
     """A client for imports and exports through a coordinator."""
 
-    _idle_s = 700.0
-
     async def import_file(
         self,
         /,

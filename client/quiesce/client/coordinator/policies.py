@@ -58,9 +58,6 @@ _EXCLUSIVE_SETTINGS = (("cron", "every"), ("drill_cron", "drill_every"))
 class AsyncPolicies(ServiceClient):
     """Manages backup policies. Methods raise UnknownPolicy if there is no policy with the given name."""
 
-    # A change may have to read the repositories, to find the snapshots that it would delete.
-    _timeout_s = 30.0
-
     async def create(self, name: str, *, confirm: bool = False, **settings: Unpack[PolicySettings]) -> models.Policy:
         """Create a policy, which takes backups on a schedule. Either `cron` or `every` is required.
 
@@ -264,8 +261,6 @@ class AsyncPolicies(ServiceClient):
 
 class AsyncRetention(ServiceClient):
     """Previews and applies retention rules, and collects garbage. Available as `AsyncCoordinator.retention`."""
-
-    _timeout_s = 60.0
 
     async def plan(self, policy: str, *, after_next_run: bool = False) -> builtins.list[models.RetentionDecision]:
         """Preview which snapshots a policy's retention rules would keep or remove, newest first.

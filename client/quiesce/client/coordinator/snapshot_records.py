@@ -44,8 +44,6 @@ _IDS_PER_CALL = 1_000
 class AsyncSnapshotRecords(ServiceClient):
     """Queries snapshots and the history of changes. Available as `AsyncCoordinator.snapshot_records`."""
 
-    _timeout_s = 120.0
-
     async def list_repositories(self) -> builtins.list[str]:
         """Return the names of the coordinator's repositories.
 

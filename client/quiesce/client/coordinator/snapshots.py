@@ -23,8 +23,6 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 class AsyncSnapshots(ServiceClient):
     """Manages the snapshots in the coordinator's repositories. Available as `AsyncCoordinator.snapshots`."""
 
-    _timeout_s = 60.0
-
     async def list(self, repository: str = "", *, label: str = "") -> builtins.list[models.SnapshotSummary]:
         """Return the snapshots in a repository.
 

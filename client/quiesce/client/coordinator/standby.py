@@ -19,8 +19,6 @@ _log = logging.getLogger(__name__)
 class AsyncStandby(ServiceClient):
     """Performs switchovers and failovers. Every call is safe to retry after an error."""
 
-    _timeout_s = 60.0
-
     async def expect(self, count: int = 1) -> None:
         """Set the number of standbys that are expected to report to this primary.
 

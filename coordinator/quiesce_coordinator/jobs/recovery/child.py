@@ -50,7 +50,7 @@ from quiesce_core.snapshot.short_ids import list_matching_ids
 
 _POLL_S = 0.05
 # Long enough that a leader election does not fail the attempt.
-_CALL_TIMEOUT_S = 30.0
+_CALL_TIMEOUT_S = 60.0
 
 
 class _SupervisedAttempt(RecoveryAttempt):

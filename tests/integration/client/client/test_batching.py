@@ -56,7 +56,7 @@ async def test_hung_node_delays_only_one_further_request(
             reached.set()
             await asyncio.sleep(60)
 
-    async with AsyncClient(cluster.addresses, timeout=60, attempt_timeout=20) as client:
+    async with AsyncClient(cluster.addresses, timeout=60) as client:
         database = client.database("d")
         await database.get([RID(9, 0)])
         for node in cluster.nodes:
@@ -89,7 +89,7 @@ async def test_hung_request_does_not_delay_its_batch(cluster: ScriptedServers, c
 
 
 async def test_batch_with_missing_responses_is_retried_at_once(cluster: ScriptedServers) -> None:
-    async with AsyncClient(cluster.addresses, timeout=30, attempt_timeout=10) as client:
+    async with AsyncClient(cluster.addresses, timeout=30) as client:
         await client.database("d").write([create({}, class_name="P")])
         cluster.nodes[0].dropped = 3
         async with asyncio.timeout(25):
@@ -109,7 +109,7 @@ async def test_unbatched_request_is_cancelled_with_its_caller(cluster: ScriptedS
         finally:
             ended.set()
 
-    async with AsyncClient(cluster.addresses, timeout=30, attempt_timeout=10) as client:
+    async with AsyncClient(cluster.addresses, timeout=30) as client:
         await client.database("d").get([RID(9, 0)])
         for node in cluster.nodes:
             node.before["Get"] = [wait]

@@ -14,10 +14,12 @@ from unittest.mock import Mock
 import grpc
 import pytest
 from grpc.aio import AioRpcError, Metadata
+from grpc_health.v1 import health_pb2_grpc
 
 from dev.harness.waiting import async_until
 from quiesce.client import AsyncClient, AsyncCoordinator, Client, discovery, writes
 from quiesce.client import calls as calls_module
+from quiesce.client import connections as connections_module
 from quiesce.client.calls import MAX_READ_DELAY_S
 from quiesce.client.connections import ConnectionPool
 from quiesce.client.loop_thread import LoopThread, run_coroutine
@@ -52,17 +54,18 @@ from quiesce.limits import RECORD_BYTES
 from quiesce.records import RID, create
 from quiesce.v1 import jobs_pb2, jobs_pb2_grpc, node_pb2, policies_pb2, policies_pb2_grpc, records_pb2
 from quiesce_core.server.server import RpcServer
-from tests.support.client.scripted_servers import Fault, NodeService, ScriptedServers, drop_response, hang, refuse
+from tests.support.client.scripted_servers import (
+    Fault,
+    NodeService,
+    ScriptedServers,
+    drop_response,
+    freeze,
+    hang,
+    refuse,
+)
 from tests.support.sampling import examples
 
 WRITE = [create({"a": 1}, class_name="P")]
-
-
-@pytest.fixture
-async def impatient(cluster: ScriptedServers) -> AsyncIterator[AsyncClient]:
-    """A client with a short attempt timeout, so that it quickly abandons a hung node."""
-    async with AsyncClient(cluster.addresses[:1], timeout=60, attempt_timeout=2) as client:
-        yield client
 
 
 def calls(cluster: ScriptedServers, method: str) -> list[int]:
@@ -80,7 +83,7 @@ async def test_unreachable_seed_does_not_delay_discovery(
     cluster: ScriptedServers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The probe of the first node neither completes nor times out, so a client that waited for it would fail."""
-    monkeypatch.setattr(discovery, "PROBE_TIMEOUT_S", 3_600)
+    monkeypatch.setattr(connections_module, "PROBE_TIMEOUT_S", 3_600)
     cluster.nodes[0].before["ListMembers"] = [hang(3_600)]
     async with AsyncClient(["127.0.0.1:1", *cluster.addresses]) as client:
         await client.database("d").get([])
@@ -140,22 +143,22 @@ async def test_serving_node_is_avoided_while_its_reads_are_late(
 
 
 async def test_write_with_lost_response_is_retried_and_applied_once(
-    cluster: ScriptedServers, impatient: AsyncClient
+    cluster: ScriptedServers, client: AsyncClient
 ) -> None:
-    cluster.nodes[0].after["Write"] = [drop_response(), hang(), drop_response()]
-    first = await impatient.database("d").write(WRITE)
+    cluster.nodes[0].after["Write"] = [drop_response(), freeze, drop_response()]
+    first = await client.database("d").write(WRITE)
     assert len(first) == len(cluster.applied) == 1
-    await impatient.database("d").write(WRITE)
+    await client.database("d").write(WRITE)
     assert [sequence for _, sequence in cluster.applied] == [1, 2]
 
 
 @pytest.mark.extended
-async def test_hung_node_does_not_use_up_call_timeout(cluster: ScriptedServers, impatient: AsyncClient) -> None:
+async def test_hung_node_does_not_use_up_call_timeout(cluster: ScriptedServers, client: AsyncClient) -> None:
     for node in cluster.nodes[:2]:
         node.before["Get"] = [hang() for _ in range(20)]
         node.before["GetStatus"] = [hang() for _ in range(20)]
     for _ in range(10):
-        await impatient.database("d").get([])
+        await client.database("d").get([])
     # Each hung node is tried once, and is then avoided.
     assert calls(cluster, "Get") == [1, 1, 10]
 
@@ -227,7 +230,7 @@ async def test_slow_read_times_out(cluster: ScriptedServers) -> None:
 
 async def test_expired_session_is_replaced_if_write_was_not_applied(cluster: ScriptedServers) -> None:
     # Use long timeouts for busy machines, because an attempt that times out may have been applied.
-    async with AsyncClient(cluster.addresses, timeout=60, attempt_timeout=20) as client:
+    async with AsyncClient(cluster.addresses, timeout=60) as client:
         await client.database("d").write(WRITE)
         cluster.expire_sessions()
         await asyncio.gather(*(client.database("d").write(WRITE) for _ in range(20)))
@@ -247,7 +250,7 @@ async def test_expired_session_after_lost_response_raises_outcome_unknown(
 async def test_many_writes_in_flight_are_each_applied_once(cluster: ScriptedServers) -> None:
     cluster.nodes[0].after["Write"] = [drop_response() if n % 3 == 0 else hang(0) for n in range(200)]
     # Long timeouts tolerate a busy machine. They cost no time, because these responses are dropped, not delayed.
-    async with AsyncClient(cluster.addresses, timeout=60, attempt_timeout=10) as client:
+    async with AsyncClient(cluster.addresses, timeout=60) as client:
         await asyncio.gather(*(client.database("d").write(WRITE) for _ in range(300)))
         assert sorted(sequence for _, sequence in cluster.applied) == list(range(1, 301))
         assert cluster.opened_sessions == 1
@@ -465,7 +468,7 @@ def check_late_copy_is_refused(cluster: ScriptedServers, sequence: int) -> None:
 
 async def test_read_after_unknown_outcome_is_final_while_other_writes_are_open(cluster: ScriptedServers) -> None:
     leader = cluster.nodes[0]
-    async with AsyncClient(cluster.addresses, timeout=60, attempt_timeout=0.3) as client:
+    async with AsyncClient(cluster.addresses, timeout=60) as client:
         database = client.database("d")
         await database.write(WRITE)
         # The oldest open write keeps the cluster from forgetting those after it.
@@ -516,7 +519,7 @@ async def test_a_cancelled_write_is_settled_before_the_next_call(cluster: Script
 
 
 async def test_write_with_longer_timeout_outlasts_slow_session_opening(cluster: ScriptedServers) -> None:
-    cluster.nodes[0].before["OpenSession"] = [hang()] * 3
+    cluster.nodes[0].before["OpenSession"] = [freeze] * 3
     async with AsyncClient(cluster.addresses, timeout=0.5) as client:
         await client.database("d").write(WRITE, timeout=30)
     assert len(cluster.applied) == 1
@@ -550,14 +553,14 @@ async def write_with_faults(cluster: ScriptedServers, seed: int, outcomes: set[s
         leader.calls.remove("Write")
         raise NoLeader
 
-    async with AsyncClient(cluster.addresses, timeout=0.8, attempt_timeout=0.1) as client:
+    async with AsyncClient(cluster.addresses, timeout=0.8) as client:
         database = client.database("d")
         await database.write(WRITE, timeout=30)
         # A busy machine needs more writes until each outcome has occurred.
         for sequence in range(2, 100):
             if sequence >= examples(60) and len(outcomes) == 3:
                 break
-            troubles = [drop_response(), hang(), refuse_attempt, hang(0)]
+            troubles = [drop_response(), freeze, refuse_attempt, hang(0)]
             leader.calls.clear()
             # In every third write, only the write itself gets no answer, and the client can settle it.
             most = 5 if sequence % 3 else 1
@@ -623,7 +626,7 @@ def test_ctrl_c_in_a_stream_closes_it(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class _Coordinator(jobs_pb2_grpc.JobsServicer, policies_pb2_grpc.PoliciesServicer):
-    """A coordinator that answers, or stays silent."""
+    """A coordinator that answers, or stays silent. A silent one does not answer health checks either."""
 
     def __init__(self, *, silent: bool) -> None:
         self.silent = silent
@@ -649,12 +652,19 @@ class _Coordinator(jobs_pb2_grpc.JobsServicer, policies_pb2_grpc.PoliciesService
         return policies_pb2.DeletePolicyResponse()
 
 
+class _SilentHealth(health_pb2_grpc.HealthServicer):
+    async def Check(self, request: object, context: object) -> None:  # noqa: N802
+        await asyncio.sleep(30)
+
+
 @pytest.fixture
 async def coordinators() -> AsyncIterator[tuple[str, list[_Coordinator]]]:
     found = [_Coordinator(silent=True), _Coordinator(silent=False)]
     servers = [RpcServer("127.0.0.1:0") for _ in found]
     ports = []
     for one, server in zip(found, servers, strict=True):
+        if one.silent:
+            health_pb2_grpc.add_HealthServicer_to_server(_SilentHealth(), server.grpc)
         jobs_pb2_grpc.add_JobsServicer_to_server(one, server.grpc)
         policies_pb2_grpc.add_PoliciesServicer_to_server(one, server.grpc)
         ports.append(await server.start([]))
@@ -664,7 +674,7 @@ async def coordinators() -> AsyncIterator[tuple[str, list[_Coordinator]]]:
 
 async def test_client_fails_over_from_unresponsive_coordinator(coordinators: tuple[str, list[_Coordinator]]) -> None:
     addresses, (silent, other) = coordinators
-    async with AsyncCoordinator(addresses, timeout=2) as client:
+    async with AsyncCoordinator(addresses) as client:
         for _ in range(3):
             assert [job.id for job in await client.backups.list()] == ["job-1"]
     assert (silent.asked, other.asked) == (1, 3)
@@ -674,7 +684,7 @@ async def test_services_share_the_leader_after_concurrent_failures(
     coordinators: tuple[str, list[_Coordinator]],
 ) -> None:
     addresses, (silent, other) = coordinators
-    async with AsyncCoordinator(addresses, timeout=2) as client:
+    async with AsyncCoordinator(addresses) as client:
         await asyncio.gather(client.backups.list(), client.drills.list())
         await client.policies.delete("nightly")
     assert (silent.asked, other.asked) == (2, 3)
@@ -704,7 +714,7 @@ async def test_non_idempotent_call_does_not_fail_over(
 ) -> None:
     addresses, (silent, other) = coordinators
     async with AsyncCoordinator(addresses, timeout=2) as client:
-        with pytest.raises(DeadlineExceeded):
+        with pytest.raises(OutcomeUnknown):
             await client.policies.delete("nightly")
         assert (silent.asked, other.asked) == (1, 0)
         await client.policies.delete("nightly")

@@ -146,4 +146,4 @@ async def test_unknown_error_keeps_retryable_flag(error: QuiesceError) -> None:
     assert type(found) is UnrecognizedError
     assert (str(found), found.status) == (str(error), error.status)
     assert found.retryable is error.retryable
-    assert newer_reason in str(found)
+    assert found.reason == newer_reason

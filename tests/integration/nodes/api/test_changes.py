@@ -150,7 +150,7 @@ async def nodes(
 
 @pytest.fixture
 async def client(nodes: list[WatchedNode]) -> AsyncIterator[DaemonClient]:
-    async with DaemonClient(nodes[0].members.members[0].address, timeout=60, attempt_timeout=20) as client:
+    async with DaemonClient(nodes[0].members.members[0].address, timeout=60) as client:
         yield client
 
 

@@ -278,7 +278,7 @@ async def test_user_who_floods_the_proposals_leaves_capacity_for_others(tmp_path
                 propose_as(OWN_WORK, "c", 0),
                 return_exceptions=True,
             )
-            assert [getattr(answer, "kind", answer) for answer in flood] == [None] * accepted + [NodeOverloaded] * (
+            assert [answer and type(answer) for answer in flood] == [None] * accepted + [NodeOverloaded] * (
                 70 - accepted
             )
             assert isinstance(refused_early, NodeOverloaded | UserThrottled) == (not padding)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quiesce.client.retries import RetryState
+from quiesce.client.retries import RetryState, to_routing_event
 from quiesce.client.routing import (
     BLOCK_S,
     DrainReported,
@@ -181,27 +181,20 @@ SLOW = DeadlineExceeded(operation="x", seconds="1")
 
 
 def attempts(effect: Idempotency = Idempotency.READ_ONLY, timeout_s: float = 10.0) -> RetryState:
-    return RetryState("the test", effect, 100.0, timeout_s, 2.0, Random(1))
+    return RetryState("the test", effect, 100.0, timeout_s, Random(1))
 
 
 def record_failure(these: RetryState, error: QuiesceError) -> bool:
-    return these.record_failure(Router(["a:1", "b:1"], Random(1)), "a:1", error, 100.0)
+    return these.record_failure("a:1", error)
 
 
-def test_attempt_timeout_is_below_call_timeout_and_grows() -> None:
-    these = attempts()
-    assert these.start_attempt(100.0) == 2.0
-    record_failure(these, NoLeader())
-    assert these.start_attempt(100.0) == 2.0
-    record_failure(these, SLOW)
-    assert these.start_attempt(102.0) == 3.0
-    assert attempts(timeout_s=1.5).start_attempt(100.0) == 0.5
-
-
-def test_last_attempt_gets_remaining_time() -> None:
-    assert attempts().start_attempt(107.9) == pytest.approx(2.1)
+def test_each_attempt_gets_the_remaining_time() -> None:
+    state = attempts()
+    assert state.start_attempt(100.0) == 10.0
+    record_failure(state, BROKEN)
+    assert state.start_attempt(102.0) == 8.0
     with pytest.raises(DeadlineExceeded):
-        attempts().start_attempt(110.0)
+        state.check_remaining_s(110.0)
 
 
 @pytest.mark.parametrize(
@@ -241,7 +234,7 @@ def test_final_error_after_retries_are_exhausted(
     assert type(these.build_timeout_error()) is raised
 
 
-@pytest.mark.parametrize(("last_started_s", "raised"), [(109.9, NoLeader), (108.0, NoAnswer)])
+@pytest.mark.parametrize(("last_started_s", "raised"), [(109.9, NoLeader), (105.0, NoAnswer)])
 def test_shortened_attempt_timeout_keeps_earlier_error(last_started_s: float, raised: type[QuiesceError]) -> None:
     state = attempts()
     record_failure(state, NoLeader())
@@ -254,9 +247,8 @@ def test_shortened_attempt_timeout_keeps_earlier_error(last_started_s: float, ra
 def test_the_error_names_the_time_and_nodes_of_the_whole_call(effect: Idempotency) -> None:
     whole = attempts(effect)
     part = whole.derive_with_timeout(0.5)
-    routing = Router(["a:1", "b:1"], Random(1))
-    part.record_failure(routing, "a:1", SLOW, 100.0)
-    part.record_failure(routing, "b:1", BROKEN, 100.0)
+    part.record_failure("a:1", SLOW)
+    part.record_failure("b:1", BROKEN)
     assert "a:1, b:1 within 10 s: connection reset" in part.build_timeout_error().message()
 
 
@@ -273,12 +265,11 @@ def test_a_leader_that_cannot_be_reached_is_named() -> None:
 
 def test_errors_update_router() -> None:
     routing = Router(["a:1", "b:1"], Random(1))
-    these = attempts()
-    these.record_failure(routing, "a:1", OutOfService(node_id=1, detail="", others=""), 100.0)
+    routing.handle_event(to_routing_event("a:1", OutOfService(node_id=1, detail="", others="")), 100.0)
     assert routing.choose_node(RoutingTarget.SERVING, 100.0) == "b:1"
-    these.record_failure(routing, "a:1", NotLeader(node_id=1, leader_address="b:1"), 100.0)
+    routing.handle_event(to_routing_event("a:1", NotLeader(node_id=1, leader_address="b:1")), 100.0)
     assert routing.leader == "b:1"
-    these.record_failure(routing, "b:1", NoLeader(), 100.0)
+    routing.handle_event(to_routing_event("b:1", NoLeader()), 100.0)
     assert routing.leader == ""
 
 
@@ -289,7 +280,7 @@ async def measure_backoff(monkeypatch: pytest.MonkeyPatch, seed: int, *, timeout
         slept.append(seconds)
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
-    these = RetryState("the test", Idempotency.IDEMPOTENT, time.monotonic(), timeout_s, 2.0, Random(seed))
+    these = RetryState("the test", Idempotency.IDEMPOTENT, time.monotonic(), timeout_s, Random(seed))
     record_failure(these, NodeOverloaded(node_id=1, detail="busy", retry_ms=1000))
     await these.back_off()
     [seconds] = slept

@@ -63,8 +63,8 @@ def client() -> Client:
         ),
         (lambda _: asyncio.run(AsyncCoordinator("localhost:1").backups.create(databases="shop")), "must be a list"),
         (
-            lambda _: AsyncCoordinator("localhost:1", idle_timeout=0),
-            "`idle_timeout` must be a positive number of seconds",
+            lambda _: AsyncCoordinator("localhost:1", timeout=0),
+            "`timeout` must be a positive number of seconds",
         ),
     ],
 )

@@ -1,0 +1,255 @@
+"""Decides when an attempt leaves its server: only if that server fails a probe, and never because it is slow.
+
+An attempt may use all of its call's remaining time, because a timeout cannot tell a frozen server from a large request
+on a slow link, and restarting such a request only adds another copy to that link. Instead, the client probes the server
+while an attempt is waiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from google.protobuf.message import Message
+
+from quiesce.client.connections import Connection, ConnectionPool, Request, Response, cancel_tasks
+from quiesce.client.retries import RetryState
+from quiesce.errors import DeadlineExceeded, QuiesceError, Unavailable
+from quiesce.rpc.credentials import Metadata
+from quiesce.rpc.method import Idempotency
+
+if TYPE_CHECKING:
+    from grpc.aio import UnaryUnaryMultiCallable
+
+Status = TypeVar("Status")
+
+# A server is probed when an attempt has waited this long for it, and again at this interval.
+PROBE_INTERVAL_S = 1.0
+# Calls with a shorter timeout than this probe sooner, so that they still have time for two more servers.
+_SHORT_TIMEOUT_S = 6.0
+# Each time a call leaves a server, it becomes more patient by this factor, because all servers may simply be busy.
+_PATIENCE_GROWTH = 1.5
+# With this many request bytes waiting for a response, a probe may be queued behind them.
+_CONGESTION_BYTES = 64 << 10
+# A probe may then take a third of the call's timeout, but no more than this.
+_MAX_CONGESTED_PROBE_S = 6.0
+
+
+class Watchdog(Generic[Status]):
+    """Supervises the attempts of one client. Concurrent attempts at one server share their probes.
+
+    Args:
+        connections: the pool through which the attempts are sent.
+        send_probe: sends a probe to an address through a pool, within a timeout in seconds, and returns its response.
+    """
+
+    def __init__(
+        self, connections: ConnectionPool, send_probe: Callable[[ConnectionPool, str, float], Awaitable[Status]]
+    ) -> None:
+        self._connections = connections
+        self._send_probe = send_probe
+        # Connections that carry only probes. They are opened only while large requests fill the ordinary connections.
+        self._spare_connections: ConnectionPool | None = None
+        # The latest probe through each pool to each address, and when it was sent.
+        self._probes: dict[tuple[ConnectionPool, str], tuple[asyncio.Task[Status | QuiesceError], float]] = {}
+        # The size of all requests that have been waiting for longer than the probe interval.
+        self._overdue_bytes = 0
+        connections.call_before_disconnect(self._leave_loop)
+
+    async def _leave_loop(self) -> None:
+        await cancel_tasks(*(probe for probe, _ in self._probes.values()))
+        self._probes = {}
+        if self._spare_connections is not None:
+            await self._spare_connections.close()
+            self._spare_connections = None
+
+    async def call(
+        self,
+        address: str,
+        attempts: RetryState,
+        select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]],
+        request: Request,
+        is_suitable: Callable[[Status], bool] | None = None,
+        metadata: Metadata = (),
+    ) -> Response:
+        """Make one attempt of a unary call, and give it up if its server fails a probe.
+
+        Args:
+            address: the server.
+            attempts: the state of the call, which provides the deadline.
+            select_method: picks the gRPC method from the connection.
+            request: the message to send.
+            is_suitable: tells from the response to a probe whether the server can still finish this attempt.
+            metadata: sent in addition to the metadata of the connection.
+
+        Raises:
+            Unavailable: the server failed a probe. `never_sent` is set if no connection had been established.
+            QuiesceError: the attempt failed, or the call has no time left.
+        """
+        timeout_s = await self._connect(address, attempts)
+        response = self._connections.call_unary(
+            address, select_method, request, attempts.operation, timeout_s, metadata=metadata
+        )
+        return await self._supervise(address, attempts, request, response, is_suitable)
+
+    async def stream(
+        self,
+        address: str,
+        attempts: RetryState,
+        select_method: Callable[[Connection], Any],
+        request: Any,
+        is_suitable: Callable[[Status], bool] | None = None,
+        metadata: Metadata = (),
+    ) -> AsyncGenerator[Any, None]:
+        """Like `call`, for a stream. It is supervised until its first response, because it cannot be retried later.
+
+        From then on, the call's timeout limits the silence between two responses.
+        """
+        responses = self._connections.read_stream(
+            address,
+            select_method,
+            request,
+            attempts.operation,
+            first_timeout_s=await self._connect(address, attempts),
+            idle_timeout_s=attempts.timeout_s,
+            metadata=metadata,
+        )
+        async with aclosing(responses):
+            response = await self._supervise(address, attempts, request, anext(responses, None), is_suitable)
+            while response is not None:
+                yield response
+                response = await anext(responses, None)
+
+    async def _connect(self, address: str, attempts: RetryState) -> float:
+        """Wait for the connection for as long as a probe may take, and return the seconds that the call has left."""
+        timeout_s = attempts.start_attempt(time.monotonic())
+        if not self._connections.is_connected(address):
+            # The connection continues to be set up even if this attempt leaves, so no progress is lost.
+            patience_s = _compute_patience(attempts) * (
+                PROBE_INTERVAL_S + self._connections.compute_probe_timeout_s(address)
+            )
+            try:
+                await self._connections.connect(address, min(patience_s, timeout_s))
+            except Unavailable:
+                attempts.abandoned_count += 1
+                raise
+            timeout_s = attempts.started_s + attempts.timeout_s - time.monotonic()
+        return timeout_s
+
+    async def _supervise(
+        self,
+        address: str,
+        attempts: RetryState,
+        request: Any,
+        response: Awaitable[Response],
+        is_suitable: Callable[[Status], bool] | None,
+    ) -> Response:
+        """Wait for a response, and probe the server while it is overdue."""
+        if attempts.idempotency is Idempotency.NOT_IDEMPOTENT:
+            # Such a request cannot be sent again, so its only chance is that this server responds.
+            return await response
+
+        loop = asyncio.get_running_loop()
+        monitor: asyncio.Task[str] | None = None
+
+        def start_monitor() -> None:
+            nonlocal monitor
+            monitor = loop.create_task(
+                self._interrupt_on_failure(address, attempts, request, is_suitable, interruption)
+            )
+
+        # Most responses arrive long before this timer fires, so they do not pay for a task.
+        timer = loop.call_later(PROBE_INTERVAL_S * _compute_patience(attempts), start_monitor)
+        try:
+            async with asyncio.timeout(None) as interruption:
+                return await response
+        except TimeoutError:
+            if monitor is None or not monitor.done():
+                raise
+            detail = monitor.result()
+        finally:
+            timer.cancel()
+            if monitor is not None:
+                monitor.cancel()
+        attempts.abandoned_count += 1
+        raise Unavailable(addresses=address, seconds=f"{time.monotonic() - attempts.started_s:.3g}", detail=detail)
+
+    async def _interrupt_on_failure(
+        self,
+        address: str,
+        attempts: RetryState,
+        request: Any,
+        is_suitable: Callable[[Status], bool] | None,
+        interruption: asyncio.Timeout,
+    ) -> str:
+        """Probe a server until it fails. Then interrupt the attempt, and return the cause."""
+        request_bytes = request.ByteSize() if isinstance(request, Message) else _CONGESTION_BYTES
+        self._overdue_bytes += request_bytes
+        try:
+            while True:
+                if cause := await self._find_failure(address, attempts, is_suitable):
+                    interruption.reschedule(0)
+                    return cause
+                await asyncio.sleep(PROBE_INTERVAL_S * _compute_patience(attempts))
+        finally:
+            self._overdue_bytes -= request_bytes
+
+    async def _find_failure(
+        self, address: str, attempts: RetryState, is_suitable: Callable[[Status], bool] | None
+    ) -> str:
+        """Probe a server once. Return why the attempt should leave it, or an empty string if it should stay."""
+        if self._connections.is_closed:
+            # Closing the pool ends the attempt.
+            return ""
+        started_s = time.monotonic()
+        timeout_s = self._connections.compute_probe_timeout_s(address) * _compute_patience(attempts)
+        probes = {self._share_probe(self._connections, address, attempts)}
+        await asyncio.wait(probes, timeout=timeout_s)
+
+        is_congested = self._overdue_bytes >= _CONGESTION_BYTES
+        if is_congested and not self._connections.is_closed and not any(probe.done() for probe in probes):
+            # The probe may be queued behind our own requests. Another connection has its own queue.
+            self._spare_connections = self._spare_connections or ConnectionPool(self._connections.credentials)
+            probes.add(self._share_probe(self._spare_connections, address, attempts))
+            congested_timeout_s = min(attempts.timeout_s / 3, _MAX_CONGESTED_PROBE_S)
+            await asyncio.wait(probes, timeout=congested_timeout_s, return_when=asyncio.FIRST_COMPLETED)
+
+        for answer in [probe.result() for probe in probes if probe.done() and not probe.cancelled()]:
+            if isinstance(answer, QuiesceError):
+                # Even a refusal shows that the server is running.
+                if answer.is_remote or not isinstance(answer, Unavailable | DeadlineExceeded):
+                    return ""
+            elif is_suitable is None or is_suitable(answer):
+                return ""
+            else:
+                return "the server reports that it cannot serve the request now"
+        if self._connections.has_responded_since(address, started_s):
+            return ""
+        return "timed out, and the server does not answer a health check"
+
+    def _share_probe(
+        self, connections: ConnectionPool, address: str, attempts: RetryState
+    ) -> asyncio.Task[Status | QuiesceError]:
+        """Return the probe that is on its way or was answered a moment ago, or else start a new one."""
+
+        async def probe_server() -> Status | QuiesceError:
+            try:
+                # Each attempt decides for itself how long it waits for the probe.
+                return await self._send_probe(connections, address, max(attempts.timeout_s, _SHORT_TIMEOUT_S))
+            except QuiesceError as error:
+                return error
+
+        now_s = time.monotonic()
+        probe, sent_s = self._probes.get((connections, address), (None, 0.0))
+        if probe is None or (probe.done() and now_s - sent_s >= PROBE_INTERVAL_S * _compute_patience(attempts) / 2):
+            probe = asyncio.create_task(probe_server())
+            self._probes[connections, address] = probe, now_s
+        return probe
+
+
+def _compute_patience(attempts: RetryState) -> float:
+    """Return the factor by which a call stretches or shortens the interval and the timeout of its probes."""
+    return min(1.0, attempts.timeout_s / _SHORT_TIMEOUT_S) * _PATIENCE_GROWTH**attempts.abandoned_count
