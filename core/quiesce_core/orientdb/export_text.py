@@ -340,7 +340,7 @@ class ExportLayout:
                 document["algorithm"] = algorithm_replacements[algorithm]
 
             # An imported index may refer to record clusters that are not in the file, which fails OrientDB's import.
-            indexed_clusters = _decode_if_raw(document.get("clustersToIndex", []))
+            indexed_clusters = _decode_if_raw(document.get("clustersToIndex")) or []
             if not exported_clusters.issuperset(indexed_clusters):
                 document["clustersToIndex"] = [name for name in indexed_clusters if name in exported_clusters]
             if "clustersToIndex" in document and not _decode_if_raw(document["clustersToIndex"]):

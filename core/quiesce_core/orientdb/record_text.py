@@ -18,6 +18,7 @@ from quiesce_core.orientdb.record_ids import TemporaryRidAllocator, format_rid
 from quiesce_core.records.lossless_json import (
     JsonNumber,
     JsonPairs,
+    drop_null_members,
     format_json,
     merge_field_types,
     merge_repeated_field_types,
@@ -28,7 +29,8 @@ MAX_VERSION = (1 << 31) - 1
 
 DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 _BLOB = RecordKind.RECORD_KIND_BLOB
-_BLOB_KEYS = frozenset({"@type", "@rid", "@version", "@class", "@fieldTypes", "value"})
+_ATTRIBUTES = frozenset({"@type", "@rid", "@version", "@class", "@fieldTypes"})
+_BLOB_KEYS = _ATTRIBUTES | {"value"}
 _SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]")
 
 _CLASS = re.compile(rb'\{"@class":("(?:[^"\\]|\\.)*+")')
@@ -114,12 +116,14 @@ def parse_record(
         RecordParseError: the text is not a valid record.
     """
     try:
-        fields = parse_json(text)
+        # OrientDB 1.6 can write `"@fieldTypes":null` before the real list, also in an embedded document.
+        fields = drop_null_members(parse_json(text), lambda key: key == "@fieldTypes")
     except (ValueError, RecursionError) as error:
         raise RecordParseError(str(error)) from error
     if not isinstance(fields, JsonPairs):
         raise RecordParseError("a record must be an object")
-    values_by_name: dict[str, Any] = dict(fields)
+    # An attribute that is null counts as missing. A field that is null is data.
+    values_by_name: dict[str, Any] = {key: item for key, item in fields if item is not None or key not in _ATTRIBUTES}
 
     # A missing id is allocated last, so that an invalid record does not use one up.
     allocator = new_ids if "@rid" not in values_by_name else None
@@ -149,6 +153,9 @@ def parse_record(
         case "b" | "f" as kind:
             on_lost_keys(len(values_by_name.keys() - _BLOB_KEYS))
             value = values_by_name.get("value")
+            if value is None and "value" in values_by_name:
+                # The record was saved without content.
+                value = ""
             blob = _decode_blob_base64(value) if kind == "b" else _encode_flat_record(value)
             if allocator:
                 cluster, position = allocator.allocate_rid("")
@@ -177,9 +184,8 @@ def _build_document_body(fields: JsonPairs, values_by_name: dict[str, Any]) -> b
     _check_field_types(fields)
     types = [item for key, item in fields if key == "@fieldTypes"]
     body = JsonPairs([("@class", class_name)] if class_name is not None else [])
-    reserved_keys = {"@type", "@rid", "@version", "@class", "@fieldTypes"}
     # If a key is repeated, its last value wins, as in other JSON parsers.
-    body += [(key, item) for key, item in values_by_name.items() if key not in reserved_keys]
+    body += [(key, item) for key, item in values_by_name.items() if key not in _ATTRIBUTES]
     if types:
         body.append(("@fieldTypes", merge_field_types(types)))
     return format_json(merge_repeated_field_types(body)).encode("ascii")

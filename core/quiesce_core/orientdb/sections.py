@@ -2,6 +2,7 @@
 
 The format follows https://orientdb.org/docs/3.2.x/console/Export-Format.html and the actual output of OrientDB 1.3 to
 3.2. OrientDB describes an index by the name of a Java class (`defClass`) and that class's serialized state (`stream`).
+A known key whose value is null counts as missing, because OrientDB writes null for some values that are not set.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import msgspec
 from quiesce.records.schema import Schema
 from quiesce.records.types import EDGE_FIELD_PREFIXES, MAX_CLUSTER_ID
 from quiesce.v1.databases_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition, RecordCluster
-from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, format_json, parse_json
+from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, drop_null_members, format_json, parse_json
 
 T = TypeVar("T")
 
@@ -62,8 +63,7 @@ class _ClassJson(msgspec.Struct):
     name: str
     default_cluster_id: int = msgspec.field(name="default-cluster-id", default=-1)
     cluster_ids: list[int] = msgspec.field(name="cluster-ids", default_factory=list)
-    # Some files have null, because JSON has no infinity.
-    oversize: float | None = None
+    oversize: float = 0.0
     strict_mode: bool = msgspec.field(name="strictMode", default=False)
     # OrientDB 2.0 and earlier write a single superclass. Later versions write a list.
     super_class: str | None = msgspec.field(name="super-class", default=None)
@@ -142,8 +142,10 @@ def parse_schema(text: bytes) -> tuple[list[ClassDefinition], bytes]:
     and properties, under `Class` or `Class.property`.
     """
     section = _parse_json_object(text)
-    classes = section.pop("classes", [])
-    parsed_classes = _decode_with_coercion(format_json(classes).encode(), list[_ClassJson])
+    classes = section.pop("classes", None)
+    if classes is None:
+        classes = []
+    parsed_classes = _decode_with_coercion(format_json(drop_null_members(classes)).encode(), list[_ClassJson])
     definitions = [_to_class_definition(parsed_class) for parsed_class in parsed_classes]
 
     unknown = JsonPairs()
@@ -151,7 +153,7 @@ def parse_schema(text: bytes) -> tuple[list[ClassDefinition], bytes]:
         values_by_name = dict(class_json)
         class_name = values_by_name["name"]
         unknown += _collect_unknown_keys(class_name, class_json, _CLASS_KEYS)
-        for prop in values_by_name.get("properties", []):
+        for prop in values_by_name.get("properties") or []:
             property_name = dict(prop)["name"]
             unknown += _collect_unknown_keys(f"{class_name}.{property_name}", prop, _PROPERTY_KEYS)
     extra = JsonPairs([("section", JsonPairs(section.items())), ("unknown", unknown)])
@@ -187,7 +189,7 @@ def _to_class_definition(class_json: _ClassJson) -> ClassDefinition:
         properties=[_to_property_definition(prop) for prop in class_json.properties],
         cluster_selection=class_json.cluster_selection or "",
         short_name=class_json.short_name or "",
-        oversize=class_json.oversize or 0.0,
+        oversize=class_json.oversize,
         custom_fields=class_json.custom_fields or {},
     )
 
@@ -331,7 +333,12 @@ class _IndexJson(msgspec.Struct):
     type: str
     algorithm: str | None = None
     definition: _IndexDefinitionJson | None = None
-    metadata: msgspec.Raw = msgspec.Raw(b"")
+
+
+class _IndexMetadataJson(msgspec.Struct):
+    """Decoded separately, because the nulls in an index's metadata must be kept."""
+
+    metadata: msgspec.Raw = msgspec.Raw(b"null")
 
 
 @dataclass(frozen=True, slots=True)
@@ -353,7 +360,8 @@ def parse_indexes(text: bytes) -> list[ExportedIndex]:
 
 
 def _parse_index(raw: bytes) -> ExportedIndex:
-    index = msgspec.json.decode(raw, type=_IndexJson)
+    index = msgspec.json.decode(format_json(drop_null_members(parse_json(raw))), type=_IndexJson)
+    metadata = bytes(msgspec.json.decode(raw, type=_IndexMetadataJson).metadata)
     stream = index.definition.stream if index.definition else None
     fields = _extract_index_fields(index.definition.kind, stream) if index.definition and stream else []
     maintained = index.type in _MAINTAINED_INDEX_TYPES and index.algorithm != "LUCENE" and bool(fields)
@@ -365,7 +373,7 @@ def _parse_index(raw: bytes) -> ExportedIndex:
         fields=fields,
         nulls_ignored=bool(stream and stream.nulls_ignored),
         maintained=maintained,
-        metadata=b"" if bytes(index.metadata) in (b"", b"null") else compact_json(bytes(index.metadata)),
+        metadata=b"" if metadata == b"null" else compact_json(metadata),
     )
     return ExportedIndex(definition, compact_json(raw))
 
@@ -453,7 +461,7 @@ def can_regenerate_index_json(index: ExportedIndex, schema: Schema) -> bool:
     regenerated = msgspec.json.decode(msgspec.json.encode(index_to_json(index.definition, schema)))
     for document in (original, regenerated):
         # OrientDB writes this list in hash table order, which has no meaning.
-        document["clustersToIndex"] = sorted(document.get("clustersToIndex", []))
+        document["clustersToIndex"] = sorted(document.get("clustersToIndex") or [])
     return bool(original == regenerated)
 
 

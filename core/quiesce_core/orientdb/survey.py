@@ -251,6 +251,9 @@ def _build_malformed_error(path: Path, error: Exception, offset: int, section: s
 def _parse_section_into_survey(survey: ExportSurvey, section: ExportSection) -> None:
     """Add a top-level section to the survey. Content that Quiesce does not use is preserved for later exports."""
     match section.name:
+        case "info" | "clusters" | "schema" | "indexes" | "manualIndexes" if section.text == b"null":
+            # The section counts as missing.
+            pass
         case "info":
             survey.info = parse_info(section.text)
             survey.preserved["info"] = _normalize_json(section.text)

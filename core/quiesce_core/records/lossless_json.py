@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Callable
 from typing import Any
 
 # The characters that must be escaped. OrientDB's importer reads only `\"`, `\\` and `\uXXXX` reliably: it does not
@@ -60,6 +61,20 @@ def format_json(value: Any) -> str:
     if isinstance(value, list):
         return "[" + ",".join(map(format_json, value)) + "]"
     return _LITERALS[value]
+
+
+def drop_null_members(value: Any, is_dropped: Callable[[str], bool] = lambda _: True) -> Any:
+    """Return a result of `parse_json` without the object members that are null, at any depth.
+
+    `is_dropped` selects the keys to which this applies.
+    """
+    if isinstance(value, JsonPairs):
+        return JsonPairs(
+            (key, drop_null_members(item, is_dropped)) for key, item in value if item is not None or not is_dropped(key)
+        )
+    if isinstance(value, list):
+        return [drop_null_members(item, is_dropped) for item in value]
+    return value
 
 
 def quote_json_string(text: str) -> str:

@@ -134,7 +134,7 @@ class ImportPlan:
             return index.raw
         new_names = {cluster.name: self.get_cluster_name(cluster) for cluster in self.survey.clusters}
         document: dict[str, Any] = dict(parse_json(index.raw))
-        if "clustersToIndex" in document:
+        if document.get("clustersToIndex"):
             document["clustersToIndex"] = [new_names.get(name, name) for name in document["clustersToIndex"]]
         return format_json(JsonPairs(document.items())).encode()
 

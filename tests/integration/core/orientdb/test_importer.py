@@ -36,7 +36,7 @@ from quiesce.errors import (
 from quiesce.records import create
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexField, PropertyDefinition
 from quiesce.v1.records_pb2 import Operation, RecordKind
-from quiesce_core.orientdb import ExportSurvey, ImportOptions, ImportProgress, OnError, import_database
+from quiesce_core.orientdb import ExportSurvey, ImportOptions, ImportProgress, OnError, export_database, import_database
 from quiesce_core.orientdb.imports import plan as import_plan
 from quiesce_core.records import loader
 from tests.support.cluster import InProcessCluster
@@ -148,6 +148,47 @@ async def test_unique_index_of_1_6_ignores_null_keys(cluster: InProcessCluster) 
         await import_database(cluster.async_client, Path(__file__).with_name("null-keys-1.6.json"), "x")
     ).records == 2
     await cluster.async_client.database("x").write([create({"name": "Edsger"}, class_name="Person")])
+
+
+async def test_null_field_types_of_1_6_do_not_hide_the_real_list(cluster: InProcessCluster) -> None:
+    await import_database(cluster.async_client, Path(__file__).with_name("null-field-types-1.6.json"), "x")
+    [record] = cluster.databases["x"].records.values()
+    assert record.body == b'{"@class":"Person","name":"Ada","visits":3,"@fieldTypes":"visits=l"}'
+
+
+@pytest.mark.parametrize(
+    ("members", "body"),
+    [
+        ('"a":null,"@fieldTypes":null', '{"a":null}'),
+        ('"@fieldTypes":"a=l","a":1,"@fieldTypes":null', '{"a":1,"@fieldTypes":"a=l"}'),
+        ('"a":[{"@fieldTypes":null,"b":1,"@fieldTypes":"b=l"}]', '{"a":[{"b":1,"@fieldTypes":"b=l"}]}'),
+        ('"a":{"@type":"d","b":null,"@fieldTypes":null}', '{"a":{"@type":"d","b":null}}'),
+        ('"@type":null,"@version":null,"@class":"A","@class":null', '{"@class":"A"}'),
+        ('"@type":"b","value":null', ""),
+    ],
+)
+async def test_null_attribute_of_a_record_counts_as_missing(
+    cluster: InProcessCluster, tmp_path: Path, members: str, body: str
+) -> None:
+    path = write_export(tmp_path / "x.json", f'{{"@rid":"#14:0",{members}}}')
+    await import_database(cluster.async_client, path, "x")
+    assert cluster.databases["x"].records[14, 0].body.decode() == body
+
+
+async def test_null_in_definitions_counts_as_missing(cluster: InProcessCluster, tmp_path: Path) -> None:
+    flags = '"mandatory":null,"readonly":null,"not-null":null,"customFields":{"note":null}'
+    schema = SCHEMA.replace('"type":"LINK"', f'"type":"LINK",{flags}')
+    schema = schema.replace('"name":"B"', '"name":"B","properties":null,"abstract":null,"strictMode":null')
+    indexes = INDEXES.replace('["b","a"]', "null").replace('"field"', '"indexDefinitions":null,"field"')
+    with_nulls = write_export(tmp_path / "x.json", sections=('"info":null', CLUSTERS, schema, indexes))
+    await import_database(cluster.async_client, with_nulls, "x")
+    await import_database(cluster.async_client, write_export(tmp_path / "y.json"), "y")
+    imported = cluster.databases["x"].definition
+    expected = cluster.databases["y"].definition
+    assert (imported.classes, imported.indexes) == (expected.classes, expected.indexes)
+
+    await export_database(cluster.async_client.raw, "x", tmp_path / "again.json")
+    assert (await import_database(cluster.async_client, tmp_path / "again.json", "z")).indexes == 1
 
 
 @pytest.mark.parametrize(
