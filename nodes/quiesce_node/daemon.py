@@ -52,6 +52,7 @@ from quiesce_core.daemon.process import (
     restart_process,
     schedule_forced_exit,
 )
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.role_guard import build_role_check
@@ -61,6 +62,7 @@ from quiesce_node.api.audit import AuditService
 from quiesce_node.api.changes import ChangeLogTrimmer, ChangesService
 from quiesce_node.api.databases import DatabasesService
 from quiesce_node.api.first_admin import create_first_admin
+from quiesce_node.api.forwarding import NodeForwarder, admit_for_forwarding
 from quiesce_node.api.node import NodeService, build_node_metrics
 from quiesce_node.api.records import RecordsService
 from quiesce_node.api.users import UsersService, UserTokens
@@ -625,6 +627,13 @@ class RunningNode:
         calls = self._calls
         proposals = self._proposals
         latencies = self._latencies
+        self._forwarder = NodeForwarder(
+            calls,
+            get_daemon_credentials(),
+            node_id=self._identity.node_id,
+            find_leader=self._consensus.find_leader_address,
+            election_timeout_s=self._config.election_timeout / 1000,
+        )
         reads = ViewProvider(self._consensus, self._state)
         scheduler = ReadScheduler(calls, self._read_executor)
         records = RecordsService(
@@ -635,16 +644,18 @@ class RunningNode:
             latencies,
             scan_stall_s=self._config.scan_stall,
             authorizer=server.authorizer,
+            forwarder=self._forwarder,
         )
 
         self._intake = server.create_intake(
             calls.create_pool("data_calls", self._config.max_requests),
-            admit={f"/{RECORDS}/Write": records.writes.admit_call},
+            admit={f"/{RECORDS}/Write": partial(admit_for_forwarding, records.writes.admit_call)},
             packed={f"/{RECORDS}/Scan", f"/{_CHANGES}/Watch", "/quiesce.internal.v1.ChangeLog/WatchAll"},
             latencies={
                 **{f"/{RECORDS}/{method}": latencies.reads for method in _READ_METHODS},
                 f"/{RECORDS}/Write": latencies.writes,
             },
+            wrap_handler=self._forwarder.wrap_handler,
             # This hook rejects the methods that are not allowed while the cluster is read-only, as a standby is.
             hook_builders=[partial(build_role_check, self._read_replication)],
         )
@@ -677,7 +688,8 @@ class RunningNode:
             server.authorizer.find_cached_user = tokens.find_cached_caller
 
         # These calls use a separate pool, so that a client at its request limit can still discover the members.
-        node_pb2_grpc.add_NodeServicer_to_server(self._node_service, server.grpc)
+        node_intake = server.create_intake(server.intake.calls, wrap_handler=self._forwarder.wrap_handler)
+        node_pb2_grpc.add_NodeServicer_to_server(self._node_service, node_intake.as_server)
         checkpoints_pb2_grpc.add_CheckpointsServicer_to_server(self._node_service, server.grpc)
         node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(self._node_service, server.grpc)
 
@@ -861,6 +873,7 @@ class RunningNode:
             self._calls.cancel_reads()
 
         await self._server.stop(_CANCEL_GRACE_S)
+        await self._forwarder.close()
         await self._peer_server.stop()
         await self._replica_monitor.check_log_before_stop(_STOP_STEP_TIMEOUT_S)
         await self._consensus.stop()

@@ -7,7 +7,7 @@ queues. A flush sends each queue as one `Records.Combine` call, and every caller
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -19,6 +19,7 @@ from quiesce.errors import (
     build_error_from_reason,
 )
 from quiesce.limits import MESSAGE_BYTES
+from quiesce.rpc.leader_hints import LeaderCallback, receive_response, report_leader
 from quiesce.v1 import records_pb2
 
 if TYPE_CHECKING:
@@ -104,8 +105,15 @@ class BatchedMethod:
     It is called like the gRPC method and raises the same errors, but requests that are flushed together share a call.
     """
 
-    def __init__(self, records: RecordsAsyncStub, kind: Literal["get", "lookup", "write"], batcher: Batcher) -> None:
+    def __init__(
+        self,
+        records: RecordsAsyncStub,
+        kind: Literal["get", "lookup", "write"],
+        batcher: Batcher,
+        on_leader: LeaderCallback | None = None,
+    ) -> None:
         self._records = records
+        self._on_leader = on_leader
         self._batcher = batcher
         self._kind = kind
         self._method: Any = getattr(records, kind.capitalize())
@@ -139,14 +147,17 @@ class BatchedMethod:
                 # None means that no other request joined the batch, so send this one directly. Track the call,
                 # because the batcher flushes the next batch early once no calls are in flight.
                 with self._batcher.track_call():
-                    return await self._method(request, timeout=max(0.0, deadline_s - loop.time()), metadata=metadata)
+                    return await self._send_alone(request, deadline_s - loop.time(), metadata)
             except TimeoutError:
                 raise DeadlineExceeded(operation="the call", seconds=f"{timeout:g}") from None
             except QuiesceError as error:
                 if not isinstance(error, MaxResponseBytesExceeded):
                     raise
                 # The response is too large for a batch, so repeat the request on its own.
-        return await self._method(request, timeout=max(0.0, deadline_s - loop.time()), metadata=metadata)
+        return await self._send_alone(request, deadline_s - loop.time(), metadata)
+
+    def _send_alone(self, request: Any, timeout_s: float, metadata: Metadata) -> Awaitable[Any]:
+        return receive_response(self._method(request, timeout=max(0.0, timeout_s), metadata=metadata), self._on_leader)
 
     def _flush_pending(self, metadata: Metadata) -> None:
         batch = [pending for pending in self._pending if not pending.response.done()]
@@ -168,13 +179,17 @@ class BatchedMethod:
             # The error for any request that is still unresolved when the call finishes.
             remaining_error: BaseException = OutcomeUnknown(detail="the node closed the call without responding")
             try:
-                async for response in self._records.Combine(request, timeout=timeout_s, metadata=metadata):
-                    for part in response.parts:
-                        _resolve_future(batch[part.place].response, self._unpack_part(part))
+                await self._receive_parts(self._records.Combine(request, timeout=timeout_s, metadata=metadata), batch)
             except BaseException as error:  # noqa: BLE001  passed on to the callers
                 remaining_error = error
             for pending in batch:
                 _resolve_future(pending.response, remaining_error)
+
+    async def _receive_parts(self, call: Any, batch: Sequence[_PendingRequest]) -> None:
+        async for response in call:
+            for part in response.parts:
+                _resolve_future(batch[part.place].response, self._unpack_part(part))
+        await report_leader(call, self._on_leader)
 
     def _unpack_part(self, part: records_pb2.CombineResponse.Part) -> Any:
         if not part.HasField("error"):

@@ -23,6 +23,7 @@ from quiesce.client.connections import Connection, ConnectionPool, Request, Resp
 from quiesce.client.discovery import Discovery
 from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_unanswered, to_routing_event
 from quiesce.client.routing import (
+    NodeNotLeading,
     NodeResponded,
     Router,
     RoutingTarget,
@@ -77,7 +78,7 @@ class CallDispatcher:
     ) -> None:
         self.timeout_s = timeout_s
         self._random = Random()  # noqa: S311  for load balancing, not for security
-        self.connections = ConnectionPool(credentials)
+        self.connections = ConnectionPool(credentials, on_forwarded=self._follow_leader)
         self.router = Router(seeds, self._random)
         self.tracker = PrimaryTracker(self.router, self.connections, self._move_to if follow_primary else None)
         max_read_delay_s = min(MAX_READ_DELAY_S, timeout_s / 6)
@@ -89,6 +90,11 @@ class CallDispatcher:
         # The node that will receive the currently queued batch of reads.
         self._batch_address: str | None = None
         self.connections.call_before_disconnect(self._leave_loop)
+
+    def _follow_leader(self, address: str, leader: str) -> None:
+        """Prefer the leader for later calls, after the node at `address` has forwarded one to it."""
+        if leader != address:
+            self.router.handle_event(NodeNotLeading(address, leader), time.monotonic())
 
     async def _leave_loop(self) -> None:
         """Stop the background tasks and reset the state that is bound to the current event loop."""

@@ -11,6 +11,7 @@ import contextlib
 import math
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
@@ -25,6 +26,7 @@ from quiesce.records import arguments
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.channel import wait_for_pending_results
 from quiesce.rpc.credentials import Credentials, Metadata, build_auth_metadata
+from quiesce.rpc.leader_hints import REQUIRE_LEADER_KEY, LeaderCallback, receive_response
 from quiesce.rpc.method import ResponseT, RpcCall
 from quiesce.rpc.tls import TrustedAuthorities, read_authority_ends
 from quiesce.v1 import records_pb2_grpc
@@ -56,12 +58,15 @@ _CONNECTING_STATES = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CO
 class Connection:
     """A channel to one daemon. The `Records` methods are bound in advance, because they are called most often."""
 
-    def __init__(self, channel: grpc.aio.Channel, read_batcher: Batcher, write_batcher: Batcher) -> None:
+    def __init__(
+        self, channel: grpc.aio.Channel, read_batcher: Batcher, write_batcher: Batcher, on_leader: LeaderCallback | None
+    ) -> None:
         self.channel = channel
         # An upper bound on the round trip: the shortest time that a call, or setting up the connection, has taken.
         self.round_trip_s = math.inf
         # When the latest response to a unary call arrived, on the monotonic clock.
         self.responded_s = -math.inf
+        self._on_leader = on_leader
         self.records: RecordsAsyncStub = records_pb2_grpc.RecordsStub(channel)
         # Batching versions of the methods that handle many small requests.
         self.get: UnaryUnaryMultiCallable[GetRequest, GetResponse] = cast(
@@ -71,12 +76,22 @@ class Connection:
             "Any", BatchedMethod(self.records, "lookup", read_batcher)
         )
         self.write: UnaryUnaryMultiCallable[WriteRequest, WriteResponse] = cast(
-            "Any", BatchedMethod(self.records, "write", write_batcher)
+            "Any", BatchedMethod(self.records, "write", write_batcher, on_leader)
         )
         # Records.Scan without deserialization: each response is the raw bytes of a ScanResponse.
         self.packed_scan: UnaryStreamMultiCallable[ScanRequest, bytes] = channel.unary_stream(
             "/quiesce.v1.Records/Scan", request_serializer=ScanRequest.SerializeToString
         )
+
+    def send(
+        self,
+        select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]],
+        request: Request,
+        timeout_s: float,
+        metadata: Metadata,
+    ) -> Awaitable[Response]:
+        """Start a unary call. If the node forwards it, report the leader."""
+        return receive_response(select_method(self)(request, timeout=timeout_s, metadata=metadata), self._on_leader)
 
 
 async def cancel_tasks(*tasks: asyncio.Task[Any] | None) -> None:
@@ -103,13 +118,17 @@ class ConnectionPool(ProcessLocal):
     Args:
         credentials: the CA certificate to trust, and the token to send with each call.
         cluster_id: sent with every call, so that a node of another cluster at the same address rejects it.
+        on_forwarded: called with the address of a node that has forwarded a call, and the address of its leader.
     """
 
-    def __init__(self, credentials: Credentials, *, cluster_id: str = "") -> None:
+    def __init__(
+        self, credentials: Credentials, *, cluster_id: str = "", on_forwarded: Callable[[str, str], None] | None = None
+    ) -> None:
         self.cluster_id = cluster_id
         self.credentials = credentials
         self.read_batcher = Batcher()
         self._write_batcher = Batcher()
+        self._on_forwarded = on_forwarded
         self._authorities = TrustedAuthorities(Path(credentials["ca"])) if credentials["ca"] else None
         self._trusted_certificates = b""
         self._by_address: dict[str, Connection] = {}
@@ -158,7 +177,8 @@ class ConnectionPool(ProcessLocal):
         connection = self._by_address.get(address)
         if connection is None:
             self._channels.append(open_channel(address, self.credentials, self._authorities))
-            connection = Connection(self._channels[-1], self.read_batcher, self._write_batcher)
+            on_leader = partial(self._on_forwarded, address) if self._on_forwarded else None
+            connection = Connection(self._channels[-1], self.read_batcher, self._write_batcher, on_leader)
             self._by_address[address] = connection
         return connection
 
@@ -255,7 +275,7 @@ class ConnectionPool(ProcessLocal):
         connection = self.get_connection(address)
         started_s = time.monotonic()
         try:
-            response = await select_method(connection)(request, timeout=timeout_s, metadata=metadata)
+            response = await connection.send(select_method, request, timeout_s, metadata)
         except (grpc.aio.AioRpcError, grpc.aio.UsageError, QuiesceError, asyncio.CancelledError) as failure:
             waited_s = max(round(time.monotonic() - started_s, 1), 0.1)
             error = self._translate_failure(failure, address, operation, waited_s)
@@ -332,7 +352,7 @@ class ConnectionPool(ProcessLocal):
         return failure.with_traceback(None)
 
     def _build_metadata(self, *, any_cluster: bool = False) -> Metadata:
-        metadata = build_auth_metadata(self.credentials)
+        metadata = ((REQUIRE_LEADER_KEY, "1"), *build_auth_metadata(self.credentials))
         return metadata if any_cluster or not self.cluster_id else ((CLUSTER_ID_KEY, self.cluster_id), *metadata)
 
     async def __aenter__(self) -> Self:

@@ -70,9 +70,18 @@ class NoAnswer(Unavailable, DeadlineExceeded, NotApplied):
 
 
 class NotLeader(NotApplied, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True):
-    """A request that needs the leader reached a follower. The client retries it on the leader."""
+    """A request that needs the leader reached a follower that did not forward it. The client retries it."""
 
     template = "Node {node_id} is not the leader. Send the request to the current leader ({leader_address})."
+
+
+class LeaderUnreachable(NotLeader, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True):
+    """A follower could not forward a request to the leader. The client retries it."""
+
+    template = (
+        "Node {node_id} could not forward the request to the leader at {leader_address}: {detail}. Retry, and check "
+        "that the nodes can reach each other's client ports."
+    )
 
 
 class OutOfService(NotApplied, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True):

@@ -73,8 +73,8 @@ def to_grpc_status(error: QuiesceError) -> grpc.Status:
 
 
 async def abort_call(context: grpc.aio.ServicerContext[Any, Any], status: grpc.Status) -> NoReturn:
-    """Abort a call with the given status."""
-    await context.abort(status.code, status.details, status.trailing_metadata)
+    """Abort a call with the given status, keeping any trailing metadata that its handler has set."""
+    await context.abort(status.code, status.details, (*(context.trailing_metadata() or ()), *status.trailing_metadata))
     raise AssertionError  # abort never returns
 
 

@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class DatabasesStub(object):
-    """Manages databases and their schemas. Offered by every node that is not drained. Only the leader accepts changes.
-    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
+    """Manages databases and their schemas. Offered by every node that is not drained. A node that is not the leader
+    forwards changes to the leader, and returns its address in the trailing metadata, as `quiesce-leader`.
 
     Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger definitions, set
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.
@@ -72,8 +72,8 @@ class DatabasesStub(object):
 
 
 class DatabasesServicer(object):
-    """Manages databases and their schemas. Offered by every node that is not drained. Only the leader accepts changes.
-    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
+    """Manages databases and their schemas. Offered by every node that is not drained. A node that is not the leader
+    forwards changes to the leader, and returns its address in the trailing metadata, as `quiesce-leader`.
 
     Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger definitions, set
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.
@@ -165,8 +165,8 @@ def add_DatabasesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Databases(object):
-    """Manages databases and their schemas. Offered by every node that is not drained. Only the leader accepts changes.
-    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
+    """Manages databases and their schemas. Offered by every node that is not drained. A node that is not the leader
+    forwards changes to the leader, and returns its address in the trailing metadata, as `quiesce-leader`.
 
     Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger definitions, set
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.

@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class DatabasesStub:
-    """Manages databases and their schemas. Offered by every node that is not drained. Only the leader accepts changes.
-    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
+    """Manages databases and their schemas. Offered by every node that is not drained. A node that is not the leader
+    forwards changes to the leader, and returns its address in the trailing metadata, as `quiesce-leader`.
 
     Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger definitions, set
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.
@@ -57,8 +57,8 @@ class DatabasesStub:
 
 @_typing.type_check_only
 class DatabasesAsyncStub(DatabasesStub):
-    """Manages databases and their schemas. Offered by every node that is not drained. Only the leader accepts changes.
-    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
+    """Manages databases and their schemas. Offered by every node that is not drained. A node that is not the leader
+    forwards changes to the leader, and returns its address in the trailing metadata, as `quiesce-leader`.
 
     Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger definitions, set
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.
@@ -83,8 +83,8 @@ class DatabasesAsyncStub(DatabasesStub):
     """Completes an import, and makes the database available to clients."""
 
 class DatabasesServicer(metaclass=_abc_1.ABCMeta):
-    """Manages databases and their schemas. Offered by every node that is not drained. Only the leader accepts changes.
-    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
+    """Manages databases and their schemas. Offered by every node that is not drained. A node that is not the leader
+    forwards changes to the leader, and returns its address in the trailing metadata, as `quiesce-leader`.
 
     Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger definitions, set
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.

@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class NodeStub(object):
-    """Node status and cluster membership. Offered by every node, even while it is drained, except for the methods marked
-    "Leader only". Responses are limited to 4 MiB.
+    """Node status and cluster membership. Offered by every node, even while it is drained. The methods marked
+    "Leader only" are forwarded to the leader. Responses are limited to 4 MiB.
 
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.
@@ -122,8 +122,8 @@ class NodeStub(object):
 
 
 class NodeServicer(object):
-    """Node status and cluster membership. Offered by every node, even while it is drained, except for the methods marked
-    "Leader only". Responses are limited to 4 MiB.
+    """Node status and cluster membership. Offered by every node, even while it is drained. The methods marked
+    "Leader only" are forwarded to the leader. Responses are limited to 4 MiB.
 
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.
@@ -344,8 +344,8 @@ def add_NodeServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Node(object):
-    """Node status and cluster membership. Offered by every node, even while it is drained, except for the methods marked
-    "Leader only". Responses are limited to 4 MiB.
+    """Node status and cluster membership. Offered by every node, even while it is drained. The methods marked
+    "Leader only" are forwarded to the leader. Responses are limited to 4 MiB.
 
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.

@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class NodeStub:
-    """Node status and cluster membership. Offered by every node, even while it is drained, except for the methods marked
-    "Leader only". Responses are limited to 4 MiB.
+    """Node status and cluster membership. Offered by every node, even while it is drained. The methods marked
+    "Leader only" are forwarded to the leader. Responses are limited to 4 MiB.
 
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.
@@ -92,8 +92,8 @@ class NodeStub:
 
 @_typing.type_check_only
 class NodeAsyncStub(NodeStub):
-    """Node status and cluster membership. Offered by every node, even while it is drained, except for the methods marked
-    "Leader only". Responses are limited to 4 MiB.
+    """Node status and cluster membership. Offered by every node, even while it is drained. The methods marked
+    "Leader only" are forwarded to the leader. Responses are limited to 4 MiB.
 
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.
@@ -153,8 +153,8 @@ class NodeAsyncStub(NodeStub):
     """Returns this node's recent client request counts, per second."""
 
 class NodeServicer(metaclass=_abc_1.ABCMeta):
-    """Node status and cluster membership. Offered by every node, even while it is drained, except for the methods marked
-    "Leader only". Responses are limited to 4 MiB.
+    """Node status and cluster membership. Offered by every node, even while it is drained. The methods marked
+    "Leader only" are forwarded to the leader. Responses are limited to 4 MiB.
 
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.

@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class RecordsStub(object):
-    """Reads and writes records. Offered by every node that is not drained. Only the leader accepts Write and OpenSession.
-    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
+    """Reads and writes records. Offered by every node that is not drained. A node that is not the leader forwards
+    writes and OpenSession to the leader, and returns its address in the trailing metadata, as `quiesce-leader`.
 
     Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger records, set
     `max_response_bytes` in the request, and the same limit in your gRPC client: for example grpc.MaxCallRecvMsgSize in
@@ -97,8 +97,8 @@ class RecordsStub(object):
 
 
 class RecordsServicer(object):
-    """Reads and writes records. Offered by every node that is not drained. Only the leader accepts Write and OpenSession.
-    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
+    """Reads and writes records. Offered by every node that is not drained. A node that is not the leader forwards
+    writes and OpenSession to the leader, and returns its address in the trailing metadata, as `quiesce-leader`.
 
     Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger records, set
     `max_response_bytes` in the request, and the same limit in your gRPC client: for example grpc.MaxCallRecvMsgSize in
@@ -242,8 +242,8 @@ def add_RecordsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Records(object):
-    """Reads and writes records. Offered by every node that is not drained. Only the leader accepts Write and OpenSession.
-    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
+    """Reads and writes records. Offered by every node that is not drained. A node that is not the leader forwards
+    writes and OpenSession to the leader, and returns its address in the trailing metadata, as `quiesce-leader`.
 
     Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger records, set
     `max_response_bytes` in the request, and the same limit in your gRPC client: for example grpc.MaxCallRecvMsgSize in

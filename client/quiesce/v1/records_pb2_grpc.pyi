@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class RecordsStub:
-    """Reads and writes records. Offered by every node that is not drained. Only the leader accepts Write and OpenSession.
-    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
+    """Reads and writes records. Offered by every node that is not drained. A node that is not the leader forwards
+    writes and OpenSession to the leader, and returns its address in the trailing metadata, as `quiesce-leader`.
 
     Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger records, set
     `max_response_bytes` in the request, and the same limit in your gRPC client: for example grpc.MaxCallRecvMsgSize in
@@ -79,8 +79,8 @@ class RecordsStub:
 
 @_typing.type_check_only
 class RecordsAsyncStub(RecordsStub):
-    """Reads and writes records. Offered by every node that is not drained. Only the leader accepts Write and OpenSession.
-    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
+    """Reads and writes records. Offered by every node that is not drained. A node that is not the leader forwards
+    writes and OpenSession to the leader, and returns its address in the trailing metadata, as `quiesce-leader`.
 
     Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger records, set
     `max_response_bytes` in the request, and the same limit in your gRPC client: for example grpc.MaxCallRecvMsgSize in
@@ -127,8 +127,8 @@ class RecordsAsyncStub(RecordsStub):
     """
 
 class RecordsServicer(metaclass=_abc_1.ABCMeta):
-    """Reads and writes records. Offered by every node that is not drained. Only the leader accepts Write and OpenSession.
-    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
+    """Reads and writes records. Offered by every node that is not drained. A node that is not the leader forwards
+    writes and OpenSession to the leader, and returns its address in the trailing metadata, as `quiesce-leader`.
 
     Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger records, set
     `max_response_bytes` in the request, and the same limit in your gRPC client: for example grpc.MaxCallRecvMsgSize in

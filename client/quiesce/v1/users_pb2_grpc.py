@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class UsersStub(object):
-    """Manages users and their tokens. Offered by every node, but all methods except WhoAmI must be sent to the leader.
+    """Manages users and their tokens. Offered by every node. All methods except WhoAmI are forwarded to the leader.
     Responses are limited to 4 MiB, unless the request allows more.
 
     Send the token in the metadata of each call, as `authorization: Bearer …`. A cluster without certificates accepts
@@ -87,7 +87,7 @@ class UsersStub(object):
 
 
 class UsersServicer(object):
-    """Manages users and their tokens. Offered by every node, but all methods except WhoAmI must be sent to the leader.
+    """Manages users and their tokens. Offered by every node. All methods except WhoAmI are forwarded to the leader.
     Responses are limited to 4 MiB, unless the request allows more.
 
     Send the token in the metadata of each call, as `authorization: Bearer …`. A cluster without certificates accepts
@@ -214,7 +214,7 @@ def add_UsersServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Users(object):
-    """Manages users and their tokens. Offered by every node, but all methods except WhoAmI must be sent to the leader.
+    """Manages users and their tokens. Offered by every node. All methods except WhoAmI are forwarded to the leader.
     Responses are limited to 4 MiB, unless the request allows more.
 
     Send the token in the metadata of each call, as `authorization: Bearer …`. A cluster without certificates accepts

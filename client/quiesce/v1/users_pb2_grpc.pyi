@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class UsersStub:
-    """Manages users and their tokens. Offered by every node, but all methods except WhoAmI must be sent to the leader.
+    """Manages users and their tokens. Offered by every node. All methods except WhoAmI are forwarded to the leader.
     Responses are limited to 4 MiB, unless the request allows more.
 
     Send the token in the metadata of each call, as `authorization: Bearer …`. A cluster without certificates accepts
@@ -59,7 +59,7 @@ class UsersStub:
 
 @_typing.type_check_only
 class UsersAsyncStub(UsersStub):
-    """Manages users and their tokens. Offered by every node, but all methods except WhoAmI must be sent to the leader.
+    """Manages users and their tokens. Offered by every node. All methods except WhoAmI are forwarded to the leader.
     Responses are limited to 4 MiB, unless the request allows more.
 
     Send the token in the metadata of each call, as `authorization: Bearer …`. A cluster without certificates accepts
@@ -87,7 +87,7 @@ class UsersAsyncStub(UsersStub):
     """Revokes tokens. Revoking another user's tokens requires RIGHT_USERS."""
 
 class UsersServicer(metaclass=_abc_1.ABCMeta):
-    """Manages users and their tokens. Offered by every node, but all methods except WhoAmI must be sent to the leader.
+    """Manages users and their tokens. Offered by every node. All methods except WhoAmI are forwarded to the leader.
     Responses are limited to 4 MiB, unless the request allows more.
 
     Send the token in the metadata of each call, as `authorization: Bearer …`. A cluster without certificates accepts

@@ -1,12 +1,8 @@
 """Forwards calls to the leading coordinator, so that a client configured with a single address survives a failover.
 
-Each call first runs on the coordinator that received it. Many calls need no leader, and some, such as a restore, must
-work while there is none. A handler that needs the leader raises CoordinatorNotLeader, and only then is the call
-forwarded. These rules apply:
+The rules are those of `quiesce_core.server.forwarding`. Many calls need no leader, and some, such as a restore, must
+work while there is none. A handler that needs the leader raises CoordinatorNotLeader. In addition:
 
-* **One hop.** A forwarded call is never forwarded again, so two coordinators with outdated views cannot form a loop.
-* **The caller's own token.** Both coordinators authorize the call. The daemon's token is never sent with it.
-* **The caller's deadline.** The leader gets the time that is left.
 * **A call waits for a takeover** until its deadline. It is retried only if that is safe.
 * **A stream follows its job** to the next leader, because the job itself continues there.
 """
@@ -20,32 +16,26 @@ import inspect
 import math
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from dataclasses import replace
 from typing import Any
 
 import grpc.aio
 import structlog
-from grpc_health.v1.health_pb2 import HealthCheckRequest
-from grpc_health.v1.health_pb2_grpc import HealthStub
 
-from quiesce.client.connections import ConnectionPool
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.client.retries import LOST_ATTEMPT
 from quiesce.errors import (
     CoordinatorNotLeader,
-    DeadlineExceeded,
     JobTakenOver,
     LeadingCoordinatorUnreachable,
     OutcomeUnknown,
     QuiesceError,
-    ServerOverloaded,
     Unavailable,
     wrap_errors_after_change,
 )
 from quiesce.limits import UPLOAD_S
 from quiesce.rpc import methods_pb2 as rpc
-from quiesce.rpc.credentials import AUTHORIZATION, FORWARDED_FOR, Credentials, Metadata
-from quiesce.rpc.method import Idempotency, RpcCall, RpcMethod
+from quiesce.rpc.credentials import Credentials
+from quiesce.rpc.method import Idempotency, RpcCall
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
 from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.jobs_pb2 import Job, JobProgress, ListJobsResponse
@@ -53,14 +43,13 @@ from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce_coordinator.api.jobs import stream_job
 from quiesce_coordinator.cluster_state.leadership import TTL_MS, LeaderLease, Leadership
 from quiesce_coordinator.jobs.manager import JobManager
-from quiesce_core.server.calls import Context, build_forwarded_for, get_remaining_timeout_s
+from quiesce_core.server.calls import Context, get_remaining_timeout_s
+from quiesce_core.server.forwarding import LeaderConnections, build_forwarded_call, find_public_method, is_forwarded
 
 log = structlog.get_logger("forwarding")
 
 Handler = Callable[[Any, Context], Any]
 
-# The metadata that marks a forwarded call. Any caller may set it, because it only turns forwarding off.
-FORWARDED_KEY = "quiesce-forwarded"
 _POLL_S = 0.2
 # Once this many different renewal counters are seen, an unreachable leader must be alive, so no takeover will happen.
 # A dead leader can show up to three: the cached counter, the result of an in-flight read, and its final counter.
@@ -72,7 +61,6 @@ _PROBE_TIMEOUT_S = 2.0
 _PROGRESS_TIMEOUT_S = 2.0
 # The grace period in which a replaced leader can still respond. Without a response, the call's outcome is unknown.
 _LAST_RESPONSE_S = 3.0
-_PACKAGE = "/quiesce.v1."
 
 
 class LeaderForwarder:
@@ -87,15 +75,13 @@ class LeaderForwarder:
     def __init__(self, leadership: Leadership, jobs: JobManager, credentials: Credentials) -> None:
         self.leadership = leadership
         self.jobs = jobs
-        self.connections = ConnectionPool(Credentials(ca=credentials["ca"], token="", insecure=credentials["insecure"]))
+        self.connections = LeaderConnections(credentials)
 
     def wrap_handler(self, path: str, handler: Handler) -> Handler:
         """Add forwarding to a handler. `path` has the form `/package.Service/Method`."""
-        if not path.startswith(_PACKAGE):
-            # Health checks and reflection describe this process, so they are never forwarded.
+        method = find_public_method(path)
+        if method is None:
             return handler
-        service_name, method_name = path.removeprefix(_PACKAGE).split("/")
-        method: RpcMethod[..., Any, Any] = getattr(getattr(rpc, service_name), method_name)
 
         def answer_stream(request: Any, context: Context) -> AsyncGenerator[Any, None]:
             return _IncomingCall(self, method.with_request(request), handler, context).answer()
@@ -128,7 +114,6 @@ class _IncomingCall:
         self._call = call
         self._handler = handler
         self._context = context
-        self._metadata = dict(context.invocation_metadata() or ())
         self._loop = asyncio.get_running_loop()
         # When to stop retrying. Infinite until an attempt fails.
         self._wait_until_s = math.inf
@@ -154,7 +139,7 @@ class _IncomingCall:
             OutcomeUnknown: the leader failed during a call that is not idempotent.
             QuiesceError: the handler failed, either here or on the leader.
         """
-        if FORWARDED_KEY in self._metadata:
+        if is_forwarded(self._context):
             # Never forward a call twice, because that could create a loop.
             async with contextlib.aclosing(self._run_locally()) as responses:
                 async for response in responses:
@@ -263,30 +248,12 @@ class _IncomingCall:
                 yield response
 
     async def _probe_leader(self, address: str) -> None:
-        """Send a health check to the leader before forwarding a call that cannot be retried. Raises Unavailable.
-
-        After a power cut on the leader's machine, an open connection looks healthy for up to 10 s. A call sent during
-        that time would have an unknown outcome, whereas a call that was never sent can wait for the takeover.
-        """
+        """Raise Unavailable unless the leader answers a health check."""
         remaining_s = self._context.time_remaining()
         # The caller must learn before its deadline that a retry is safe.
         timeout_s = _PROBE_TIMEOUT_S if remaining_s is None else min(_PROBE_TIMEOUT_S, remaining_s / 2)
-        try:
-            await self._forwarder.connections.call_unary(
-                address,
-                lambda connection: HealthStub(connection.channel).Check,
-                HealthCheckRequest(),
-                "health check",
-                timeout_s,
-            )
-        except ServerOverloaded:
-            # The leader is alive. The limits for anonymous health checks do not apply to the real call.
-            return
-        except (Unavailable, DeadlineExceeded) as failure:
-            detail = failure.fields.get("detail") or "it did not answer a health check"
-            error = Unavailable(addresses=address, seconds=f"{timeout_s:g}", detail=detail)
-            error.never_sent = True
-            raise error from None
+        if failure := await self._forwarder.connections.probe_leader(address, timeout_s):
+            raise failure
 
     async def _read_upload(self) -> AsyncIterator[Any]:
         try:
@@ -324,12 +291,7 @@ class _IncomingCall:
                 await asyncio.wait([reading])
 
     def _build_call(self) -> RpcCall[Any]:
-        metadata: Metadata = ((FORWARDED_KEY, "1"), (FORWARDED_FOR, build_forwarded_for(self._context)))
-        token = self._metadata.get(AUTHORIZATION)
-        # A token is never sent in plain text. Without TLS, the leader would not check it anyway.
-        if isinstance(token, str) and self._forwarder.connections.credentials["ca"]:
-            metadata += ((AUTHORIZATION, token),)
-        return replace(self._call, metadata=metadata)
+        return build_forwarded_call(self._call, self._context, self._forwarder.connections.credentials)
 
     def _record_response(self, response: Any) -> None:
         """Reset the retry state after a response, and remember the job if the response shows one that is running."""

@@ -44,7 +44,7 @@ from quiesce.limits import (
 from quiesce.rpc.error_status import abort_call, to_grpc_status
 from quiesce_core._native import MessageShape
 from quiesce_core.server.access import Authorizer, MethodAccess
-from quiesce_core.server.calls import KEEPALIVE, CallScope, Context, get_peer_host, send_keepalives
+from quiesce_core.server.calls import KEEPALIVE, CallScope, Context, find_origin, get_peer_host, send_keepalives
 from quiesce_core.server.measurements import (
     IS_CLIENT_CALL,
     MethodCounts,
@@ -315,7 +315,7 @@ class Intake:
             QuiesceError: the principal has used up its share.
         """
         if access.is_public:
-            principal = Principal.from_address(get_peer_host(context))
+            principal = Principal.from_address(find_origin(context).host)
         else:
             caller = await access.authorize_call(context, self._limit_token_check)
             principal = SOLE_USER if caller is None else caller.principal

@@ -5,26 +5,40 @@ instead. A caller that sends this limit in the `quiesce-silence-ms` header recei
 
 Handlers take their waits from the caller, with `get_caller_timeout_s`. An optional step gets a share of that time.
 gRPC cancels a handler when its caller leaves, and a read-only call then also stops its threads (`is_read_only_call`).
+
+A proxy lists the earlier hops of a call in `x-forwarded-for`. Any caller can forge that header, so it is trusted only
+if the call also carries a *proof*, which shows that the proxy is one of the cluster's daemons. The proof grants no
+right. It is sent only from one daemon to another, over TLS, so clients never see it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
+import time
 from collections.abc import AsyncIterator
 from contextvars import ContextVar
 from ipaddress import ip_address
-from typing import Any, Self, cast
+from pathlib import Path
+from typing import Any, NamedTuple, Self, cast
 from urllib.parse import unquote
 
 import grpc.aio
 
 from quiesce.limits import DEFAULT_WAIT_S
-from quiesce.rpc.credentials import FORWARDED_FOR
+from quiesce.rpc.credentials import FORWARDED_FOR, Metadata
 from quiesce.rpc.method import SILENCE_KEY
+from quiesce_core.server.daemon_certificate import CERTIFICATE, KEY, get_process_certificate
 
 Context = grpc.aio.ServicerContext[Any, Any]
-# The longest chain: a browser calls `quiesce web`, which calls a coordinator, which forwards the call to the leader.
+PROOF_KEY = "quiesce-forwarded-proof"
+_PROOF_STATEMENT = "a daemon has forwarded this call"
+# Signing and verifying take about a millisecond, so their results are reused. A renewed or expired certificate is
+# noticed after this long.
+_PROOF_CACHE_S = 10
+_CACHED_PROOFS = 16
+# The longest chain: a browser calls `quiesce web`, which calls a daemon, which forwards the call to its leader.
 _MAX_FORWARDED_HOSTS = 2
 # A wait ends this much before the deadline, so that the caller receives the cause instead of a bare DEADLINE_EXCEEDED.
 _RESPONSE_SHARE = 0.1
@@ -37,36 +51,49 @@ _MAX_KEEPALIVE_INTERVAL_S = 1.0
 _MAX_SILENCE_DIGITS = 12
 
 
+class Origin(NamedTuple):
+    """Where a call entered the cluster. It is the same whether or not a daemon has forwarded the call since.
+
+    Attributes:
+        host: the IP address that connected to a daemon.
+        claimed_host: the IP address of the client behind `host`, or "" if there is none. It can be forged, so use it
+            only to tell the clients of one host apart.
+    """
+
+    host: str
+    claimed_host: str
+
+
+def get_header(context: Context, key: str) -> str | None:
+    """Return a value from a call's metadata, or None if it is absent. If a key is repeated, the last value counts."""
+    value = dict(context.invocation_metadata() or ()).get(key)
+    return None if value is None else str(value)
+
+
 def get_peer_host(context: Context) -> str:
     """Return the IP address of the directly connected caller."""
     # gRPC identifies a peer by a URI, such as ipv4:127.0.0.1:50000 or ipv6:%5B::1%5D:50000.
     return unquote(context.peer().partition(":")[2].rpartition(":")[0]).strip("[]")
 
 
-def get_forwarded_host(context: Context) -> str:
-    """Return the original client's IP address from `x-forwarded-for`, or "" if there is none.
+def find_origin(context: Context) -> Origin:
+    """Return the addresses by which a caller without a token is identified."""
+    hosts = _list_forwarded_hosts(context)
+    host = hosts.pop() if hosts and _has_valid_proof(context) else get_peer_host(context)
+    return Origin(host, claimed_host=hosts[-1] if hosts else "")
 
-    Any caller can forge this header. Use it only to tell one peer's clients apart, never in place of `get_peer_host`.
+
+def build_origin_metadata(context: Context, *, with_proof: bool) -> Metadata:
+    """Return the metadata that tells another daemon where a call came from.
+
+    Raises:
+        FileUnusable: the proof cannot be signed, because this daemon's certificate or key is unusable.
     """
-    return next(iter(_list_forwarded_hosts(context)), "")
-
-
-def _list_forwarded_hosts(context: Context) -> list[str]:
-    """Return the unverified addresses in `x-forwarded-for`, client first, or [] if they are missing or malformed."""
-    for key, value in context.invocation_metadata() or ():
-        if key == FORWARDED_FOR:
-            try:
-                hosts = str(value).split(",")[-_MAX_FORWARDED_HOSTS:]
-                # Strip the IPv6 zone, which could contain arbitrary text.
-                return [str(ip_address(host.strip().partition("%")[0])) for host in hosts]
-            except ValueError:
-                break
-    return []
-
-
-def build_forwarded_for(context: Context) -> str:
-    """Return the `x-forwarded-for` value to send when forwarding this call, with the caller's address appended."""
-    return ", ".join([*_list_forwarded_hosts(context), get_peer_host(context)])
+    metadata = ((FORWARDED_FOR, ", ".join([*_list_forwarded_hosts(context), get_peer_host(context)])),)
+    certificate = get_process_certificate() if with_proof else None
+    if certificate is None:
+        return metadata
+    return (*metadata, (PROOF_KEY, _sign_proof(certificate.directory, _get_cache_period())))
 
 
 def format_source(context: Context) -> str:
@@ -189,3 +216,43 @@ async def send_keepalives(context: Context, stall_s: float) -> AsyncIterator[Con
                     await shared_context.write_lock.acquire()
         finally:
             sender.cancel()
+
+
+def _list_forwarded_hosts(context: Context) -> list[str]:
+    """Return the unverified addresses in `x-forwarded-for`, client first, or [] if they are missing or malformed."""
+    header = get_header(context, FORWARDED_FOR)
+    if header is None:
+        return []
+    try:
+        # Strip the IPv6 zone, which could contain arbitrary text.
+        return [str(ip_address(host.strip().partition("%")[0])) for host in header.split(",")[-_MAX_FORWARDED_HOSTS:]]
+    except ValueError:
+        return []
+
+
+def _has_valid_proof(context: Context) -> bool:
+    proof = get_header(context, PROOF_KEY)
+    certificate = get_process_certificate()
+    if proof is None or certificate is None:
+        return False
+    return _verify_proof(proof, certificate.authorities.load_certificates(), _get_cache_period())
+
+
+def _get_cache_period() -> int:
+    """Return a number that changes every _PROOF_CACHE_S seconds. As part of a cache key, it makes entries expire."""
+    return int(time.monotonic() / _PROOF_CACHE_S)
+
+
+@functools.lru_cache(maxsize=1)
+def _sign_proof(directory: Path, _cache_period: int) -> str:
+    # Imported lazily, because it takes 100 ms and a server without certificates never needs it.
+    from quiesce_core.server.signed_tokens import sign_statement
+
+    return sign_statement(directory / CERTIFICATE, directory / KEY, _PROOF_STATEMENT)
+
+
+@functools.lru_cache(maxsize=_CACHED_PROOFS)
+def _verify_proof(proof: str, authorities: bytes, _cache_period: int) -> bool:
+    from quiesce_core.server.signed_tokens import is_statement_signed
+
+    return is_statement_signed(proof, authorities, _PROOF_STATEMENT)

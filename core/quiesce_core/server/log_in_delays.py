@@ -29,7 +29,7 @@ class LogInSource(NamedTuple):
 
     Attributes:
         name: the user name.
-        host: the IP address of the directly connected peer.
+        host: the IP address of the peer. If a follower has forwarded the login, this is the follower's peer.
         forwarded_host: the unverified address of the client behind that peer, or empty if there is none.
     """
 

@@ -5,6 +5,8 @@ be cheaper, but gRPC buffers a complete message for each open stream before any 
 
 The small writes of a call share one log entry, and its small reads share one read barrier and one view, so they have
 very little overhead. Every other request is executed as if it were a separate call.
+
+A follower executes the reads itself, and forwards each group of writes to the leader in a `Combine` call of its own.
 """
 
 from __future__ import annotations
@@ -20,12 +22,15 @@ from quiesce.errors import (
     DeadlineExceeded,
     InvalidRequest,
     MaxResponseBytesExceeded,
+    NoLeader,
+    NotLeader,
     QuiesceError,
     ReadTooLarge,
     Scope,
     build_error_from_reason,
 )
 from quiesce.limits import BATCHED_REQUESTS, BATCHED_RESPONSE_BYTES, OPEN_BATCHED_REQUESTS
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1.records_pb2 import (
     READ_CONSISTENCY_LINEARIZABLE,
     READ_CONSISTENCY_STALE,
@@ -44,6 +49,7 @@ from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context, get_remaining_timeout_s
 from quiesce_core.server.measurements import OK, ClientLatencies, get_cancellation_code, is_client_request
 from quiesce_core.server.shares import PRINCIPAL
+from quiesce_node.api.forwarding import NodeForwarder, should_forward
 from quiesce_node.api.validation import validate_get_request
 from quiesce_node.api.views import ReadScheduler, ViewProvider
 from quiesce_node.api.writes import WriteHandler, is_control_write, may_use_reserve, needs_restore_right
@@ -78,12 +84,14 @@ class BatchExecutor:
         *,
         scheduler: ReadScheduler,
         writes: WriteHandler,
+        forwarder: NodeForwarder | None,
         get: Callable[[GetRequest, Context], Awaitable[GetResponse]],
         lookup: Callable[[LookupRequest, Context], Awaitable[LookupResponse]],
     ) -> None:
         """Set up the execution of batched requests. `get` and `lookup` handle the reads that must run individually."""
         self._scheduler = scheduler
         self._writes = writes
+        self._forwarder = forwarder
         self._get = get
         self._lookup = lookup
         self._calls = calls
@@ -174,10 +182,17 @@ class BatchExecutor:
         should_record_latency = True
         response = CombineResponse()
         try:
-            await handler(requests, response, limit_bytes, context)
+            try:
+                await handler(requests, response, limit_bytes, context)
+            except (NotLeader, NoLeader) as refusal:
+                if kind != "write" or self._forwarder is None or not should_forward(refusal, context):
+                    raise
+                # The leader measures these writes.
+                should_record_latency = False
+                await _forward_writes(self._forwarder, requests, response, limit_bytes, context)
         except Exception as error:  # noqa: BLE001  the other requests in the call still need their responses
             # Timeouts and cancellations are measured, but rejections are not: many fast ones would hide slow calls.
-            should_record_latency = isinstance(error, DeadlineExceeded)
+            should_record_latency &= isinstance(error, DeadlineExceeded)
             answered_indexes = {part.place for part in response.parts}
             for part_index in requests.keys() - answered_indexes:
                 _add_error_part(response, part_index, error)
@@ -289,6 +304,23 @@ class BatchExecutor:
         if response_part.ByteSize() > limit_bytes + _PART_BYTES:
             raise MaxResponseBytesExceeded(limit=limit_bytes)
         response.parts.append(response_part)
+
+
+async def _forward_writes(
+    forwarder: NodeForwarder, writes: dict[int, Request], response: CombineResponse, limit_bytes: int, context: Context
+) -> None:
+    """Have the leader execute the writes that have no part in `response` yet, and add its results."""
+    part_indexes = sorted(writes.keys() - {part.place for part in response.parts})
+    # The leader divides this size equally, so each write keeps its limit.
+    request = CombineRequest(max_response_bytes=(limit_bytes + _PART_BYTES) * len(part_indexes))
+    for part_index in part_indexes:
+        write = writes[part_index]
+        request.parts.append(CombineRequest.Part(write=write) if isinstance(write, WriteRequest) else write)
+
+    forwarded = await forwarder.forward(rpc.Records.Combine.with_request(request), context)
+    for part in forwarded.parts:
+        part.place = part_indexes[part.place]
+    response.MergeFrom(forwarded)
 
 
 def _is_small_write(request: WriteRequest) -> bool:

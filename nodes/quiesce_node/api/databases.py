@@ -4,7 +4,9 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 from collections.abc import Iterable
+from typing import TypeVar
 
 from quiesce.errors import BatchTooLarge, InvalidRequest, UnknownDatabase
 from quiesce.internal.v1 import database_recovery_pb2, database_recovery_pb2_grpc
@@ -28,12 +30,14 @@ from quiesce_node.api.views import ReadScheduler, ViewProvider
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer
 
+Change = TypeVar("Change", databases_pb2.AlterSchemaRequest, databases_pb2.PublishDatabaseRequest)
+
 # Threads that check the regular expressions in a schema change. A single user can occupy only one.
 _PATTERN_THREADS = 2
 
 
 class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_pb2_grpc.DatabaseRecoveryServicer):
-    """Reads and changes databases and their schemas. Only the leader accepts changes."""
+    """Reads and changes databases and their schemas. Changes run only on the leader."""
 
     def __init__(self, calls: ClientCalls, reads: ViewProvider, proposals: Proposer, scheduler: ReadScheduler) -> None:
         self._calls = calls
@@ -70,13 +74,12 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
         """
         validate_alter_request(request)
         limit = get_max_response_bytes(request)
-        # The limit only concerns this response, so keep it out of the Raft log.
-        request.ClearField("max_response_bytes")
         timeout_s = self._calls.admit_change(context, request)
+        # Fail before the expensive checks if this node is not the leader or is overloaded.
+        self._proposals.check_accepts_writes()
+        request = _copy_without_response_limit(request)
 
         if patterns := list_new_patterns(request.changes):
-            # Fail before the expensive check if this node is not the leader or is overloaded.
-            self._proposals.check_accepts_writes()
             slot = await self._pattern_checks.wait_and_acquire(PRINCIPAL.get(), timeout_s)
             await slot.run_in_thread(lambda: check_pattern_steps(request.database, patterns))
 
@@ -100,7 +103,7 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
         """Mark the import of a database as complete, which makes the database visible."""
         validate_database_name(request.name)
         limit = get_max_response_bytes(request)
-        request.ClearField("max_response_bytes")
+        request = _copy_without_response_limit(request)
         timeout_s = self._calls.admit_change(context, request)
         outcome = await self._proposals.propose(timeout_s=timeout_s, publish_database=request)
         return strip_definition_if_too_large(outcome.database, limit)
@@ -148,6 +151,13 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
             ) as view:
                 async with self._scheduler.run_inline(view):
                     return view.get_database(request.name)
+
+
+def _copy_without_response_limit(request: Change) -> Change:
+    """Return the request as it belongs in the Raft log. The original keeps its limit, because it may be forwarded."""
+    stripped = copy.deepcopy(request)
+    stripped.ClearField("max_response_bytes")
+    return stripped
 
 
 def filter_visible_databases(

@@ -378,6 +378,8 @@ class NodeService(
         is therefore raised only after a short time of retries. Other errors are raised immediately.
         """
         check_ttl(request.ttl_ms)
+        # A follower may not know a new member yet.
+        self.leadership.get_voters_as_leader()
         check_drainable(request.node_id, self.state.membership)
         is_for_backup = isinstance(request, checkpoints_pb2.AcquireBackupLeaseRequest)
         keep_serving = isinstance(request, checkpoints_pb2.AcquireBackupLeaseRequest) and request.keep_serving

@@ -33,6 +33,7 @@ from quiesce_core.server.shares import PRINCIPAL, Slot
 from quiesce_node.api.batching import BatchExecutor, is_truncated_by_size
 from quiesce_node.api.call_groups import CallGrouper
 from quiesce_node.api.databases import strip_definition_if_too_large
+from quiesce_node.api.forwarding import NodeForwarder
 from quiesce_node.api.validation import (
     validate_database_name,
     validate_get_request,
@@ -67,7 +68,7 @@ Response = TypeVar("Response")
 
 
 class RecordsService(records_pb2_grpc.RecordsServicer):
-    """Implements `Records`. Any node whose serving gate is open accepts reads, but only the leader accepts writes."""
+    """Implements `Records`. Any node whose serving gate is open accepts reads, but writes run only on the leader."""
 
     def __init__(
         self,
@@ -79,10 +80,12 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
         *,
         scan_stall_s: float,
         authorizer: Authorizer | None,
+        forwarder: NodeForwarder | None = None,
     ) -> None:
         """Set up the handlers for record reads, writes and batches of both.
 
-        A scan or shared view is closed once its client has been idle for `scan_stall_s` seconds.
+        A scan or shared view is closed once its client has been idle for `scan_stall_s` seconds. Without a
+        `forwarder`, a follower refuses the writes in a batch.
         """
         self._calls = calls
         self._proposals = proposals
@@ -99,6 +102,7 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
             latencies,
             scheduler=scheduler,
             writes=self.writes,
+            forwarder=forwarder,
             get=self.execute_get,
             lookup=self.execute_lookup,
         )
@@ -155,7 +159,9 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
                 yield response
 
     async def Write(self, request: records_pb2.WriteRequest, context: Context) -> records_pb2.WriteResponse:
-        """Execute a batch of operations. `writes.admit_call` checked the call before its request was parsed."""
+        """Execute a batch of operations."""
+        # A follower admits the call in order to forward it.
+        self._proposals.check_accepts_writes()
         with await self._grouper.wait_for_group(request):
             return await self.writes.execute(request, context)
 

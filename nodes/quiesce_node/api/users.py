@@ -42,7 +42,7 @@ from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_USERS
 from quiesce.v1.users_pb2 import Token, TokenInfo, User
 from quiesce_core.server.access import CALLER, FIRST_ADMIN, KEY_HOLDER, ROLE_RIGHTS, Caller, generate_token, hash_token
 from quiesce_core.server.admission import paginate
-from quiesce_core.server.calls import Context, get_forwarded_host, get_peer_host, get_remaining_timeout_s
+from quiesce_core.server.calls import Context, find_origin, get_remaining_timeout_s
 from quiesce_core.server.log_in_delays import LogInDelays, LogInSource
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, EvictableBlock, Pool, Principal
 from quiesce_node.api.views import ViewProvider
@@ -157,10 +157,9 @@ class UsersService(users_pb2_grpc.UsersServicer):
 
     async def LogIn(self, request: users_pb2.LogInRequest, context: Context) -> Token:
         """Exchange a password for a token."""
-        self._calls.check_cluster_id(context)
-        # Only the leader is sure to have the latest passwords. Check this before the expensive hashing.
-        self._proposals.check_accepts_writes()
-        source = LogInSource(request.name, get_peer_host(context), get_forwarded_host(context))
+        self._check_may_hash(context)
+        origin = find_origin(context)
+        source = LogInSource(request.name, origin.host, origin.claimed_host)
         with self._log_in_delays.track_attempt(source):
             account = self._state.store.state.accounts.get(request.name)
             if account is not None and account.password_hash:
@@ -198,6 +197,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
             raise InvalidRequest(detail=f"the name `{request.name}` is reserved by Quiesce. Choose a different name")
         user = User(name=request.name, roles=request.roles, databases=request.databases, created_ms=clock_ms())
         _validate_user(user)
+        self._check_may_hash(context)
         password_hash = await self._hasher.validate_and_hash(request.password, context) if request.password else ""
 
         def create_account(account: Account | None) -> Account:
@@ -227,6 +227,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
         Users who change their own password must provide the old one. Setting a first password, or another user's
         password, requires the `users` right.
         """
+        self._check_may_hash(context)
         caller = CALLER.get()  # None if authentication is disabled
         verified_account = None
         if caller is not None and caller.name == request.name:
@@ -310,6 +311,15 @@ class UsersService(users_pb2_grpc.UsersServicer):
 
         await self._change_account(context, name, remove_tokens)
         return users_pb2.RevokeTokensResponse()
+
+    def _check_may_hash(self, context: Context) -> None:
+        """Check that this node is the leader, before it hashes or verifies a password.
+
+        Only the leader is sure to have the latest passwords. If followers verified them too, each would also grant an
+        attacker its own allowance of wrong guesses.
+        """
+        self._calls.check_cluster_id(context)
+        self._proposals.check_accepts_writes()
 
     async def _add_token(
         self, context: Context, name: str, description: str, ttl_ms: int, *, verified_account: Account | None

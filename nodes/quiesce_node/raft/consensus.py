@@ -465,10 +465,18 @@ class Consensus:
 
     def build_not_leader_error(self) -> QuiesceError:
         """Return the error that redirects a caller to the leader, or NoLeader if no other leader is known."""
-        leader = self._node.status.leader if self._running else 0
-        if leader in (0, self.node_id) or leader in self.peers.removed:
+        leader = self._get_leader_id()
+        if leader in (0, self.node_id):
             return NoLeader()
         return NotLeader(node_id=self.node_id, leader_address=self.peers.addresses.get(leader, "unknown"))
+
+    def find_leader_address(self) -> str:
+        """Return the client address of the leader, which may be this node, or "" if it is not known."""
+        return self.peers.addresses.get(self._get_leader_id(), "")
+
+    def _get_leader_id(self) -> int:
+        leader = self._node.status.leader if self._running else 0
+        return 0 if leader in self.peers.removed else leader
 
     # --- reads
 

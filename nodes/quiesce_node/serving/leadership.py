@@ -106,10 +106,11 @@ class NodeLeadership:
         """
         if not target_id:
             return await self.hand_over(timeout_s, below=Handicap.DRAINED)
+        # Check this first, because a follower may not know yet that a drain has ended.
+        progress = self.get_voters_as_leader().get(target_id)
         if (handicap := self._get_handicap(target_id)) >= Handicap.DRAINED:
             reason = "is drained" if handicap is Handicap.DRAINED else "has diverged"
             raise InvalidRequest(detail=f"node {target_id} {reason} and cannot be the leader")
-        progress = self.get_voters_as_leader().get(target_id)
         if progress is not None and (obstacle := self._find_obstacle(target_id, progress)):
             raise NodeCannotLead(node_id=target_id, detail=obstacle)
         return await self._consensus.transfer_leadership(target_id, timeout_s=timeout_s)

@@ -121,9 +121,10 @@ def test_programs_in_go(cluster: Cluster, tmp_path: Path) -> None:
 
     check_backup_in_go(tools / "backup", tmp_path / "default-cluster")
 
-    first = start(str(tools / "first"), cluster.members[1], directory=tmp_path)
+    follower = cluster.members[cluster.followers()[0]]
+    first = start(str(tools / "first"), follower, directory=tmp_path)
     assert list(output(first)) == ['#6:0 {"@class": "Person", "name": "Ada"}']
-    batch = start(str(tools / "batch"), cluster.members[1], directory=tmp_path)
+    batch = start(str(tools / "batch"), follower, directory=tmp_path)
     assert list(output(batch)) == ["read: 100", "combined: [written UNKNOWN_CLASS written]"]
 
     http, port = free_ports(2)
@@ -141,7 +142,7 @@ def test_programs_in_go(cluster: Cluster, tmp_path: Path) -> None:
     for line in output(essentials):
         said.append(line)
         if line == "written: 1850":
-            # The next writes get no answer, or go to a node that is not the leader.
+            # The next write gets no answer, or waits for the election.
             cluster.nodes[cluster.leader()].kill()
     assert said[:200] == [f"written: {year}" for year in range(1801, 2001)]
     assert said[200:203] == [

@@ -14,7 +14,7 @@ from quiesce import Coordinator
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
-from quiesce_coordinator.api.forwarding import FORWARDED_KEY
+from quiesce_core.server.forwarding import FORWARDED_KEY
 from tests.support.e2e.backup import PEOPLE, SLOW, find_leading_coordinator
 from tests.support.e2e.grpcurl import GrpcurlCall, create_token
 from tests.support.e2e.people import DATABASE, make_database

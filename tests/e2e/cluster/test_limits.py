@@ -24,6 +24,7 @@ from quiesce.errors import (
 )
 from quiesce.rpc import from_rpc_error
 from quiesce.v1 import databases_pb2, node_pb2, records_pb2
+from quiesce_core.server.forwarding import FORWARDED_KEY
 from tests.support.e2e.raw import collected, leader_of, raw_nodes, read_to_end, refusal, typed, wait_until_all_serve
 
 SERVING = node_pb2.SERVING_STATE_SERVING
@@ -138,10 +139,11 @@ async def test_reads_on_any_node_see_writes_across_leader_change(nodes):
         await handing_over
 
 
-async def test_follower_rejects_batch_unread_and_names_leader(nodes):
+async def test_follower_rejects_batch_unread_unless_it_can_forward_it(nodes):
     leader = nodes[await leader_of(nodes)]
     follower = next(node for node in nodes.values() if node is not leader)
-    error = await refusal(follower.begins("/quiesce.v1.Records/Write", timeout=10))
+    forwarded = ((FORWARDED_KEY, "1"),)
+    error = await refusal(follower.begins("/quiesce.v1.Records/Write", timeout=10, metadata=forwarded))
     assert isinstance(error, NotLeader)
     assert error.fields["leader_address"] == leader.address
     elsewhere = ((CLUSTER_ID_KEY, "another"),)

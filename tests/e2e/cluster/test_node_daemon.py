@@ -18,7 +18,6 @@ from quiesce.errors import (
     LeaseLost,
     NoCheckpoint,
     NotAwaitingRestore,
-    NotLeader,
     OutOfService,
     RecordTooLarge,
     UnknownDatabase,
@@ -84,20 +83,19 @@ async def give_back(nodes, epoch):
     await typed(leader.node.ReleaseLease(node_pb2.ReleaseLeaseRequest(epoch=epoch), timeout=10))
 
 
-async def test_all_nodes_read_and_only_leader_writes(nodes):
+async def test_all_nodes_read_and_write(nodes):
     await database(nodes, "plain")
     leader = await leader_of(nodes)
     ids = await put(nodes[leader], "plain", b"one", b"two")
-    for node_id, node in nodes.items():
+    for node in nodes.values():
         assert await get(node, "plain", ids) == [b"one", b"two"]
         messages = await collected(
             node.records.Scan(records_pb2.ScanRequest(database="plain", whole_database=True), timeout=10)
         )
         assert [record.body for message in messages for record in message.records] == [b"one", b"two"]
         assert messages[0].database.name == "plain"
-        if node_id != leader:
-            with pytest.raises(NotLeader, match=nodes[leader].address):
-                await put(node, "plain", b"three")
+    for node in nodes.values():
+        assert await get(node, "plain", await put(node, "plain", b"three")) == [b"three"]
 
 
 async def test_invalid_requests_get_typed_errors(nodes):
@@ -140,7 +138,8 @@ async def test_drained_node_redirects_reads_and_catches_up(nodes):
     other_id = next(node_id for node_id in nodes if node_id not in (leader_id, out_id))
     assert isinstance(await refusal(leader.node.AcquireLease(drain(other_id), timeout=10)), LeaseInUse)
     assert isinstance(await refusal(leader.node.AcquireLease(drain(9), timeout=10)), UnknownNode)
-    assert isinstance(await refusal(out.node.AcquireLease(drain(other_id), timeout=10)), NotLeader)
+    # A drained node still forwards calls.
+    assert isinstance(await refusal(out.node.AcquireLease(drain(other_id), timeout=10)), LeaseInUse)
 
     renewed = await typed(
         leader.node.RenewLease(node_pb2.RenewLeaseRequest(epoch=lease.epoch, ttl_ms=40_000), timeout=10)

@@ -6,15 +6,20 @@ import secrets
 from typing import Any
 
 import pytest
+from google.protobuf.json_format import MessageToDict
 
 from dev.harness.waiting import until
 from quiesce import Client, create, errors
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
+from quiesce.v1.records_pb2 import WriteRequest
 from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from tests.support.e2e.backup import Backup, serving, wait_until_drainable
+from tests.support.e2e.grpcurl import GrpcurlCall
 from tests.support.e2e.people import person
 from tests.support.e2e.production import Production
+
+WRITE = "quiesce.v1.Records/Write"
 
 
 @pytest.fixture(autouse=True)
@@ -150,3 +155,35 @@ def test_requested_snapshot_waits_for_another_backup_and_runs_beside_maintenance
         operator.admin.release_lease(lease.epoch)
     with site.snapshots() as snapshots:
         assert snapshots.get(job.snapshot_id).records == 3_001
+
+
+@pytest.mark.promise("P28", fault="the node is drained for a backup, and then the leader freezes")
+def test_write_with_grpcurl_succeeds_at_a_follower(site: Production, application: Client, database: str) -> None:
+    def write_at(node: int, number: int) -> None:
+        request = WriteRequest(database=database, operations=[create(person(number), class_name="Person")])
+        call = GrpcurlCall(site, site.members[node], site.application_token, WRITE, MessageToDict(request))
+        reply = call.finish()
+        assert reply.exit_code == 0, reply.error
+
+    add_people(application, database, range(20, 3_000))
+    write_at(site.followers()[0], -1)
+
+    backup = Backup(site, drain="always", full=True, rate_limit=20_000)
+    job = backup.wait_for("snapshot")
+    write_at(job.backup.node_id, -2)
+    assert not serving(site, job.backup.node_id)()
+    with site.backups() as backups:
+        backups.cancel(job.id)
+    backup.end()
+
+    # The follower still takes the frozen node for the leader. The write has no session, so it must not be sent there.
+    site.wait_until_serving()
+    leader = site.leader()
+    site.nodes[leader].pause()
+    try:
+        write_at(next(node for node in site.members if node != leader), -3)
+    finally:
+        site.nodes[leader].resume()
+
+    numbers = [record["number"] for record in application.database(database).scan(class_name="Person")]
+    assert sorted(numbers) == list(range(-3, 3_000))

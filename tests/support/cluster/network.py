@@ -205,6 +205,9 @@ class _Context:
         self._code = code
         raise _build_error(code, details, metadata)
 
+    def trailing_metadata(self) -> tuple[()]:
+        return ()
+
     def code(self) -> grpc.StatusCode:
         return self._code
 

@@ -1,4 +1,4 @@
-"""Calls a coordinator with grpcurl, which knows one address and never retries."""
+"""Calls a daemon with grpcurl, which knows one address and never retries."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import subprocess
 from dataclasses import dataclass
 from typing import Any
 
-from dev.harness.cluster import Cluster
+from dev.harness.cluster import RunningCluster
 from dev.harness.paths import program
 
 
@@ -21,7 +21,9 @@ class Reply:
 class GrpcurlCall:
     """One run of grpcurl, with TLS and a token, and without a name override."""
 
-    def __init__(self, cluster: Cluster, address: str, token: str, method: str, request: Any, *options: str) -> None:
+    def __init__(
+        self, cluster: RunningCluster, address: str, token: str, method: str, request: Any, *options: str
+    ) -> None:
         command = [program("grpcurl", "conda-forge's package grpcurl"), "-cacert", str(cluster.credentials["ca"])]
         command += ["-H", f"authorization: Bearer {token}", "-d", json.dumps(request), *options, address, method]
         self._process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
@@ -43,7 +45,7 @@ class GrpcurlCall:
         return job
 
 
-def create_token(cluster: Cluster, name: str, role: str) -> str:
+def create_token(cluster: RunningCluster, name: str, role: str) -> str:
     with cluster.client() as client:
         client.users.create(name, roles=[role])
         return client.users.create_token(name).token

@@ -173,6 +173,7 @@ async def test_each_kind_of_small_call_waits_for_a_group_on_a_busy_node() -> Non
     open_calls = asyncio.gather(*(service.Get(GetRequest(), context) for _ in range(UNGROUPED_CALLS)))
     await asyncio.sleep(0)
     service.execute_get = service.execute_lookup = service.writes.execute = mock.AsyncMock()
+    service.check_accepts_writes = mock.Mock()
     for call in (
         service.Get(GetRequest(), context),
         service.Lookup(LookupRequest(), context),

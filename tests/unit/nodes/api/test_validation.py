@@ -169,6 +169,9 @@ class FakeLeader:
     def admit_change(self, *_: object) -> float:
         return 1.0
 
+    def check_accepts_writes(self) -> None:
+        pass
+
     async def open_view(self, *_: object) -> FakeView:
         return FakeView(self._records)
 

@@ -1,0 +1,251 @@
+"""Forwards calls to the leader, so that a client needs the address of only one node.
+
+The rules are those of `quiesce_core.server.forwarding`. A handler that needs the leader raises NotLeader or NoLeader,
+which both guarantee that it has changed nothing. It must do so before it modifies its request, does expensive work, or
+rejects the request because of state that only the leader is sure to have.
+
+The only stream that needs the leader is `Combine`. Its writes are forwarded by batching.py, and its reads stay here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from quiesce.client.connections import Connection, cancel_tasks
+from quiesce.client.retries import LOST_ATTEMPT
+from quiesce.errors import (
+    LeaderUnreachable,
+    NoLeader,
+    NotLeader,
+    OutcomeUnknown,
+    QuiesceError,
+    Unavailable,
+    WrongCluster,
+    wrap_errors_after_change,
+)
+from quiesce.limits import CONNECTION_CALLS
+from quiesce.rpc.credentials import Credentials, Metadata
+from quiesce.rpc.leader_hints import LEADER_KEY, REQUIRE_LEADER_KEY
+from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
+from quiesce.v1.records_pb2 import CombineRequest, CombineResponse, WriteRequest
+from quiesce_core.server.calls import Context, get_header, get_remaining_timeout_s
+from quiesce_core.server.forwarding import LeaderConnections, build_forwarded_call, find_public_method, is_forwarded
+from quiesce_core.server.measurements import IS_CLIENT_CALL
+from quiesce_core.server.shares import PRINCIPAL
+from quiesce_node.serving.calls import ClientCalls
+
+Handler = Callable[[Any, Context], Any]
+
+# How often a waiting call checks who leads.
+_POLL_S = 0.05
+
+
+class NodeForwarder:
+    """Sends the calls that need the leader there, and waits for an election if necessary.
+
+    Args:
+        calls: provides the cluster id, and tells whether this node is stopping.
+        credentials: the daemon's credentials. Only the certificate authority is used, never the token.
+        node_id: identifies this node in errors.
+        find_leader: returns the client address of the leader, which may be this node, or "" if none is known.
+        election_timeout_s: a leader that is silent for this long is considered dead, as it is by Raft.
+    """
+
+    def __init__(
+        self,
+        calls: ClientCalls,
+        credentials: Credentials,
+        *,
+        node_id: int,
+        find_leader: Callable[[], str],
+        election_timeout_s: float,
+    ) -> None:
+        self._calls = calls
+        self._node_id = node_id
+        self._find_leader = find_leader
+        self._election_timeout_s = election_timeout_s
+        self._connections = LeaderConnections(credentials, cluster_id=calls.cluster_id)
+        # All callers share one connection to the leader. If one of them could fill it, gRPC would queue the others.
+        self._slots = calls.create_pool("forwarded_calls", CONNECTION_CALLS)
+        # The latest health check of each address. Concurrent calls share it.
+        self._probes: dict[str, asyncio.Task[Unavailable | None]] = {}
+
+    async def close(self) -> None:
+        """Close the connections to other nodes."""
+        await cancel_tasks(*self._probes.values())
+        await self._connections.close()
+
+    def wrap_handler(self, path: str, handler: Handler) -> Handler:
+        """Add forwarding to a handler. `path` has the form `/package.Service/Method`."""
+        method = find_public_method(path)
+        if method is None or method.is_stream:
+            return handler
+        # A read that raises NoLeader has already waited for one, or has reached a node that is cut off.
+        refusals = (NotLeader,) if method.idempotency is Idempotency.READ_ONLY else (NotLeader, NoLeader)
+
+        async def answer_or_forward(request: Any, context: Context) -> Any:
+            try:
+                return await handler(request, context)
+            except refusals as refusal:
+                if not should_forward(refusal, context):
+                    raise
+            # The leader measures this call. It would otherwise count twice in the cluster's request rate.
+            IS_CLIENT_CALL.set(False)
+            return await self.forward(method.with_request(request), context)
+
+        return answer_or_forward
+
+    async def forward(self, call: RpcCall[ResponseT], context: Context) -> ResponseT:
+        """Send a call to the leader on behalf of the current caller, and return the response.
+
+        If this node wins the election that the call is waiting for, it sends the call to itself. The caller's token is
+        then checked again, and no handler has to be able to start over.
+
+        Raises:
+            NoLeader, NotLeader, LeaderUnreachable: no leader has accepted the call in time, so it was not applied.
+            OutcomeUnknown: a leader that may have received the call has failed.
+            QuiesceError: the leader's own error, or the caller has used up its share.
+        """
+        # The leader sees only this node's cluster id.
+        self._calls.check_cluster_id(context)
+        call = build_forwarded_call(call, context, self._connections.credentials)
+        if isinstance(call.request, WriteRequest) and call.request.session_id:
+            call.idempotency = Idempotency.IDEMPOTENT
+        wait_s = get_remaining_timeout_s(context)
+        wait_until_s = asyncio.get_running_loop().time() + wait_s
+        with await self._slots.wait_and_acquire(PRINCIPAL.get(), wait_s):
+            return await self._send_with_retries(call, context, wait_until_s)
+
+    async def _send_with_retries(self, call: RpcCall[ResponseT], context: Context, wait_until_s: float) -> ResponseT:
+        """Send a call until a leader answers it, as long as that is safe and `wait_until_s` has not passed."""
+        # Set once an attempt that may have taken effect has been lost.
+        lost_attempt: OutcomeUnknown | None = None
+        while True:
+            address = self._find_leader()
+            try:
+                return await self._attempt(call, context, address, wait_until_s)
+            except (NotLeader, NoLeader) as error:
+                refusal: QuiesceError = error
+            except Unavailable as error:
+                detail = error.fields["detail"]
+                refusal = LeaderUnreachable(node_id=self._node_id, leader_address=address, detail=detail)
+                if not error.never_sent and call.idempotency is not Idempotency.READ_ONLY:
+                    lost_attempt = OutcomeUnknown(detail=f"the leader at {address} failed: {detail}")
+            except QuiesceError:
+                with wrap_errors_after_change(LOST_ATTEMPT, has_changed=lost_attempt is not None):
+                    raise
+
+            is_safe = lost_attempt is None or call.idempotency is Idempotency.IDEMPOTENT
+            has_time = asyncio.get_running_loop().time() + _POLL_S < wait_until_s
+            if not (is_safe and has_time and _wants_to_wait(context)) or self._calls.gate.stopping:
+                raise lost_attempt or refusal
+            await asyncio.sleep(_POLL_S)
+
+    async def _attempt(
+        self, call: RpcCall[ResponseT], context: Context, address: str, wait_until_s: float
+    ) -> ResponseT:
+        """Send a call once. Raises the leader's error, Unavailable if it fails, or NoLeader if `address` is empty."""
+        if not address:
+            raise NoLeader
+        if call.idempotency is Idempotency.NOT_IDEMPOTENT:
+            await self._check_leader_responds(address, wait_until_s)
+
+        context.set_trailing_metadata(((LEADER_KEY, address),))
+        sending = asyncio.create_task(self._send(call, address, get_remaining_timeout_s(context)))
+        try:
+            await self._wait_for_response(sending, address)
+            return sending.result()
+        finally:
+            await cancel_tasks(sending)
+
+    async def _send(self, call: RpcCall[ResponseT], address: str, timeout_s: float) -> ResponseT:
+        def select_method(connection: Connection) -> Any:
+            method = call.method.bind(connection.channel)
+            return _collect_parts(method) if isinstance(call.request, CombineRequest) else method
+
+        try:
+            response: ResponseT = await self._connections.call_unary(
+                address, select_method, call.request, call.method.operation, timeout_s, metadata=call.metadata
+            )
+        except WrongCluster:
+            # Passing this on would tell the caller that this node belongs to another cluster.
+            raise _build_unsent_error(address, "a node of another cluster has this address") from None
+        return response
+
+    async def _check_leader_responds(self, address: str, wait_until_s: float) -> None:
+        """Raise Unavailable unless the leader answers a health check while it still leads."""
+        probe = self._start_probe(address)
+        while not probe.done():
+            if self._find_leader() != address or asyncio.get_running_loop().time() >= wait_until_s:
+                raise _build_unsent_error(address, "it did not answer a health check")
+            await asyncio.wait([probe], timeout=_POLL_S)
+        if failure := probe.result():
+            raise _build_unsent_error(address, failure.fields["detail"])
+
+    async def _wait_for_response(self, sending: asyncio.Task[Any], address: str) -> None:
+        """Wait until `sending` is done. Raises Unavailable if its receiver has stopped leading and is also silent.
+
+        A suspended leader keeps its connections open, so the call could hang until its deadline. A former leader that
+        is alive, however, still reports the outcome, as it does whenever a backup transfers the leadership.
+        """
+        while True:
+            await asyncio.wait([sending], timeout=_POLL_S)
+            if sending.done():
+                return
+            if self._find_leader() != address:
+                probe = self._start_probe(address)
+                await asyncio.wait([sending, probe], return_when=asyncio.FIRST_COMPLETED)
+                if not sending.done() and probe.result():
+                    seconds = f"{self._election_timeout_s:g}"
+                    raise Unavailable(addresses=address, seconds=seconds, detail="it has stopped responding")
+
+    def _start_probe(self, address: str) -> asyncio.Task[Unavailable | None]:
+        """Return the running health check of a node, or start one."""
+        probe = self._probes.get(address)
+        if probe is None or probe.done():
+            probe = asyncio.create_task(self._connections.probe_leader(address, self._election_timeout_s))
+            self._probes[address] = probe
+        return probe
+
+
+def admit_for_forwarding(admit: Callable[[Context], None], context: Context) -> None:
+    """Run a check that precedes the reading of a request, but let a call pass if its request has to be forwarded."""
+    try:
+        admit(context)
+    except (NotLeader, NoLeader) as refusal:
+        if not should_forward(refusal, context):
+            raise
+
+
+def should_forward(refusal: QuiesceError, context: Context) -> bool:
+    """Return whether a call that has failed with NotLeader or NoLeader should be passed to `NodeForwarder.forward`."""
+    return not is_forwarded(context) and (isinstance(refusal, NotLeader) or _wants_to_wait(context))
+
+
+def _wants_to_wait(context: Context) -> bool:
+    """Return whether the caller relies on this node to wait for a leader, instead of trying other nodes itself."""
+    return get_header(context, REQUIRE_LEADER_KEY) is None
+
+
+def _build_unsent_error(address: str, detail: str) -> Unavailable:
+    error = Unavailable(addresses=address, seconds="0", detail=detail)
+    error.never_sent = True
+    return error
+
+
+def _collect_parts(combine: Any) -> Callable[..., Awaitable[CombineResponse]]:
+    """Make `Records.Combine` behave like a unary method, which returns all parts in one response."""
+
+    async def call_combine(request: CombineRequest, *, timeout: float, metadata: Metadata) -> CombineResponse:
+        merged = CombineResponse()
+        async for response in combine(request, timeout=timeout, metadata=metadata):
+            merged.MergeFrom(response)
+        # A node that has stopped leading refuses each part instead of the call.
+        refused_parts = [part for part in merged.parts if part.error.reason in (NotLeader.reason, NoLeader.reason)]
+        if len(refused_parts) == len(request.parts):
+            raise NoLeader
+        return merged
+
+    return call_combine
