@@ -69,6 +69,8 @@ OTHER_VALUES = {
     "bootstrap.recovery.sourceCluster": "old-bank", "web.enabled": "true", "web.tlsSecret": "bank-https",
     "web.names[0]": "bank.example", "bootstrap.recovery.at": "12345678901",
     "policies[0].name": "bank-policy", "policies[0].schedule.every": "77h", "policies[0].copy_to[0]": "offsite",
+    "externalAccess.enabled": "true", "externalAccess.sourceRanges[0]": "203.0.113.0/24",
+    "externalAccess.annotations.scheme": "bank-internal",
 }  # fmt: skip
 OTHER_OPTIONS = ("--set", ",".join(f"{name}={value}" for name, value in OTHER_VALUES.items()))
 POD_OWNERS = (NODE_SET, COORDINATORS, RESTORE_JOB, MEMBER_CHECK, POLICY_JOB, POLICY_CHECK, WEB_SERVER)
@@ -148,11 +150,46 @@ def test_each_value_of_the_chart_has_an_effect() -> None:
         "bootstrap.recovery.snapshots=x",
         "bootstrap.recovery.repository=x",
         "policies=x",
+        "externalAccess.type=ClusterIP",
+        "externalAccess.sourceRanges={203.0.113.7}",
     ],
 )
 def test_chart_refuses_invalid_value(value: str) -> None:
     with pytest.raises(ValueError, match=value.partition("=")[0].rpartition(".")[2]):
         render_chart("--set", value)
+
+
+@pytest.mark.parametrize("service_type", ["LoadBalancer", "NodePort"])
+def test_external_access_exposes_only_the_client_ports(service_type: str) -> None:
+    ranges = ["203.0.113.0/24", "2001:db8::/32"]
+    access = {"enabled": True, "type": service_type, "sourceRanges": ranges}
+    objects = render_chart(f"--set-json=externalAccess={json.dumps(access)}")
+    defaults = render_cached_chart()
+    owners = {"quiesce-external": NODE_SET, "quiesce-coordinator-external": COORDINATORS}
+
+    assert objects.keys() - defaults.keys() == {
+        (kind, name) for kind in ("Service", "NetworkPolicy") for name in owners
+    }
+    # No pod restarts, and no other Service or policy is opened.
+    assert {key: objects[key] for key in defaults} == defaults
+    for name, owner in owners.items():
+        pods = objects[owner]["spec"]["selector"]
+        [port] = [port["containerPort"] for port in get_container(objects, owner)["ports"] if port["name"] == "clients"]
+        service = objects["Service", name]["spec"]
+        assert (service["type"], service["selector"]) == (service_type, pods["matchLabels"])
+        assert service["ports"] == [{"name": "clients", "port": port}]
+        # Kubernetes rejects this field for other types.
+        assert service.get("loadBalancerSourceRanges") == (ranges if service_type == "LoadBalancer" else None)
+        policy = objects["NetworkPolicy", name]["spec"]
+        assert policy["podSelector"] == pods
+        assert policy["ingress"] == [
+            {"ports": [{"port": port}], "from": [{"ipBlock": {"cidr": cidr}} for cidr in ranges]}
+        ]
+
+
+def test_external_access_needs_source_ranges() -> None:
+    with pytest.raises(ValueError, match="list the networks that may connect"):
+        render_chart("--set", "externalAccess.enabled=true")
 
 
 def test_only_an_installation_with_recovery_has_the_job() -> None:

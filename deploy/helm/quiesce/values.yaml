@@ -63,6 +63,16 @@ bootstrap:
     # Create a read-only standby that keeps following the repository's archive. See docs/guide/standby.md.
     standby: false
 
+# Lets clients outside of Kubernetes reach the nodes and the coordinators: see docs/guide/kubernetes.md.
+externalAccess:
+  enabled: false
+  # The type of the two Services: LoadBalancer or NodePort.
+  type: LoadBalancer
+  # The networks that may connect, for example [203.0.113.0/24]. At least one is required.
+  sourceRanges: []
+  # Annotations for both Services, for example to ask your cloud provider for an internal load balancer.
+  annotations: {}
+
 # Labels to add to all objects and pods.
 commonLabels: {}
 

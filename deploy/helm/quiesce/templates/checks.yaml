@@ -10,6 +10,11 @@ Checks that the values schema cannot express. They run before any object is chan
 {{- end }}
 {{- end }}
 
+{{- /* Kubernetes takes an empty list to mean that every address is allowed. */}}
+{{- if and .Values.externalAccess.enabled (not .Values.externalAccess.sourceRanges) }}
+{{- fail "externalAccess.sourceRanges: list the networks that may connect, such as 203.0.113.0/24." }}
+{{- end }}
+
 {{- /* The Jobs wait for an unknown repository, because they cannot tell a typo from coordinators that are restarting. */}}
 {{- range $policy := .Values.policies }}
 {{- range append ($policy.copy_to | default list) ($policy.repository | default "default") }}
