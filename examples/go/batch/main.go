@@ -19,7 +19,7 @@ import (
 func main() {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	records := quiesce.NewRecordsClient(connectToLeader(ctx, os.Args[1]))
+	records := quiesce.NewRecordsClient(connect(os.Args[1]))
 	writeAndRead(ctx, records)
 	combine(ctx, records)
 }
@@ -75,18 +75,6 @@ func create(class string, number int) *quiesce.Operation {
 		Kind:  quiesce.RecordKind_RECORD_KIND_DOCUMENT,
 		Body:  fmt.Appendf(nil, `{"@class": %q, "number": %d}`, class, number),
 	}}}
-}
-
-func connectToLeader(ctx context.Context, address string) *grpc.ClientConn {
-	members, err := quiesce.NewNodeClient(connect(address)).ListMembers(ctx, &quiesce.ListMembersRequest{})
-	check(err)
-	for _, member := range members.Members {
-		if member.NodeId == members.LeaderId {
-			return connect(member.Address)
-		}
-	}
-	log.Fatal("the cluster has no leader")
-	return nil
 }
 
 func connect(address string) *grpc.ClientConn {

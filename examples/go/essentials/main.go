@@ -69,52 +69,21 @@ func repeat(ctx context.Context, attempt func() error) error {
 	}
 }
 
-// A cluster sends calls to its leader.
+// A cluster sends calls to one of its nodes. Any node will do, because it forwards writes to the leader.
 type cluster struct {
-	nodes  []string
-	leader *grpc.ClientConn // nil: not known
+	nodes   []*grpc.ClientConn
+	current int
 }
 
-// findLeader asks one node after another for the leader.
-func (c *cluster) findLeader(ctx context.Context) error {
-	for _, address := range c.nodes {
-		members, err := listMembers(ctx, address)
-		if err != nil {
-			continue // This node is down. Ask the next one.
-		}
-		for _, member := range members.Members {
-			if member.NodeId == members.LeaderId {
-				c.leader = connect(member.Address)
-				return nil
-			}
-		}
-	}
-	return errors.New("no node knows a leader")
-}
-
-func listMembers(ctx context.Context, address string) (*quiesce.MemberList, error) {
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
-	defer cancel()
-	node := connect(address)
-	defer node.Close()
-	return quiesce.NewNodeClient(node).ListMembers(ctx, &quiesce.ListMembersRequest{})
-}
-
-// call runs f with a connection to the leader. If there is no answer, it finds the leader again, and repeats f.
+// call runs f with a connection to a node. If there is no answer, it repeats f with the next node.
 func (c *cluster) call(ctx context.Context, f func(context.Context, *grpc.ClientConn) error) error {
 	return repeat(ctx, func() error {
-		if c.leader == nil {
-			if err := c.findLeader(ctx); err != nil {
-				return err
-			}
-		}
 		// A node that is suspended never answers.
 		ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 		defer cancel()
-		err := f(ctx, c.leader)
+		err := f(ctx, c.nodes[c.current])
 		if err != nil && !isFinal(err) {
-			c.leader.Close()
-			c.leader = nil
+			c.current = (c.current + 1) % len(c.nodes)
 		}
 		return err
 	})
@@ -129,8 +98,8 @@ type session struct {
 
 func openSession(ctx context.Context, c *cluster) (*session, error) {
 	s := &session{cluster: c}
-	err := c.call(ctx, func(ctx context.Context, leader *grpc.ClientConn) error {
-		opened, err := quiesce.NewRecordsClient(leader).OpenSession(ctx, &quiesce.OpenSessionRequest{Client: "essentials"})
+	err := c.call(ctx, func(ctx context.Context, node *grpc.ClientConn) error {
+		opened, err := quiesce.NewRecordsClient(node).OpenSession(ctx, &quiesce.OpenSessionRequest{Client: "essentials"})
 		s.id = opened.GetSessionId()
 		return err
 	})
@@ -148,8 +117,8 @@ func (s *session) write(ctx context.Context, database string, operations ...*qui
 		Sequence:            s.sequence,
 		AcknowledgedThrough: s.sequence - 1,
 	}
-	return s.cluster.call(ctx, func(ctx context.Context, leader *grpc.ClientConn) error {
-		_, err := quiesce.NewRecordsClient(leader).Write(ctx, request)
+	return s.cluster.call(ctx, func(ctx context.Context, node *grpc.ClientConn) error {
+		_, err := quiesce.NewRecordsClient(node).Write(ctx, request)
 		return err
 	})
 }
@@ -166,8 +135,8 @@ func createPeople(ctx context.Context, c *cluster, database string) error {
 		{Change: &quiesce.SchemaChange_CreateClass{CreateClass: &quiesce.ClassDefinition{Name: "Person"}}},
 		{Change: &quiesce.SchemaChange_CreateIndex{CreateIndex: index}},
 	}
-	return c.call(ctx, func(ctx context.Context, leader *grpc.ClientConn) error {
-		databases := quiesce.NewDatabasesClient(leader)
+	return c.call(ctx, func(ctx context.Context, node *grpc.ClientConn) error {
+		databases := quiesce.NewDatabasesClient(node)
 		// With a request id, the call returns the database if it was created by an earlier attempt.
 		created, err := databases.Create(ctx, &quiesce.CreateDatabaseRequest{Name: database, RequestId: "people-1"})
 		isPerson := func(class *quiesce.ClassDefinition) bool { return class.Name == "Person" }
@@ -193,8 +162,8 @@ func person(name string, born int) *quiesce.Operation {
 func find(ctx context.Context, c *cluster, database, name string) (records []*quiesce.Record, err error) {
 	key, _ := json.Marshal([]string{name}) // One value for each field of the index.
 	request := &quiesce.LookupRequest{Database: database, IndexName: "Person.name", Keys: [][]byte{key}}
-	err = c.call(ctx, func(ctx context.Context, leader *grpc.ClientConn) error {
-		found, err := quiesce.NewRecordsClient(leader).Lookup(ctx, request)
+	err = c.call(ctx, func(ctx context.Context, node *grpc.ClientConn) error {
+		found, err := quiesce.NewRecordsClient(node).Lookup(ctx, request)
 		if err == nil {
 			records = found.Matches[0].Records
 		}
@@ -206,9 +175,9 @@ func find(ctx context.Context, c *cluster, database, name string) (records []*qu
 // scan returns all records of a class. They are of the same moment.
 func scan(ctx context.Context, c *cluster, database, class string) (records []*quiesce.Record, err error) {
 	request := &quiesce.ScanRequest{Database: database, Target: &quiesce.ScanRequest_ClassName{ClassName: class}}
-	err = c.call(ctx, func(ctx context.Context, leader *grpc.ClientConn) error {
+	err = c.call(ctx, func(ctx context.Context, node *grpc.ClientConn) error {
 		records = nil // An earlier attempt may have stopped in the middle.
-		stream, err := quiesce.NewRecordsClient(leader).Scan(ctx, request)
+		stream, err := quiesce.NewRecordsClient(node).Scan(ctx, request)
 		for err == nil {
 			var response *quiesce.ScanResponse
 			response, err = stream.Recv()
@@ -251,7 +220,10 @@ func main() {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	people := &cluster{nodes: strings.Split(os.Args[1], ",")}
+	people := &cluster{}
+	for _, address := range strings.Split(os.Args[1], ",") {
+		people.nodes = append(people.nodes, connect(address))
+	}
 	if err := run(ctx, people, connect(os.Args[2])); err != nil {
 		log.Fatal(err)
 	}

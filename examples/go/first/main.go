@@ -17,17 +17,11 @@ func main() {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
 
-	// Every node knows the leader. Only the leader accepts changes.
-	members, err := quiesce.NewNodeClient(connect(os.Args[1])).ListMembers(ctx, &quiesce.ListMembersRequest{})
+	// Any node accepts changes, and forwards them to the leader.
+	node, err := grpc.NewClient(os.Args[1], grpc.WithTransportCredentials(insecure.NewCredentials()))
 	check(err)
-	var leader *grpc.ClientConn
-	for _, member := range members.Members {
-		if member.NodeId == members.LeaderId {
-			leader = connect(member.Address)
-		}
-	}
 
-	databases := quiesce.NewDatabasesClient(leader)
+	databases := quiesce.NewDatabasesClient(node)
 	_, err = databases.Create(ctx, &quiesce.CreateDatabaseRequest{Name: "first"})
 	check(err)
 	person := &quiesce.SchemaChange_CreateClass{CreateClass: &quiesce.ClassDefinition{Name: "Person"}}
@@ -35,7 +29,7 @@ func main() {
 	_, err = databases.AlterSchema(ctx, &quiesce.AlterSchemaRequest{Database: "first", Changes: changes})
 	check(err)
 
-	records := quiesce.NewRecordsClient(leader)
+	records := quiesce.NewRecordsClient(node)
 	class, document := &quiesce.Create_ClassName{ClassName: "Person"}, quiesce.RecordKind_RECORD_KIND_DOCUMENT
 	ada := &quiesce.Create{Place: class, Kind: document, Body: []byte(`{"@class": "Person", "name": "Ada"}`)}
 	operations := []*quiesce.Operation{{Operation: &quiesce.Operation_Create{Create: ada}}}
@@ -45,12 +39,6 @@ func main() {
 	found, err := records.Get(ctx, &quiesce.GetRequest{Database: "first", Ids: []*quiesce.RecordId{id}})
 	check(err)
 	fmt.Printf("#%d:%d %s\n", id.Cluster, id.Position, found.Records[0].Body)
-}
-
-func connect(address string) *grpc.ClientConn {
-	connection, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	check(err)
-	return connection
 }
 
 func check(err error) {

@@ -19,11 +19,11 @@ import quiesce.v1.Record;
  * commas, and the address of the coordinator.
  */
 public final class Essentials {
-  private final List<String> nodes;
-  private ManagedChannel leader;
+  private final List<ManagedChannel> nodes;
+  private int current;
 
-  private Essentials(List<String> nodes) {
-    this.nodes = nodes;
+  private Essentials(List<String> addresses) {
+    nodes = addresses.stream().map(Essentials::connect).toList();
   }
 
   public static void main(String[] arguments) throws InterruptedException {
@@ -71,46 +71,22 @@ public final class Essentials {
     System.exit(0);
   }
 
-  /** Runs a call on the leader until there is an answer. It must be safe to repeat the call. */
+  /**
+   * Runs a call on one node after another until there is an answer. Any node will do, because it forwards writes to
+   * the leader. It must be safe to repeat the call.
+   */
   private <T> T call(Function<ManagedChannel, T> call) throws InterruptedException {
     for (int attempt = 1; ; attempt++) {
       try {
-        if (leader == null) {
-          leader = connect(findLeader());
-        }
-        return call.apply(leader);
+        return call.apply(nodes.get(current));
       } catch (StatusRuntimeException error) {
         if (isFinal(error) || attempt == 100) {
           throw error;
         }
-        if (leader != null) {
-          leader.shutdownNow();
-          leader = null;
-        }
+        current = (current + 1) % nodes.size();
         Thread.sleep(100);
       }
     }
-  }
-
-  /** Asks one node after another for the address of the leader. */
-  private String findLeader() {
-    for (String address : nodes) {
-      ManagedChannel node = connect(address);
-      try {
-        var request = ListMembersRequest.getDefaultInstance();
-        var members = NodeGrpc.newBlockingStub(node).withDeadlineAfter(1, TimeUnit.SECONDS).listMembers(request);
-        for (Member member : members.getMembersList()) {
-          if (member.getNodeId() == members.getLeaderId()) {
-            return member.getAddress();
-          }
-        }
-      } catch (StatusRuntimeException error) {
-        // This node is down. Ask the next one.
-      } finally {
-        node.shutdownNow();
-      }
-    }
-    throw io.grpc.Status.UNAVAILABLE.withDescription("no node knows a leader").asRuntimeException();
   }
 
   /** Returns whether an error is a final answer. Otherwise the call may succeed later, or its outcome is unknown. */
