@@ -193,7 +193,7 @@ class RetryState:
             no_answer = NoAnswer(addresses=addresses, seconds=seconds, detail=describe_failure(self.last_error))
             no_answer.never_sent = isinstance(self.last_error, Unavailable) and self.last_error.never_sent
             return no_answer
-        if isinstance(self.last_error, NotLeader) and (leader := self.last_error.fields.get("leader_address")):
+        if type(self.last_error) is NotLeader and (leader := self.last_error.fields.get("leader_address")):
             return NoAnswer(
                 addresses=leader, seconds=seconds, detail="this node is the leader, but the client cannot reach it"
             )

@@ -149,7 +149,8 @@ class NodeForwarder:
         """Send a call once. Raises the leader's error, Unavailable if it fails, or NoLeader if `address` is empty."""
         if not address:
             raise NoLeader
-        if call.idempotency is Idempotency.NOT_IDEMPOTENT:
+        # A call that is still waiting for its connection cannot be told from one that was sent.
+        if call.idempotency is Idempotency.NOT_IDEMPOTENT or not self._connections.is_connected(address):
             await self._check_leader_responds(address, wait_until_s)
 
         context.set_trailing_metadata(((LEADER_KEY, address),))
