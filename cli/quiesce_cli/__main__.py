@@ -2,6 +2,7 @@
 
 import atexit
 import os
+import signal
 import sys
 
 
@@ -21,6 +22,15 @@ def _exit_without_finalization(code: int) -> None:
         # Fall back to normal finalization, which flushes again, reports the lost output, and exits with 120.
         return
     os._exit(code)
+
+
+def _detach_from_terminal() -> None:
+    """Let a daemon outlive its terminal and its log."""
+    from quiesce_core.daemon.log_stream import detach_standard_streams
+
+    # A closed terminal and logrotate both send SIGHUP. Child processes inherit an ignored signal, but not a handler.
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    detach_standard_streams()
 
 
 def main() -> None:
@@ -43,8 +53,14 @@ def main() -> None:
 
     try:
         # Imported here: the import takes a third of a second, and Ctrl-C during it must not print a traceback.
-        from quiesce_cli.terminal.main import run
+        from quiesce_cli.terminal.encodings import configure_terminal, restart_in_utf8_mode
 
+        restart_in_utf8_mode()
+        from quiesce_cli.terminal.main import is_daemon_command, run
+
+        if is_daemon_command(sys.argv[1:]):
+            _detach_from_terminal()
+        configure_terminal()
         code = run()
     except KeyboardInterrupt:
         code = 130  # 128 + SIGINT, as in a shell.

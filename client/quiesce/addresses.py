@@ -20,6 +20,7 @@ from quiesce.unicode import is_printable, strip_spaces, to_lower_case
 INTERNAL_PORT_OFFSET = 10_000
 _MAX_PORT = 65_535
 # Characters that separate addresses and members in a list.
+_IPV4_ADDRESS = re.compile(r"[0-9.]+")
 _FORBIDDEN_HOST_CHARACTERS = frozenset(" ,=@")
 
 
@@ -56,6 +57,9 @@ def parse_address(key: str, text: str) -> str:
         or set(host) & _FORBIDDEN_HOST_CHARACTERS
     ):
         raise InvalidConfiguration(detail=f"{key}: `{text}` is not in host:port format")
+    if bracketed and _IPV4_ADDRESS.fullmatch(host[1:-1]):
+        # Accept brackets around any IP address, so that a template such as `[$(POD_IP)]:7100` suits both versions.
+        host = host[1:-1]
     return f"{host}:{_parse_port(key, text, port)}"
 
 

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import signal
 import time
+from collections.abc import Iterable
 from functools import partial
 
 import structlog
@@ -80,9 +81,12 @@ from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce_coordinator.upkeep.results import WorkKind
 from quiesce_coordinator.upkeep.scheduler import Scheduler
 from quiesce_coordinator.upkeep.supervisor import ArchiverSettings, ArchiveSupervisor
+from quiesce_coordinator.upkeep.temp_files import plan_temp_file_removal
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import notify_systemd, report_ready_to_systemd, schedule_forced_exit
+from quiesce_core.repository.storage.storage import check_repository_user
+from quiesce_core.repository.storage.waiting import start_in_thread
 from quiesce_core.server.admission import Intake
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.daemon_client import DaemonClient
@@ -114,6 +118,7 @@ STOP_CALLS_S = 0.5
 STOP_IMPORTS_S = 2.0
 # `quiesce import` reports nothing while it puts a merged import into service. That step may take ten minutes.
 IMPORT_EXPORT_IDLE_S = 660.0
+_USER_CHECK_TIMEOUT_S = 2.0
 READY_POLL_S = 0.1
 _FIRST_REFRESH_WAIT_S = 5.0
 # A service name that exists for health checks only.
@@ -124,12 +129,14 @@ async def serve(config: CoordinatorConfig) -> None:
     """Run until SIGTERM or SIGINT.
 
     Raises:
-        AddressInUse: another process listens on `listen`.
+        CannotListen: `listen` is in use, or does not belong to this machine.
+        WrongUser: this process is root, and a repository belongs to another user.
     """
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, stop.set)
+    await _check_repository_users(config.repositories.values())
     heartbeats = Heartbeats(config.heartbeats, config.standby_heartbeat)
     heartbeats_task = asyncio.create_task(heartbeats.run())
     webhook = Webhook(config.webhook, coordinator=config.own_name, clock=read_clocks) if config.webhook else None
@@ -142,6 +149,14 @@ async def serve(config: CoordinatorConfig) -> None:
             await webhook.report_stop()
     finally:
         heartbeats_task.cancel()
+
+
+async def _check_repository_users(locations: Iterable[str]) -> None:
+    """Raise WrongUser at startup rather than at the first backup. A hung file system does not prevent the start."""
+    checks = [start_in_thread(partial(check_repository_user, location)) for location in locations]
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_USER_CHECK_TIMEOUT_S):
+            await asyncio.gather(*checks)
 
 
 class RunningCoordinator:
@@ -242,6 +257,7 @@ class RunningCoordinator:
             config.garbage_grace_ms,
             self._leadership.check_is_leader,
         )
+        self._plan_temp_file_removal = partial(plan_temp_file_removal, context)
         self._copier = Copier(context, throttle, self._checks.add_file)
         settings = ArchiverSettings(config.cluster, config.spool_directory / "archiver", self._stall_s)
         self._archive = ArchiveSupervisor(context, self._queue, self._leadership, self._checks, settings)
@@ -290,6 +306,7 @@ class RunningCoordinator:
     def _handle_ended_job(self, job: Job) -> None:
         if job.kind == JOB_KIND_BACKUP:
             self._queue.request(WorkKind.CHECK)
+            self._queue.request(WorkKind.TEMP_FILES)
         elif job.kind == JOB_KIND_RECOVERY and self._server.authorizer is not None:
             self._server.authorizer.audit.add(build_audit_entry(job))
 
@@ -367,7 +384,7 @@ class RunningCoordinator:
             self._reporter,
             self._watcher,
         )
-        await self._queue.run([part.plan for part in parts])
+        await self._queue.run([self._plan_temp_file_removal, *(part.plan for part in parts)])
 
     async def _write_audit_log(self) -> None:
         if self._server.authorizer is not None:

@@ -29,7 +29,12 @@ from quiesce_coordinator.health.metrics import build_metrics
 from quiesce_coordinator.health.state import HealthState
 from quiesce_core.base.advanced_option import HELP_ALL_KEY
 from quiesce_core.daemon.configuration import ConfigKey
-from quiesce_core.daemon.metrics import build_admission_metrics, build_certificate_metric, build_request_metrics
+from quiesce_core.daemon.metrics import (
+    build_admission_metrics,
+    build_certificate_metric,
+    build_lost_lines_metric,
+    build_request_metrics,
+)
 from quiesce_core.server.access import format_right, get_required_right
 from quiesce_core.server.measurements import RequestCounts
 from quiesce_node.api.node import build_node_metrics
@@ -171,7 +176,12 @@ def render_metrics() -> str:
             *ProposalPacer({}).build_metrics(),
             *build_timing_metrics(OperationTimer(), OperationTimer()),
         ],
-        "Both": [*build_request_metrics(RequestCounts()), *build_admission_metrics(()), build_certificate_metric(0)],
+        "Both": [
+            *build_request_metrics(RequestCounts()),
+            *build_admission_metrics(()),
+            build_certificate_metric(0),
+            build_lost_lines_metric(),
+        ],
     }
     sections = (
         f"## {daemon}\n\n{format_table(('metric', 'type', 'meaning'), sorted(map(describe_metric, metrics)))}"

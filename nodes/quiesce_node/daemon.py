@@ -44,6 +44,7 @@ from quiesce.v1 import (
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, Replication
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
+from quiesce_core.daemon.log_stream import flush_logs
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import (
     HeapTrimmer,
@@ -142,8 +143,9 @@ async def run_daemon(config: NodeConfig) -> None:
     process and waits for `quiesce nodes replace`.
 
     Raises:
-        InvalidConfiguration, AddressInUse, DirectoryInUse, DirectoryNotEmpty: startup failed; nothing was written.
+        InvalidConfiguration, CannotListen, DirectoryInUse, DirectoryNotEmpty: startup failed; nothing was written.
         DamagedLog, DamagedStore, DiskFailed: the disk is damaged or reports errors.
+        WrongUser, FileAccessDenied: this user must not, or cannot, use the data directory.
         PeersUnreachable: there was no leader within the configured time.
         LogRolledBack, WritesLost: this node, or the rest of the cluster, has lost acknowledged entries.
         NodeRemoved: the node was removed from its cluster, or its id was used by a removed node.
@@ -228,7 +230,7 @@ async def _acquire_resources_and_run_node(config: NodeConfig, data: DataDirector
 
 
 def _open_client_server(config: NodeConfig) -> RpcServer:
-    """Return a server that listens on the client port. Raise AddressInUse if the port is taken."""
+    """Return a server that listens on the client port. Raises CannotListen."""
     server = RpcServer(to_client_address(config.listen))
     server.listen()
     return server
@@ -377,6 +379,7 @@ def _compute_workspace_bytes(config: NodeConfig) -> int:
 def _handle_stop_signal(stop: asyncio.Event) -> None:
     if stop.is_set():
         _log.warning("second stop signal received: exiting immediately")
+        flush_logs()
         os._exit(1)
     # Do not report this in `_shut_down`, which also runs before a repair. systemd kills a daemon that reports
     # STOPPING and then keeps running.
@@ -706,7 +709,8 @@ class RunningNode:
         Raises:
             DamagedLog, DamagedStore, DiskFailed: the disk is damaged or reports errors, at startup or later.
                 A failed disk write terminates the process instead.
-            PeersUnreachable: there was no leader within the configured time.
+            WrongUser, FileAccessDenied: this user must not, or cannot, use the data directory.
+        PeersUnreachable: there was no leader within the configured time.
             NodeRemoved: the node was removed from its cluster.
         """
         await self._set_health(False)
@@ -835,7 +839,7 @@ class RunningNode:
         if isinstance(error, DamagedStore):
             self._set_store_aside(_describe_damage(error))
         else:
-            _log.error("the disk has failed during a read", error=str(error))
+            _log.error("a read from the store failed", error=str(error))
             self._stop_with_error(error)
 
     def _set_store_aside(self, damage: StoreDamage) -> None:

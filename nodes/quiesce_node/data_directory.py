@@ -25,6 +25,7 @@ from quiesce.errors import (
     DataDirectoryTooOld,
     DirectoryNotEmpty,
     DiskFailed,
+    FileAccessDenied,
     FileUnusable,
     InvalidConfiguration,
     build_disk_error,
@@ -33,6 +34,12 @@ from quiesce.v1 import node_pb2
 from quiesce_core.base.durable_files import make_directories, remove_tree, sync_directory, write_durably
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.file_locks import lock_directory
+from quiesce_core.base.permissions import (
+    LOST_AND_FOUND,
+    explain_denied_access,
+    refuse_root_in_foreign_directory,
+    walk_tree,
+)
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json, unseal_json_as
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
@@ -77,9 +84,9 @@ _MALFORMED_IDENTITY_ERRORS = (
     json_format.ParseError,
 )
 # The data of replaced nodes. It stays inside the data directory, which may be the only writable place on its disk.
-_REPLACED_DIRECTORY = "replaced"
+REPLACED_DIRECTORY = "replaced"
 # These do not belong to a node. File systems create `lost+found` at a mount point.
-_IGNORED_FILES = (_LOCK_FILE, _REPLACED_DIRECTORY, "lost+found")
+_IGNORED_FILES = (_LOCK_FILE, REPLACED_DIRECTORY, LOST_AND_FOUND)
 
 
 class DataDirectory:
@@ -103,10 +110,28 @@ class DataDirectory:
         # The parent directory contains all files of the current scrub step.
         self.scrub_checkpoint = self.scrub / "step" / "checkpoint"
         self.downloads = path / _RESTORE_DIRECTORY / "downloads"
-        self._replaced = path / _REPLACED_DIRECTORY
+        self._replaced = path / REPLACED_DIRECTORY
         self._prepared_path = path / _RESTORE_DIRECTORY / "prepared.json"
         self._log_position_path = path / "log_position"
         self._lock_descriptor: int | None = None
+
+    def check_access(self) -> None:
+        """Check that this user may use the directory, and can read all of it. Otherwise files would appear to be lost.
+
+        Raises:
+            WrongUser: this process is root, and the directory belongs to another user.
+            FileAccessDenied: a file or a directory cannot be read.
+        """
+        refuse_root_in_foreign_directory(self.path, IDENTITY_FILE)
+        for path in walk_tree(self.path, [REPLACED_DIRECTORY]):
+            try:
+                # Looking up `.` also needs the permission to enter the directory.
+                os.close(os.open(f"{path}/." if path.is_dir() else path, os.O_RDONLY | os.O_NONBLOCK))
+            except PermissionError as error:
+                raise FileAccessDenied(operation="open", path=path, detail=explain_denied_access(path)) from error
+            except OSError:
+                # The code that needs this file knows whether it may be missing.
+                continue
 
     def lock(self) -> None:
         """Create the directory if necessary, and lock it until `unlock` is called or the process exits.
@@ -114,8 +139,10 @@ class DataDirectory:
         Raises:
             DirectoryInUse: another process holds the lock.
             DiskFailed: the directory cannot be created or opened.
+            WrongUser, FileAccessDenied: see `check_access`.
             DataDirectoryTooOld: an older version wrote the directory. Nothing is modified, not even the lock file.
         """
+        self.check_access()
         # Check only the format version, because `quiesce nodes check` must be able to lock a damaged directory.
         with suppress(DamagedStore, DiskFailed):
             read_identity(self.path)

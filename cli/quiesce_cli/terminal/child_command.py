@@ -9,13 +9,24 @@ import signal
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
-from quiesce_core.base import parent_death
+from quiesce_core.base import event_log, parent_death
 
 # Without -P, Python searches the current directory first, and a user's `nodes.py` there would hide our package.
 QUIESCE_COMMAND = (sys.executable, "-P", "-m", "quiesce_cli")
 _TAIL_BYTES = 4096
+
+
+def _open_log(path: Path) -> BinaryIO:
+    """Open a log file for appending. If that fails, for example on a full disk, the command runs without a log."""
+    try:
+        path.parent.mkdir(exist_ok=True)
+        return path.open("ab")
+    except OSError as error:
+        event_log.warning("could not open a log file", error=error)
+        # Writes to this file fail, so the daemon counts its lines as lost.
+        return Path(os.devnull).open("rb")
 
 
 class ChildCommand:
@@ -32,7 +43,7 @@ class ChildCommand:
         Raises:
             OSError: the process cannot be started.
         """
-        with log_path.open("ab") as output:
+        with _open_log(log_path) as output:
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-I", "-S", parent_death.__file__, str(os.getpid())),
                 *command,
@@ -67,7 +78,7 @@ class ChildCommand:
         try:
             with self._log_path.open("rb") as stream:
                 stream.seek(max(self._log_path.stat().st_size - _TAIL_BYTES, 0))
-                lines = stream.read().decode(errors="replace").splitlines()
+                lines = stream.read(_TAIL_BYTES).decode(errors="replace").splitlines()
         except OSError:
             lines = []
         return next((line.strip() for line in reversed(lines) if line.strip()), "none")

@@ -14,6 +14,7 @@ import click
 from click.shell_completion import CompletionItem, add_completion_class
 
 from quiesce_cli.terminal.commands.completion import COMPLETION_CLASSES
+from quiesce_cli.terminal.encodings import TEXT
 from quiesce_cli.terminal.options import AddressOption, build_context_option, build_help_all_option, build_output_option
 from quiesce_cli.terminal.output import Output
 from quiesce_core.base import event_log
@@ -65,6 +66,8 @@ _COMMANDS = {
     "completion": ("commands.completion:print_completion_script", "Print a shell completion script."),
 }
 _SHORT_HELPS = [(name, short_help) for name, (_, short_help) in _COMMANDS.items()]
+# These commands run until they are stopped, and their output is a log.
+_DAEMON_COMMANDS = ("node", "coordinator", "web", "up")
 
 # By shell convention, 128 plus the number of the signal: SIGINT and SIGPIPE.
 _EXIT_INTERRUPTED = 130
@@ -123,7 +126,13 @@ class LazyCommandGroup(click.Group):
 
 
 def _add_shared_options(command: click.Command) -> click.Command:
-    """Add the global options to a command and its subcommands, so that they are accepted after any command name."""
+    """Add the global options to a command and its subcommands, so that they are accepted after any command name.
+
+    This also makes their text parameters follow the locale.
+    """
+    for parameter in command.params:
+        if parameter.type is click.STRING:
+            parameter.type = TEXT
     names = {parameter.name for parameter in command.params}
     if "context" not in names and any(isinstance(parameter, AddressOption) for parameter in command.params):
         command.params.append(build_context_option())
@@ -170,6 +179,13 @@ def cli(ctx: click.Context) -> None:
 
 cli.params.append(build_context_option())
 _add_shared_options(cli)
+
+
+def is_daemon_command(arguments: Sequence[str]) -> bool:
+    """Return whether a command line starts a daemon. This runs no callbacks, and imports no command."""
+    parser = cli.make_parser(click.Context(cli, resilient_parsing=True))
+    _options, words, _order = parser.parse_args(list(arguments))
+    return bool(words) and words[0] in _DAEMON_COMMANDS
 
 
 def _install_event_printer(output: Output) -> None:

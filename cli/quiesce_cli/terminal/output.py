@@ -35,6 +35,7 @@ from quiesce.text import (
     format_progress_details,
     format_time,
 )
+from quiesce_cli.terminal.encodings import accepts_utf8, escape_non_ascii
 from quiesce_core.base.rates import RateEstimator
 
 if TYPE_CHECKING:
@@ -153,7 +154,7 @@ class Output:
         if self._document_count:
             click.echo("---", file=self._out)
         self._document_count += 1
-        click.echo(_format_yaml(json_form), file=self._out, nl=False)
+        click.echo(_format_yaml(json_form, is_ascii=not accepts_utf8(self._out)), file=self._out, nl=False)
 
     def print_text(self, text: str) -> None:
         """Print a part of a result as text."""
@@ -316,9 +317,8 @@ class Output:
         return self._err_override or sys.stderr
 
     def _write_json_line(self, stream: IO[str], json_form: Mapping[str, Any]) -> None:
-        click.echo(
-            escape_control_characters(msgspec.json.encode(json_form, enc_hook=_convert_to_json).decode()), file=stream
-        )
+        line = escape_control_characters(msgspec.json.encode(json_form, enc_hook=_convert_to_json).decode())
+        click.echo(line if accepts_utf8(stream) else escape_non_ascii(line), file=stream)
 
 
 # Text progress lines usually end up in a log. JSON lines are more frequent, because a program may display them live.
@@ -408,7 +408,7 @@ def _convert_to_json(result: object) -> dict[str, Any]:
     return json_form
 
 
-def _format_yaml(json_form: Mapping[str, Any]) -> str:
+def _format_yaml(json_form: Mapping[str, Any], *, is_ascii: bool) -> str:
     # Imported here, because most commands do not need it.
     import yaml
 
@@ -416,7 +416,7 @@ def _format_yaml(json_form: Mapping[str, Any]) -> str:
         values = msgspec.to_builtins(json_form, enc_hook=_convert_to_json)
         return str(yaml.safe_dump(values, sort_keys=False, allow_unicode=not escaped, width=sys.maxsize))
 
-    text = dump_yaml(escaped=False)
+    text = dump_yaml(escaped=is_ascii)
     # YAML does not escape all characters that affect a terminal, for example right-to-left overrides.
     return text if text == escape_control_characters(text) else dump_yaml(escaped=True)
 

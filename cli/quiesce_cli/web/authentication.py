@@ -33,7 +33,8 @@ class Exchange:
     def __init__(self, request: Request, connection: HttpConnection | None) -> None:
         self.request = request
         self.connection = connection
-        self.host: str = request.client.host if request.client else ""
+        # A socket that accepts both IP versions reports IPv4 clients as `::ffff:192.0.2.1`.
+        self.host: str = request.client.host.removeprefix("::ffff:") if request.client else ""
         # Releases the request's resources when it finishes.
         self.cleanup = contextlib.ExitStack()
         # A slot in the request pool. Requests that never wait for the cluster do not need one.

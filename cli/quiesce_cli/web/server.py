@@ -518,7 +518,7 @@ async def serve_web(
         ready: called once the server is listening.
 
     Raises:
-        AddressInUse, FileUnusable: the server cannot start.
+        CannotListen, FileUnusable: the server cannot start.
     """
     files = None if studio is None else Studio(studio)
     stop = asyncio.Event()

@@ -75,8 +75,28 @@ class NodeCannotLead(NotApplied, status=Status.FAILED_PRECONDITION, retryable=Tr
     )
 
 
-class AddressInUse(QuiesceError, status=Status.UNAVAILABLE, scope=Scope.NODE):
+class CannotListen(QuiesceError, status=Status.UNAVAILABLE, scope=Scope.NODE):
+    template = "Cannot listen on {address}: {detail}."
+
+
+class AddressInUse(CannotListen):
     template = "Cannot listen on {address}: {detail}. Check whether another process is using the port."
+
+
+class AddressNotLocal(CannotListen):
+    template = (
+        "Cannot listen on {address}: {detail}. If others reach this machine through NAT, as with the public address of "
+        'a cloud server, set `listen = "0.0.0.0:PORT"`, and keep the public address in `advertise`. Otherwise, correct '
+        "the address."
+    )
+
+
+class WrongUser(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.FINAL, scope=Scope.NODE):
+    template = (
+        "Refusing to write to {path} as root, because it belongs to user {owner}, who could not use the files that "
+        "root creates. Run the command as that user: `sudo -u {sudo_user:shell} quiesce ...`. If the daemons are meant "
+        "to run as root, make root the owner with `chown -R` instead."
+    )
 
 
 class DamagedLog(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
@@ -143,6 +163,14 @@ class NoSpaceOnDevice(DiskFailed, status=Status.RESOURCE_EXHAUSTED):
     template = (
         "{operation} on {path} failed: {detail}. The node is shutting down. When it restarts, it will release the disk "
         "space that it has reserved, and wait for more free space if necessary. Free up space or enlarge the disk."
+    )
+
+
+class FileAccessDenied(DiskFailed, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.FINAL):
+    template = (
+        "{operation} on {path} failed: {detail}. This is a problem of file ownership or permissions, not of the disk. "
+        "The daemon's user must own all files in its directories. Correct that with `chown -R` or `chmod`, and try "
+        "again. `quiesce doctor --config FILE` lists such files."
     )
 
 
@@ -224,6 +252,11 @@ class LevelTooLow(NotApplied, status=Status.FAILED_PRECONDITION):
 
 
 def build_disk_error(operation: str, path: object, error: OSError) -> DiskFailed:
-    """Convert an OSError to NoSpaceOnDevice if the disk or quota is full, and to DiskFailed otherwise."""
+    """Convert an OSError to NoSpaceOnDevice or FileAccessDenied if that is the cause, and to DiskFailed otherwise."""
+    if isinstance(error, PermissionError):
+        # The operation may have failed on a file below `path`. A relative name would be relative to a descriptor.
+        is_full_path = isinstance(error.filename, str) and error.filename.startswith(("/", str(path)))
+        denied_path = error.filename if is_full_path else path
+        return FileAccessDenied(operation=operation, path=denied_path, detail=error.strerror)
     error_class = NoSpaceOnDevice if error.errno in (errno.ENOSPC, errno.EDQUOT) else DiskFailed
     return error_class(operation=operation, path=path, detail=error.strerror or error)

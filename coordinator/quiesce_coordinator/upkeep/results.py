@@ -18,6 +18,7 @@ class WorkKind(StrEnum):
     COPY_CHANGES = "copy of change files"
     RETENTION = "retention"
     GARBAGE = "garbage collection"
+    TEMP_FILES = "removal of temporary files"
     CHECK = "check"
     EXTEND_WINDOW = "extension of the window"
     SCRUB = "scrub"

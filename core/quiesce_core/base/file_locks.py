@@ -11,6 +11,7 @@ import os
 from pathlib import Path
 
 from quiesce.errors import DirectoryInUse, FileUnusable
+from quiesce_core.base.permissions import refuse_root_in_foreign_directory
 
 
 def lock_file(path: Path, mode: int = 0o644) -> int:
@@ -34,8 +35,10 @@ def lock_directory(directory: Path, lock_name: str) -> int:
 
     Raises:
         DirectoryInUse: another process holds the lock.
+        WrongUser: this process is root, and the directory belongs to another user.
         OSError: the file cannot be created.
     """
+    refuse_root_in_foreign_directory(directory, lock_name)
     try:
         return lock_file(directory / lock_name)
     except BlockingIOError:

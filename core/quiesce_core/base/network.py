@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from ipaddress import IPv6Address
 from pathlib import Path
 
-_WILDCARD_HOSTS = ("0.0.0.0", "::")  # noqa: S104 - nothing listens here
+WILDCARD_HOSTS = ("0.0.0.0", "::")  # noqa: S104 - nothing listens here
 # See netdevice(7). The ioctl takes and returns a `struct ifreq`, with the IPv4 address at offset 20.
 _SIOCGIFADDR = 0x8915
 _IFREQ = struct.Struct("16s4x4s16x")
@@ -18,7 +18,7 @@ _IFREQ = struct.Struct("16s4x4s16x")
 
 def list_listener_hosts(listen_host: str) -> list[str]:
     """Return the hosts at which a listener is reachable. A wildcard expands to this machine's name and addresses."""
-    if listen_host not in _WILDCARD_HOSTS:
+    if listen_host not in WILDCARD_HOSTS:
         return [listen_host]
     return [listen_host, socket.gethostname(), *_list_ipv4_addresses(), *_list_ipv6_addresses()]
 

@@ -290,7 +290,9 @@ def warn_of_unknown_variables() -> None:
     Unlike an unknown key in a file, this is not an error. The Helm values in an old recovery kit may contain a setting
     that has since been removed, and the cluster must still start from that kit.
     """
-    context = click.get_current_context()
+    context = click.get_current_context(silent=True)
+    if context is None:
+        return
     prefix = f"{context.auto_envvar_prefix}_"
     known_variables = {prefix + parameter.name.upper() for parameter in context.command.params}
     for variable in sorted(os.environ.keys() - known_variables):

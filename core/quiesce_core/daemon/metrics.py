@@ -24,9 +24,11 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from quiesce.addresses import split_address
-from quiesce.errors import AddressInUse, ServerOverloaded
+from quiesce.errors import ServerOverloaded
 from quiesce.limits import METRICS_CONNECTIONS
+from quiesce_core.daemon.log_stream import count_lost_lines
 from quiesce_core.server.measurements import BUCKETS_S, RequestCounts
+from quiesce_core.server.server import open_listening_socket
 from quiesce_core.server.shares import AdmissionController, CallerClass, Pool, Principal, Slot
 from quiesce_core.server.tls import read_certificate_expiry
 
@@ -55,6 +57,12 @@ def build_certificate_metric(expires_ms: int) -> Metric:
     """Return the gauge for the daemon's certificate expiry."""
     help_text = "When this daemon's certificate or its certificate authority expires, whichever is earlier."
     return build_unlabeled_gauge(CERTIFICATE_EXPIRES, help_text, expires_ms / 1000)
+
+
+def build_lost_lines_metric() -> Metric:
+    """Return the counter of lost log lines."""
+    help_text = "Log lines that were lost because the log was full, closed or stalled."
+    return CounterMetricFamily("quiesce_log_lines_lost", help_text, count_lost_lines())
 
 
 def build_request_metrics(requests: RequestCounts) -> list[Metric]:
@@ -116,7 +124,7 @@ class _EventLoopCollector(Collector):
             if self._collection is None or self._collection.done():
                 self._collection = asyncio.run_coroutine_threadsafe(collect_with_timeout(), self._loop)
             collection = self._collection
-        metrics = [*collection.result(COLLECT_TIMEOUT_S + 1)]
+        metrics = [*collection.result(COLLECT_TIMEOUT_S + 1), build_lost_lines_metric()]
         if expires_ms := read_certificate_expiry().chain_expires_ms:
             metrics.append(build_certificate_metric(expires_ms))
         return metrics
@@ -130,16 +138,21 @@ class _MetricsServer(ThreadingMixIn, WSGIServer):
     """Runs one thread per connection. A connection can be evicted until its request has arrived."""
 
     daemon_threads = True
-    request_queue_size = 128
 
-    def __init__(self, host: str, port: int) -> None:
-        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    def __init__(self, address: str) -> None:
+        host, _ = split_address(address)
         self.connections = AdmissionController(host).create_pool(
             "metrics_connections", METRICS_CONNECTIONS, unauthenticated_share=1
         )
         self._slots: dict[socket.socket, Slot] = {}
         self._lock = threading.Lock()
-        super().__init__((host, port), _MetricsHandler)
+        listener = open_listening_socket(address)
+        super().__init__(listener.getsockname(), _MetricsHandler, bind_and_activate=False)
+        self.socket.close()
+        self.socket = listener
+        self.server_name = host
+        self.server_port = listener.getsockname()[1]
+        self.setup_environ()
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
         """Try to acquire a slot for a new connection. Only connections with a slot get a thread."""
@@ -215,16 +228,12 @@ def serve_metrics(
         list_pools: returns the resource pools to include in the metrics.
 
     Raises:
-        AddressInUse: the address is in use, or does not belong to this machine.
+        CannotListen: the address is in use, or does not belong to this machine.
     """
     if not address:
         yield 0
         return
-    host, port = split_address(address)
-    try:
-        server = _MetricsServer(host, port)
-    except OSError as error:
-        raise AddressInUse(address=address, detail=error.strerror or str(error)) from error
+    server = _MetricsServer(address)
 
     async def collect_with_pools() -> list[Metric]:
         return [*await collect(), *build_admission_metrics([*list_pools(), server.connections])]

@@ -13,8 +13,15 @@ _LOWEST_PORT = 10_000
 _CANDIDATE_COUNT = 100
 
 
+def find_loopback_host() -> str:
+    """Return 127.0.0.1, or ::1 on a machine without IPv4."""
+    with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", 0)):
+        return "127.0.0.1"
+    return "::1"
+
+
 def find_free_port() -> int:
-    """Return a free port on 127.0.0.1 for a node, such that the matching internal port is also free.
+    """Return a free port on `find_loopback_host` for a node, such that the matching internal port is also free.
 
     Both ports are below the ephemeral range, where an outgoing connection could take them before the node binds them.
     """
@@ -26,10 +33,12 @@ def find_free_port() -> int:
 
     # Choose randomly, because other processes may be searching at the same time.
     ports = random.sample(range(_LOWEST_PORT, range_end), _CANDIDATE_COUNT)
+    host = find_loopback_host()
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     for port in ports:
-        with socket.socket() as probe, socket.socket() as internal, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            internal.bind(("127.0.0.1", port + INTERNAL_PORT_OFFSET))
+        with socket.socket(family) as probe, socket.socket(family) as internal, contextlib.suppress(OSError):
+            probe.bind((host, port))
+            internal.bind((host, port + INTERNAL_PORT_OFFSET))
             return port
     # No candidate was free. The caller will fail to bind this port, and try again.
     return ports[0]

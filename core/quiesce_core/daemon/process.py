@@ -21,7 +21,9 @@ import structlog
 from quiesce.text import escape_control_characters, escape_to_single_line
 from quiesce_core.base import event_log
 from quiesce_core.base.allocator import fix_mmap_threshold
+from quiesce_core.daemon.configuration import warn_of_unknown_variables
 from quiesce_core.daemon.fork_server import fork_server
+from quiesce_core.daemon.log_stream import call_on_recovery, count_lost_lines, flush_logs
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
 from quiesce_core.server.access import AUDIT_EVENT
 from quiesce_core.server.daemon_certificate import allow_plain_text, use_certificates
@@ -51,6 +53,8 @@ def run_daemon_process(
     # Other users of this machine must not read the records.
     os.umask(0o077)
     fork_server.start()
+    # The first log line starts a thread, so nothing may be logged before the fork.
+    warn_of_unknown_variables()
     # Dump all thread stacks if the process crashes, or if systemd aborts it because it hangs.
     faulthandler.enable(_STDERR)
     if insecure:
@@ -74,12 +78,13 @@ def run_daemon_process(
 
 
 def restart_process() -> NoReturn:
-    """Re-execute the current command in this process. As in a crash, nothing is flushed or shut down cleanly.
+    """Re-execute the current command in this process. As in a crash, nothing is shut down cleanly.
 
     The PID stays the same, so the service manager does not notice. Call this from the main thread, because the
     parent-death signal is set only on that thread.
     """
     fork_server.stop()
+    flush_logs()
     os.execv(sys.executable, [sys.executable, "-P", "-m", "quiesce_cli", *sys.argv[1:]])  # noqa: S606
 
 
@@ -118,6 +123,7 @@ def configure_logs(*, log_format: str, level: str, **fields: object) -> None:
         cache_logger_on_first_use=False,
     )
     event_log.set_sink(log_event, with_debug=level == "debug")
+    call_on_recovery(lambda: event_log.warning("log lines were lost", total=count_lost_lines()))
 
 
 def log_event(level: int, event: str, fields: dict[str, str]) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 import re
 import resource
 import socket
@@ -16,9 +18,10 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 from grpc_reflection.v1alpha._async import ReflectionServicer
 
 from quiesce.addresses import split_address
-from quiesce.errors import AddressInUse, ServiceNotOffered
+from quiesce.errors import AddressInUse, AddressNotLocal, CannotListen, ServiceNotOffered
 from quiesce.limits import CONNECTIONS, OPEN_CALLS, RESERVED_FILES, SERVER_OPTIONS
 from quiesce.rpc.error_status import abort_call, to_grpc_status
+from quiesce_core.base.network import WILDCARD_HOSTS
 from quiesce_core.server import tls
 from quiesce_core.server.access import Authorizer
 from quiesce_core.server.admission import Intake, ServerPools
@@ -27,33 +30,55 @@ from quiesce_core.server.measurements import RequestCounts
 from quiesce_core.server.shares import AdmissionController, Pool
 
 _PUBLIC_METHOD = re.compile(r"/(?P<service>quiesce\.v1\.[A-Za-z]{1,40})/\w+")
+_NOT_LOCAL_ERRNOS = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 
 def open_listening_socket(address: str) -> socket.socket:
-    """Return a socket that listens on `host:port`.
+    """Return a socket that listens on `host:port`. As in gRPC, `0.0.0.0` and `[::]` both accept IPv4 and IPv6.
 
     Raises:
-        AddressInUse: the address is in use, or does not belong to this machine.
+        CannotListen: the address is in use, or does not belong to this machine.
     """
     host, port = split_address(address)
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    listener = socket.socket(family)
     try:
-        # Allow binding while connections from a previous process are still in TIME_WAIT.
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind((host, port))
-        listener.listen()
-    except OSError as error:
-        listener.close()
-        raise AddressInUse(address=address, detail=error.strerror or error) from None
-    return listener
+        if host in WILDCARD_HOSTS and socket.has_dualstack_ipv6():
+            return socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True)
+        return _listen_on_first_local_address(host, port)
+    except (OSError, UnicodeError) as error:
+        raise _build_listen_error(address, error) from None
+
+
+def _listen_on_first_local_address(host: str, port: int) -> socket.socket:
+    """Listen on the first address of `host` that this machine has, preferring IPv4. Raises OSError."""
+    candidates = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    candidates.sort(key=lambda candidate: candidate[0] != socket.AF_INET)
+    for family, _, _, _, socket_address in candidates:
+        try:
+            return socket.create_server(socket_address, family=family)
+        except OSError as error:
+            if error.errno not in _NOT_LOCAL_ERRNOS:
+                raise
+    raise OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
+
+
+def _build_listen_error(address: str, error: OSError | UnicodeError) -> CannotListen:
+    if isinstance(error, socket.gaierror | UnicodeError):
+        return AddressNotLocal(address=address, detail="its host name cannot be resolved")
+    if error.errno in _NOT_LOCAL_ERRNOS:
+        return AddressNotLocal(address=address, detail="no network interface of this machine has this address")
+    detail = os.strerror(error.errno or 0)
+    if error.errno == errno.EADDRINUSE:
+        return AddressInUse(address=address, detail=detail)
+    if error.errno == errno.EACCES:
+        detail += ". Only a privileged process may use a port below 1024, so choose a higher port"
+    return CannotListen(address=address, detail=detail)
 
 
 def check_address_free(address: str) -> None:
     """Check that `host:port` is free. Another process may still take it before the caller does.
 
     Raises:
-        AddressInUse: the address is in use, or does not belong to this machine.
+        CannotListen: the address is in use, or does not belong to this machine.
     """
     open_listening_socket(address).close()
 
@@ -134,7 +159,7 @@ class RpcServer:
         """Bind the address if it is not bound yet, and return the port. Incoming calls wait until `start`.
 
         Raises:
-            AddressInUse: the address is in use, or does not belong to this machine.
+            CannotListen: the address is in use, or does not belong to this machine.
         """
         if self._port is not None:
             return self._port
@@ -157,7 +182,7 @@ class RpcServer:
         """Start serving, and return the port. `services` lists the full service names to advertise through reflection.
 
         Raises:
-            AddressInUse: the address is in use, or does not belong to this machine.
+            CannotListen: the address is in use, or does not belong to this machine.
         """
         names = [*services, health_pb2.DESCRIPTOR.services_by_name["Health"].full_name, reflection.SERVICE_NAME]
         # Register these last, because gRPC searches the services in registration order on every call.

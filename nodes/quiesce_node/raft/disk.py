@@ -22,6 +22,7 @@ from quiesce.errors import ExitCode, LogRolledBack, QuiesceError, WritesLost, bu
 from quiesce.text import escape_control_characters
 from quiesce_core.base import durable_files
 from quiesce_core.base.durable_files import write_durably
+from quiesce_core.daemon.log_stream import flush_logs
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json
 
 P = ParamSpec("P")
@@ -36,8 +37,12 @@ def call_with_disk_errors(operation: str, path: Path, function: Callable[P, T], 
         raise build_disk_error(operation, path, error) from error
 
 
-def _glob_files(directory: Path, pattern: str) -> Sequence[Path]:
-    return list(directory.glob(pattern))
+def _list_files(directory: Path, suffix: str) -> Sequence[Path]:
+    # Not `glob`, which ignores a PermissionError. The log would then appear to have lost all its files.
+    try:
+        return [path for path in directory.iterdir() if path.name.endswith(suffix)]
+    except FileNotFoundError:
+        return []
 
 
 def _read_uncached(path: Path) -> bytes:
@@ -70,7 +75,7 @@ class Disk:
 
     def list(self, directory: Path, suffix: str) -> Sequence[Path]:
         """Return the files of a directory whose names end in `suffix`, sorted by name."""
-        return sorted(call_with_disk_errors("list", directory, _glob_files, directory, f"*{suffix}"))
+        return sorted(call_with_disk_errors("list", directory, _list_files, directory, suffix))
 
     def read(self, path: Path) -> bytes:
         """Return the content of a file from the disk, not from the page cache.
@@ -137,7 +142,7 @@ class Disk:
 def exit_with_error(error: BaseException) -> None:
     """Print `error` and exit immediately with its exit code.
 
-    Nothing is flushed or closed: after a failed fsync, a later one may report success although data is lost.
+    No data file is flushed or closed: after a failed fsync, a later one may report success although data is lost.
     """
     if isinstance(error, QuiesceError):
         text = f"quiesce: {error.name}: {error}\n"
@@ -148,6 +153,7 @@ def exit_with_error(error: BaseException) -> None:
     try:
         sys.stderr.write(escape_control_characters(text))
         sys.stderr.flush()
+        flush_logs()
     finally:
         os._exit(code)
 

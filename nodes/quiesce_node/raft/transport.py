@@ -483,7 +483,7 @@ class PeerServer:
         """Start listening. All calls are rejected until `set_handlers` is called.
 
         Raises:
-            AddressInUse: the address is in use, or does not belong to this machine.
+            CannotListen: the address is in use, or does not belong to this machine.
         """
         context = create_internal_server_context()
         listener = open_listening_socket(self.address)

@@ -230,7 +230,7 @@ async def start_rejecting_server(server: RpcServer, build_error: Callable[[], Qu
     """Start the server for a node that cannot serve clients. Calls to unregistered services fail with `build_error()`.
 
     Raises:
-        AddressInUse: the address is in use, or does not belong to this machine.
+        CannotListen: the address is in use, or does not belong to this machine.
     """
     server.grpc.add_generic_rpc_handlers((RejectingRpcHandler(build_error),))
     if server.authorizer is not None:

@@ -39,7 +39,7 @@ from rocksdict import (
     WriteOptions,
 )
 
-from quiesce.errors import DamagedStore, DirectoryInUse, DiskFailed, NoSpaceOnDevice, build_disk_error
+from quiesce.errors import DamagedStore, DirectoryInUse, DiskFailed, FileAccessDenied, NoSpaceOnDevice, build_disk_error
 from quiesce.limits import CONNECTIONS, MEBIBYTE, RESERVED_FILES
 from quiesce_core.base.durable_files import remove_tree, sync_directory
 from quiesce_node.store.keys import APPLIED
@@ -79,6 +79,7 @@ _WAL_LENGTH_INFIX = ".first-"
 Batch = WriteBatch
 # I/O errors that mean data loss. Reads fail with EIO on a bad sector, or if a checksumming file system finds damage.
 _LOST_DATA = re.compile(r"No such file|While pread.*Input/output error")
+_ACCESS_DENIED = re.compile(r": (Permission denied|Operation not permitted)")
 _NO_SPACE = re.compile(r"No space left on device|Disk quota exceeded|NoSpace")
 # Parses the `rocksdb.sstables` property, which is needed because `live_files` omits each table's column family.
 _TABLE_LISTING = re.compile(r"^--- level (\d+) |^ (\d+):(\d+)\[[^]]*\]\['([0-9A-F]*)'[^']*'([0-9A-F]*)'", re.MULTILINE)
@@ -678,6 +679,8 @@ def translate_rocksdb_error(error: Exception, operation: str, path: Path) -> Exc
     text = " ".join(str(error).split())
     if "lock hold by current process" in text or "While lock file" in text:
         return DirectoryInUse(path=path, lock=path / "LOCK")
+    if _ACCESS_DENIED.search(text):
+        return FileAccessDenied(operation=operation, path=path, detail=text)
     # Search the entire message, because RocksDB reports some system failures as "Corruption: … IO error: …".
     if "IO error" in text and not _LOST_DATA.search(text):
         kind = NoSpaceOnDevice if _NO_SPACE.search(text) else DiskFailed

@@ -7,7 +7,6 @@ coordinator can compare replicas. `runner.py` starts both, and relays their repo
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Generic, TypeVar
@@ -87,7 +86,6 @@ def create_snapshot(task: CheckpointTask[TakeSnapshotRequest], parent: Parent[Sn
             retry_limit=RetryLimit.JOB,
         )
         with _abort_writes_on_failure(repository), task.name_node_in_mismatch():
-            repository.objects.remove_stale_temp_files(time.time())
             source = CheckpointReader(task.checkpoint)
             reusable = find_reusable_content(
                 repository,

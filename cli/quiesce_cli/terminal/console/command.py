@@ -10,6 +10,7 @@ import click
 
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
+from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.options import LONG_TIMEOUT_S, add_yes_option, cluster_option, find_credentials
 from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_cli.terminal.source.options import add_point_options, add_source_options
@@ -18,7 +19,7 @@ from quiesce_core.base.imports import freeze_imports
 
 
 @click.command(name="console")
-@click.argument("file", required=False, default="")
+@click.argument("file", type=NAME_OR_FILE, required=False, default="")
 @click.option(
     "-c",
     "--command",
@@ -32,6 +33,7 @@ from quiesce_core.base.imports import freeze_imports
 )
 @click.option(
     "--snapshot",
+    type=NAME_OR_FILE,
     shell_complete=complete_snapshots,
     metavar="ID|FILE",
     help="Query a snapshot (id, file or `latest`) instead of the live cluster. Requires --database.",

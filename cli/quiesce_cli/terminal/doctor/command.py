@@ -14,7 +14,7 @@ from quiesce.addresses import to_client_address
 from quiesce.errors import ExitCode, FileUnusable, InvalidConfiguration
 from quiesce_cli.terminal.doctor import Diagnosis, run_checks
 from quiesce_cli.terminal.doctor.cluster import diagnose_cluster, diagnose_own_machine
-from quiesce_cli.terminal.doctor.host import HOST_CHECKS, HostedDaemon, read_daemon_config
+from quiesce_cli.terminal.doctor.host import HOST_CHECKS, HostedDaemon, read_daemon_config, to_local_address
 from quiesce_cli.terminal.doctor.status import read_health
 from quiesce_cli.terminal.options import cluster_option, coordinator_option
 from quiesce_cli.terminal.output import Output, pass_output
@@ -92,11 +92,11 @@ def run_all_checks(config_files: Sequence[Path], cluster: str, coordinator: str)
     if daemons:
         _use_daemon_credentials(daemons)
         findings += run_checks(HOST_CHECKS, daemons)
-        local_addresses = [to_client_address(daemon.listen) for daemon in daemons if daemon.node_id]
+        local_addresses = [to_local_address(to_client_address(daemon.listen)) for daemon in daemons if daemon.node_id]
         peer_addresses = [to_client_address(peer) for daemon in daemons for peer in daemon.peer_addresses]
         cluster = ",".join(dict.fromkeys(local_addresses + peer_addresses))
         # A daemon without a node id is a coordinator.
-        coordinator = next((daemon.listen for daemon in daemons if not daemon.node_id), coordinator)
+        coordinator = next((to_local_address(daemon.listen) for daemon in daemons if not daemon.node_id), coordinator)
 
     # `report` lists the cluster's problems. `state` contains the node statuses as fetched from this machine.
     report, state = asyncio.run(read_health(cluster, coordinator))

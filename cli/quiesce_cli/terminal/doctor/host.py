@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
 import os
 import pwd
 import re
 import resource
+import shlex
 import socket
 import stat
 import tempfile
@@ -19,12 +21,26 @@ import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, fields
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from statistics import median
 
-from quiesce.addresses import is_loopback, is_same_or_successor, split_address, to_client_address, to_internal_address
-from quiesce.errors import AddressInUse, FileUnusable, InvalidConfiguration, NotAuthenticated, QuiesceError
+from quiesce.addresses import (
+    is_loopback,
+    is_same_or_successor,
+    join_address,
+    split_address,
+    to_client_address,
+    to_internal_address,
+)
+from quiesce.errors import (
+    AddressInUse,
+    AddressNotLocal,
+    CannotListen,
+    FileUnusable,
+    InvalidConfiguration,
+    NotAuthenticated,
+)
 from quiesce.limits import CONNECTIONS, RESERVED_FILES
 from quiesce.rpc.tls import DNS_NAME, read_file
 from quiesce.text import clock_ms, format_duration, format_size, format_time
@@ -33,13 +49,18 @@ from quiesce_cli.terminal.commands.cluster.node import start_node
 from quiesce_cli.terminal.doctor import DoctorCheck, Problem, make_error, make_warning
 from quiesce_cli.terminal.health_check import is_service_reachable
 from quiesce_coordinator.config import parse_coordinator_config
+from quiesce_core.base.network import WILDCARD_HOSTS
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
+from quiesce_core.base.permissions import describe_ownership, lookup_user_name, walk_tree
+from quiesce_core.daemon.ports import find_loopback_host
+from quiesce_core.repository.storage.storage import FORMAT
 from quiesce_core.server.certificates import read_certificate_info, read_daemon_expiry
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 from quiesce_core.server.server import check_address_free
 from quiesce_core.server.signed_tokens import sign_token, verify_token
 from quiesce_node.config import parse_node_config
+from quiesce_node.data_directory import IDENTITY_FILE, REPLACED_DIRECTORY
 
 _CONNECT_TIMEOUT_S = 2.0
 # Each write waits for an fsync on a majority of the nodes.
@@ -52,6 +73,7 @@ _NETWORK_FILE_SYSTEMS = frozenset(
 )
 # The return value of adjtimex(2) if the clock is not synchronized.
 _TIME_ERROR = 5
+_MAX_LISTED_PATHS = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +84,7 @@ class HostedDaemon:
     metrics: str
     certificates: Path | None
     insecure: bool = False
+    key_file: Path | None = None
     # Node settings. A coordinator has `node_id` 0.
     node_id: int = 0
     data: Path | None = None
@@ -141,6 +164,12 @@ def find_lock_owner_pid(file: Path) -> int:
     return 0
 
 
+def to_local_address(listen_address: str) -> str:
+    """Return an address at which this machine reaches a listener. It may have no IPv4 address for `0.0.0.0`."""
+    host, port = split_address(listen_address)
+    return join_address(find_loopback_host(), port) if host in WILDCARD_HOSTS else listen_address
+
+
 def _capitalize_first(text: str) -> str:
     return text[0].upper() + text[1:]
 
@@ -152,22 +181,29 @@ def check_ports(daemon: HostedDaemon) -> Iterator[Problem]:
     """Report listen addresses that are in use or do not belong to this machine, unless the daemon is running."""
     if daemon.find_running_pid():
         return
-    addresses_by_error: dict[str, list[str]] = {}
+    addresses_by_problem: dict[tuple[str, str], list[str]] = {}
     for address in daemon.listen_addresses:
         try:
             check_address_free(address)
-        except QuiesceError as error:
-            if not isinstance(error, AddressInUse):
-                raise
-            if not daemon.node_id and is_service_reachable(address, "quiesce.v1.Backups"):
+        except CannotListen as error:
+            may_be_coordinator = isinstance(error, AddressInUse) and not daemon.node_id
+            if may_be_coordinator and is_service_reachable(to_local_address(address), "quiesce.v1.Backups"):
                 # The coordinator itself is listening on this port.
                 return
-            addresses_by_error.setdefault(error.fields["detail"], []).append(address)
-    for detail, addresses in addresses_by_error.items():
-        yield make_error(
-            f"{_capitalize_first(daemon.name)} cannot listen on {', '.join(addresses)}: {detail}",
-            "Stop the process that uses the port (`ss -ltnp` shows it), or change the address in the configuration.",
+            addresses_by_problem.setdefault((error.fields["detail"], _suggest_address(error)), []).append(address)
+    for (detail, remedy), addresses in addresses_by_problem.items():
+        yield make_error(f"{_capitalize_first(daemon.name)} cannot listen on {', '.join(addresses)}: {detail}", remedy)
+
+
+def _suggest_address(error: CannotListen) -> str:
+    if isinstance(error, AddressInUse):
+        return "Stop the process that uses the port (`ss -ltnp` shows it), or change the address in the configuration."
+    if isinstance(error, AddressNotLocal):
+        return (
+            'If this is a public address behind NAT, set `listen = "0.0.0.0:PORT"`, and keep the address in '
+            "`advertise`. Otherwise, correct the address."
         )
+    return "Change the address in the configuration."
 
 
 def check_connections(daemon: HostedDaemon) -> Iterator[Problem]:
@@ -393,59 +429,100 @@ def check_certificates(daemon: HostedDaemon) -> Iterator[Problem]:
 
 
 def check_permissions(daemon: HostedDaemon) -> Iterator[Problem]:
-    """Report a private key that is world-readable or unreadable, and directories that the daemon cannot write to.
-
-    The daemon is assumed to run as the owner of its data or certificate directory, or else as the current user.
-    """
-    owned_paths = [path for path in (daemon.data, daemon.certificates) if path is not None and path.exists()]
-    uid = owned_paths[0].stat().st_uid if owned_paths else os.geteuid()
+    """Report a private key that is world-readable or unreadable, and files that the daemon cannot use."""
+    uid = _guess_daemon_user(daemon)
 
     key = None if daemon.certificates is None else daemon.certificates / KEY
-    if key is not None and key.exists():
-        if key.stat().st_mode & stat.S_IROTH:
-            yield make_error(f"All users of this machine can read {key}, which grants all rights", f"chmod 600 {key}")
-        if not _has_permission(key, uid, stat.S_IRUSR):
-            yield make_error(
-                f"User {_lookup_user_name(uid)} cannot read {key}", f"chown {_lookup_user_name(uid)} {key}"
-            )
+    if key is not None and key.exists() and key.stat().st_mode & stat.S_IROTH:
+        yield make_error(f"All users of this machine can read {key}, which grants all rights", f"chmod 600 {key}")
+    for file in filter(None, (key, daemon.key_file)):
+        if file.exists() and not _has_permission(file, uid, stat.S_IRUSR):
+            user = lookup_user_name(uid)
+            yield make_error(f"User {user} cannot read {file}", f"chown {user} {file}")
 
-    writable_paths = []
     # When running as root, skip a missing data directory: systemd creates it for the unit's user on the first start.
-    is_root = os.geteuid() == 0
-    if daemon.data is not None and (daemon.data.exists() or not is_root):
-        writable_paths.append(daemon.data)
-    writable_paths += [Path(address) for address in daemon.repositories.values() if _is_local_directory(address)]
-    for path in writable_paths:
-        directory = _find_existing_ancestor(path)
-        if not _has_permission(directory, uid, stat.S_IWUSR):
-            yield make_error(
-                f"User {_lookup_user_name(uid)} cannot write to {directory}",
-                f"Make sure that the file system is mounted, then run: chown {_lookup_user_name(uid)} {directory}",
-            )
+    if daemon.data is not None and (daemon.data.exists() or os.geteuid() != 0):
+        yield from _check_directory_tree(daemon.data, uid, stat.S_IRUSR | stat.S_IWUSR)
+    for address in filter(_is_local_directory, daemon.repositories.values()):
+        # The objects in a repository are replaced or deleted, but never modified.
+        yield from _check_directory_tree(Path(address), uid, stat.S_IRUSR)
 
 
-def _has_permission(path: Path, uid: int, owner_bit: int) -> bool:
-    """Return whether a user has a permission on a path. `owner_bit` selects the permission, such as `stat.S_IRUSR`."""
+def _check_directory_tree(root: Path, uid: int, file_bits: int) -> Iterator[Problem]:
+    """Report what the user cannot use in a directory tree. `file_bits` are the permissions that its files need."""
+    user = lookup_user_name(uid)
+    directory = _find_existing_ancestor(root)
+    if not _has_permission(directory, uid, stat.S_IWUSR):
+        yield make_error(
+            f"User {user} cannot write to {directory}",
+            f"Make sure that the file system is mounted, then run: chown {user} {directory}",
+        )
+        return
+
+    denied_paths = [parent for parent in directory.parents if not _has_permission(parent, uid, stat.S_IXUSR)]
+    if denied_paths:
+        yield make_error(
+            f"User {user} cannot reach {root}, because {describe_ownership(denied_paths[-1])}",
+            f"Move the directory, or let the user enter its parent: chmod o+x {denied_paths[-1]}",
+        )
+    unusable = list(islice(_find_unusable_paths(root, uid, file_bits), _MAX_LISTED_PATHS + 1))
+    if unusable:
+        more = ", and more" if len(unusable) > _MAX_LISTED_PATHS else ""
+        yield make_error(
+            f"User {user} cannot use all files in {root}: {'; '.join(unusable[:_MAX_LISTED_PATHS])}{more}",
+            f"chown -R {user} {shlex.quote(str(root))} && chmod -R u+rwX {shlex.quote(str(root))}",
+        )
+
+
+def _find_unusable_paths(root: Path, uid: int, file_bits: int) -> Iterator[str]:
+    """Yield a description of each file and directory in a tree on which the user lacks a permission."""
+    for path in walk_tree(root, [REPLACED_DIRECTORY]):
+        # A running daemon removes files at any time. A directory that hides its files has been reported already.
+        with contextlib.suppress(FileNotFoundError, PermissionError):
+            if not _has_permission(path, uid, stat.S_IRWXU if path.is_dir() else file_bits):
+                yield describe_ownership(path)
+
+
+def _has_permission(path: Path, uid: int, owner_bits: int) -> bool:
+    """Return whether a user has permissions on a path. `owner_bits` selects them, such as `stat.S_IRUSR`."""
     file_stat = path.stat()
     if uid == 0:
         return True
     if uid == file_stat.st_uid:
-        return bool(file_stat.st_mode & owner_bit)
+        needed_bits = owner_bits
+    elif file_stat.st_gid in _list_groups(uid):
+        needed_bits = owner_bits >> 3
+    else:
+        needed_bits = owner_bits >> 6
+    return file_stat.st_mode & needed_bits == needed_bits
 
-    group_bit = owner_bit >> 3
-    others_bit = owner_bit >> 6
+
+@functools.cache
+def _list_groups(uid: int) -> set[int]:
+    # A process may have groups that its account lacks, such as the `fsGroup` of a pod.
+    groups = {os.getegid(), *os.getgroups()} if uid == os.geteuid() else set()
     with contextlib.suppress(KeyError):
         account = pwd.getpwuid(uid)
-        if file_stat.st_gid in os.getgrouplist(account.pw_name, account.pw_gid):
-            return bool(file_stat.st_mode & group_bit)
-    return bool(file_stat.st_mode & others_bit)
+        groups.update(os.getgrouplist(account.pw_name, account.pw_gid))
+    return groups
 
 
-def _lookup_user_name(uid: int) -> str:
-    try:
-        return pwd.getpwuid(uid).pw_name
-    except KeyError:
-        return str(uid)
+def _guess_daemon_user(daemon: HostedDaemon) -> int:
+    """Return the user of the running daemon, or the first owner other than root of its files, or the current user.
+
+    Root is skipped, because it owns mount points and Kubernetes volumes, and whatever was created with `sudo`.
+    """
+    if pid := daemon.find_running_pid():
+        with contextlib.suppress(OSError):
+            return Path(f"/proc/{pid}").stat().st_uid
+    repositories = map(Path, filter(_is_local_directory, daemon.repositories.values()))
+    directories = [daemon.data, daemon.certificates, *repositories]
+    for directory in filter(None, directories):
+        for path in (directory, *(directory / name for name in (IDENTITY_FILE, KEY, FORMAT))):
+            with contextlib.suppress(OSError):
+                if uid := path.stat().st_uid:
+                    return uid
+    return os.geteuid()
 
 
 def _apply_to_each_daemon(

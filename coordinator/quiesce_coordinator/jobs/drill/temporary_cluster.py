@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from quiesce.addresses import join_address
 from quiesce.errors import AddressInUse, DeadlineExceeded, NoSpaceForDrill, Unavailable, build_disk_error
 from quiesce.limits import ASSERTION_S
 from quiesce.text import format_size
@@ -27,7 +28,7 @@ from quiesce_coordinator.jobs.restore import restore_waiting_nodes, survey_new_m
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_core.base.paths import read_free_bytes
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
-from quiesce_core.daemon.ports import find_free_port
+from quiesce_core.daemon.ports import find_free_port, find_loopback_host
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import generate_cluster_id
@@ -232,7 +233,7 @@ class TemporaryCluster:
 
     async def _start_node(self) -> None:
         """Start a node, and wait until it is ready for a restore. Raises AddressInUse if its port was just taken."""
-        self._address = f"127.0.0.1:{find_free_port()}"
+        self._address = join_address(find_loopback_host(), find_free_port())
         options = [
             *("--await-restore", "--node-id", str(_NODE_ID), "--listen", self._address),
             *("--data", str(self._directory / "node"), "--disk-reserve", str(RESERVE_BYTES), "--disk-ballast", "0"),

@@ -141,7 +141,8 @@ def copy_snapshot(
         )
 
     # A copy that was killed leaves temporary files behind.
-    target.objects.remove_stale_temp_files(time.time())
+    with event_log.warn_on_error("could not remove temporary files", RepositoryUnusable, DamagedObject):
+        target.objects.remove_stale_temp_files(time.time())
     with pin_while_reading(source, snapshot_id, "it is being copied", on_pin_failure=_log_missing_pin):
         # The lease is a marker in the target that keeps garbage collection away from the uploads. Publishing the
         # snapshot releases it.

@@ -27,6 +27,8 @@ from typing import NamedTuple, Protocol
 from quiesce.errors import DamagedObject, QuiesceError, RepositoryFull, RepositoryUnusable
 from quiesce_core.base.durable_files import AtomicFile, fsync, make_directories
 from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.base.paths import parse_repository_address
+from quiesce_core.base.permissions import LOST_AND_FOUND, explain_denied_access, refuse_root_in_foreign_directory
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
 
 # A sanity limit: no folder in a repository created by Quiesce contains more objects.
@@ -50,7 +52,8 @@ class ObjectStore(Protocol):
     """A store of named objects. Its contents are untrusted.
 
     Every method may raise RepositoryUnusable. Reads raise FileNotFoundError if the object does not exist, and
-    DamagedObject if it is unreadable, is not a regular object, or is too large.
+    DamagedObject if it is unreadable, is not a regular object, or is too large. A missing permission is not damage.
+    Writes to a directory raise WrongUser if this process is root and the directory belongs to another user.
     """
 
     @property
@@ -136,11 +139,10 @@ _NOFOLLOW_FLAGS = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
 _DAMAGE_BY_ERRNO = {
     errno.ELOOP: "it is a symbolic link, or its path contains one",
     errno.ENXIO: "it is not a regular file",
-    errno.EACCES: "this user does not have permission to read it",
     errno.EIO: "the disk reported an I/O error",
 }
 # Entries that exist in a new file system.
-_IGNORED_ENTRIES = frozenset(("lost+found",))
+_IGNORED_ENTRIES = frozenset((LOST_AND_FOUND,))
 # A little more than the size of a manifest. With less free space, a backup fails before any node is drained.
 PROBE_BYTES = 1 << 20
 # Deleting data requires writing markers first, which must work even on a full disk. The ballast file reserves
@@ -183,6 +185,7 @@ class DirectoryStore:
 
         If the disk is full, the markers that retention needs may use the space reserved by the ballast file.
         """
+        refuse_root_in_foreign_directory(self.root, FORMAT)
         folder = name.partition("/")[0]
         if folder in (PACKS, TABLES, CHANGES):
             self._refill_ballast()
@@ -228,6 +231,7 @@ class DirectoryStore:
 
     def replace(self, name: str, data: bytes) -> None:
         """Atomically and durably overwrite an object."""
+        refuse_root_in_foreign_directory(self.root, FORMAT)
         self._write_object(name, data, overwrite=True)
 
     def _write_object(self, name: str, data: bytes, *, overwrite: bool) -> bool:
@@ -245,7 +249,7 @@ class DirectoryStore:
                 with self._lock:
                     self._temp_files.discard(output.temporary_path)
         except OSError as error:
-            raise self._translate_os_error(error, f"writing {name}") from error
+            raise self._translate_os_error(error, f"writing {name}", name) from error
         return output.is_created
 
     def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
@@ -293,25 +297,33 @@ class DirectoryStore:
         """Return an empty set, because a directory has no storage classes."""
         return set()
 
-    def _walk_files(self, folder: str, suffix: str = "") -> Iterator[tuple[str, os.stat_result]]:
-        """Recursively yield (name, stat result) for the files under `folder` whose names end with `suffix`."""
+    def _walk_files(self, folder: str) -> Iterator[tuple[str, os.stat_result]]:
+        """Recursively yield (name, stat result) for the files under `folder`."""
+        for name, entry in self._scan_folder(folder):
+            if entry.is_dir(follow_symlinks=False):
+                yield from self._walk_files(name)
+            else:
+                # The file may have been removed since it was listed.
+                with contextlib.suppress(FileNotFoundError), self._translate_read_errors(name):
+                    yield name, entry.stat(follow_symlinks=False)
+
+    def _scan_folder(self, folder: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
+        """Yield (name, entry) for the files in a folder, and for its subfolders that may contain objects."""
         with (
             contextlib.suppress(FileNotFoundError),
+            self._translate_read_errors(folder),
             self._open_nofollow(self._split_name(folder)) as descriptor,
             os.scandir(descriptor) as entries,
         ):
             for entry in entries:
                 name = f"{folder}/{entry.name}".lstrip("/")
-                if not entry.is_dir(follow_symlinks=False):
-                    # The file may have been removed since it was listed.
-                    with contextlib.suppress(FileNotFoundError):
-                        if name.endswith(suffix):
-                            yield name, entry.stat(follow_symlinks=False)
-                elif name.count("/") < _MAX_FOLDER_DEPTH and _NAME_COMPONENT.fullmatch(entry.name):
-                    yield from self._walk_files(name, suffix)
+                is_valid_folder = name.count("/") < _MAX_FOLDER_DEPTH and _NAME_COMPONENT.fullmatch(entry.name)
+                if is_valid_folder or not entry.is_dir(follow_symlinks=False):
+                    yield name, entry
 
     def delete(self, name: str) -> None:
         """Durably delete an object, if it exists."""
+        refuse_root_in_foreign_directory(self.root, FORMAT)
         *folders, file_name = self._split_name(name)
         try:
             with contextlib.suppress(FileNotFoundError), self._open_nofollow(folders) as descriptor:
@@ -326,7 +338,7 @@ class DirectoryStore:
                     self._synced_directories.discard((self.root / name).parent)
             hit_failpoint(f"repository.{name.partition('/')[0]}.deleted")
         except OSError as error:
-            raise self._translate_os_error(error, f"removing {name}") from error
+            raise self._translate_os_error(error, f"removing {name}", "/".join(folders)) from error
 
     def check_initializable(self) -> None:
         """Check that the directory is empty or missing. Raises RepositoryUnusable otherwise."""
@@ -344,6 +356,7 @@ class DirectoryStore:
 
     def check_writable(self) -> None:
         """Write a file of PROBE_BYTES and remove it. Raises RepositoryUnusable or RepositoryFull if that fails."""
+        refuse_root_in_foreign_directory(self.root, FORMAT)
         # The name matches the other temporary files, so that a leftover is removed with them.
         try:
             with tempfile.NamedTemporaryFile(dir=self.root, prefix=".probe-", suffix=_TEMP_SUFFIX) as file:
@@ -354,12 +367,33 @@ class DirectoryStore:
             raise self._translate_os_error(error, "a test write failed") from error
 
     def remove_stale_temp_files(self, now_s: float) -> None:
-        """Remove temporary files left behind by crashed writers, if they are more than a day old."""
-        with self._translate_read_errors("parts"):
-            for name, file_stat in self._walk_files("", _TEMP_SUFFIX):
-                file_name = name.rpartition("/")[2]
-                if file_name.startswith(".") and file_stat.st_mtime < now_s - TEMP_FILE_GRACE_S:
-                    (self.root / name).unlink(missing_ok=True)
+        """Remove temporary files left behind by crashed writers, if they are more than a day old.
+
+        A folder that cannot be cleaned does not stop the work. The first such error is raised at the end.
+        """
+        refuse_root_in_foreign_directory(self.root, FORMAT)
+        errors: list[QuiesceError] = []
+        folders = [""]
+        while folders:
+            try:
+                for name, entry in self._scan_folder(folders.pop()):
+                    if entry.is_dir(follow_symlinks=False):
+                        folders.append(name)
+                    elif entry.name.startswith(".") and entry.name.endswith(_TEMP_SUFFIX):
+                        self._remove_if_older(name, now_s - TEMP_FILE_GRACE_S)
+            except QuiesceError as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
+
+    def _remove_if_older(self, name: str, limit_s: float) -> None:
+        path = self.root / name
+        try:
+            with contextlib.suppress(FileNotFoundError):
+                if path.lstat().st_mtime < limit_s:
+                    path.unlink()
+        except OSError as error:
+            raise self._translate_os_error(error, f"removing {name}", name.rpartition("/")[0]) from error
 
     @contextlib.contextmanager
     def _open_object(self, name: str) -> Iterator[tuple[int, int]]:
@@ -434,16 +468,30 @@ class DirectoryStore:
         except OSError as error:
             if error.errno in _DAMAGE_BY_ERRNO:
                 raise self._build_damage_error(name, _DAMAGE_BY_ERRNO[error.errno]) from error
-            raise self._translate_os_error(error, f"reading {name}") from error
+            raise self._translate_os_error(error, f"reading {name}", name) from error
 
     def _build_damage_error(self, name: str, detail: str) -> DamagedObject:
         return DamagedObject(object=name, repository=self.location, detail=detail)
 
-    def _translate_os_error(self, error: OSError, operation: str) -> QuiesceError:
+    def _translate_os_error(self, error: OSError, operation: str, name: str = "") -> QuiesceError:
+        """Return the error for a failed operation on the object or folder `name`, or on the root directory."""
+        if error.errno == errno.EACCES:
+            remedy = "The daemons' user must own all files in the repository. Correct that with `chown -R` or `chmod`"
+            detail = f"{operation}: {explain_denied_access(self.root / name)}. {remedy}"
+            return RepositoryUnusable(repository=self.location, detail=detail)
         detail = f"{operation}: {error.strerror or error}"
         if error.errno in _DISK_FULL_ERRNOS:
             return RepositoryFull(repository=self.location, detail=detail)
         return RepositoryUnusable(repository=self.location, detail=detail)
+
+
+def check_repository_user(address: str) -> None:
+    """Raise WrongUser if this process is root, and the repository is a directory that belongs to another user.
+
+    Every write checks this too. Call it first if the refusal would otherwise come late, or after other changes.
+    """
+    if isinstance(location := parse_repository_address(address), Path):
+        refuse_root_in_foreign_directory(location, FORMAT)
 
 
 def _derive_file_version(file_stat: os.stat_result) -> str:

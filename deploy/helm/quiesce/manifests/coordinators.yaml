@@ -50,7 +50,7 @@ spec:
         command: [quiesce, coordinator, --cluster, $(QUIESCE_CLUSTER)]
         env:
         - {name: POD_ADDRESS, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-        - {name: QUIESCE_COORDINATOR_ADVERTISE, value: "$(POD_ADDRESS):7100"}
+        - {name: QUIESCE_COORDINATOR_ADVERTISE, value: "[$(POD_ADDRESS)]:7100"}
         - {name: QUIESCE_COORDINATOR_LISTEN, value: "0.0.0.0:7100"}
         - {name: QUIESCE_COORDINATOR_METRICS, value: "0.0.0.0:9100"}
         envFrom:

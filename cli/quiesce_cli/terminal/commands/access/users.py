@@ -37,7 +37,7 @@ _ROLES = [name.removeprefix("ROLE_").lower() for name, _ in Role.items() if name
 _PASSWORD_TIMEOUT_S = 20.0
 password_option = click.option(
     "--password-file",
-    type=click.File(),
+    type=click.File(encoding="utf-8"),
     help="Read the password from the first line of this file instead of prompting. Use - for standard input.",
 )
 

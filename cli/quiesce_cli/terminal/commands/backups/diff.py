@@ -14,6 +14,7 @@ from quiesce.sql.point_queries import PointView
 from quiesce.text import escape_to_single_line, format_amount
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
+from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.options import (
     LONG_TIMEOUT_S,
     cluster_option,
@@ -33,8 +34,8 @@ _MAX_VALUE_WIDTH = 80
 
 
 @click.command(name="diff")
-@click.argument("snapshot", required=False, shell_complete=complete_snapshots)
-@click.argument("other", required=False, shell_complete=complete_snapshots)
+@click.argument("snapshot", type=NAME_OR_FILE, required=False, shell_complete=complete_snapshots)
+@click.argument("other", type=NAME_OR_FILE, required=False, shell_complete=complete_snapshots)
 @click.option(
     "--database", required=True, shell_complete=complete_databases, metavar="NAME", help="Database to compare."
 )

@@ -14,6 +14,7 @@ from quiesce.errors import ExitCode, FileUnusable, InvalidRequest
 from quiesce.text import clock_ms, format_protection, format_time
 from quiesce_cli.helm_release import read_helm_values
 from quiesce_cli.terminal.alarm_options import heartbeat_option, update_alarms, webhook_option
+from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.formatting import format_properties
 from quiesce_cli.terminal.options import DIRECTORY, names_option
 from quiesce_cli.terminal.output import Output, pass_output
@@ -21,6 +22,7 @@ from quiesce_core.base.paths import DEFAULT_REPOSITORY, is_repository_name, pars
 from quiesce_core.repository.keys.key_files import KeyFile, read_configured_key_file, read_key_file, read_kit
 from quiesce_core.repository.keys.kit_file import KIT_SECRECY, KitAuthority, RecoveryKit
 from quiesce_core.repository.maintenance.recovery_kit import prepare_kit_entry, read_authority, update_kit, write_kit
+from quiesce_core.repository.storage.storage import check_repository_user
 from quiesce_core.server.certificates import has_authority
 
 _file_argument = click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
@@ -43,6 +45,7 @@ def kit_group() -> None:
 @click.option(
     "--repository",
     "repositories",
+    type=NAME_OR_FILE,
     multiple=True,
     metavar="[NAME=]ADDRESS",
     help="Add a repository to the kit, replacing any entry with the same name. Can be repeated.",
@@ -108,6 +111,9 @@ def write_recovery_kit(
 
     # Build entries for the repositories on the command line. This writes to any that needs a new recovery key.
     addresses = _parse_repositories(kit, repositories)
+    kept_addresses = {entry.name: entry.address for entry in kit.repositories if entry.name not in removed_names}
+    for address in (kept_addresses | addresses).values():
+        check_repository_user(address)
     key_sources = (KeyFile.from_kit(kit), read_configured_key_file(), *map(read_key_file, key_files))
     keys = list(dict.fromkeys(key for source in key_sources for key in source.keys))
     new_entries = [prepare_kit_entry(name, address, keys, now_ms) for name, address in addresses.items()]

@@ -29,6 +29,7 @@ from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.commands.backups.backup import add_backup_options
 from quiesce_cli.terminal.commands.backups.protection import report_protection, wait_for_protection_option
 from quiesce_cli.terminal.completion import complete_policies
+from quiesce_cli.terminal.encodings import decode_argument
 from quiesce_cli.terminal.formatting import format_properties
 from quiesce_cli.terminal.options import (
     COUNT,
@@ -97,7 +98,7 @@ def _parse_assertion(text: str) -> tuple[str, str]:
 assert_option = click.option(
     "--assert",
     "assertions",
-    type=ParsedValue("DATABASE:QUERY", _parse_assertion),
+    type=ParsedValue("DATABASE:QUERY", lambda text: _parse_assertion(decode_argument(text))),
     multiple=True,
     help="SQL query that must return true on the restored data for a restore drill to pass. Can be repeated.",
 )

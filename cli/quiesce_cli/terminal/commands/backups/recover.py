@@ -27,6 +27,7 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.json_forms import format_enum, to_json_form
 from quiesce_cli.terminal.clients import create_coordinator, wait_for_coordinator
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
+from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.formatting import RepositoryWaitPrinter, format_properties
 from quiesce_cli.terminal.options import (
     MutatingCommand,
@@ -55,7 +56,7 @@ _READ_RIGHT_NOTICE = "The records are not shown, because viewing them requires t
 
 
 @click.command(name="recover", cls=MutatingCommand)
-@click.argument("snapshot", required=False, shell_complete=complete_snapshots)
+@click.argument("snapshot", type=NAME_OR_FILE, required=False, shell_complete=complete_snapshots)
 @click.option(
     "--database",
     required=True,

@@ -59,7 +59,7 @@ from quiesce_core.repository.maintenance.recovery_kit import (
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, Protection
-from quiesce_core.repository.storage.storage import KEYS
+from quiesce_core.repository.storage.storage import KEYS, check_repository_user
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.lineage import select_cluster_snapshots
 from quiesce_core.snapshot.manifest import Manifest
@@ -129,6 +129,7 @@ def init_repository(
     if (key_file is None) is not (recovery_key_file is None):
         raise click.UsageError("An encrypted repository needs both --key-file and --recovery-key-file.")
 
+    check_repository_user(repository)
     keys: dict[str, str] = {}
     lines = [f"Repository {repository} created."]
     if key_file is not None and recovery_key_file is not None:
@@ -198,6 +199,8 @@ def copy_repository_snapshots(
     encrypted, create TARGET with `quiesce repository init` first. If the two repositories use different keys, list
     both in the key file, one per line.
     """
+    # The source is written too, because its snapshots are pinned during the copy.
+    check_repository_user(repository)
     source = open_repository(repository)
     lock_days = 0 if allow_unlocked else source.protection.lock_days
     destination = open_copy_target(target, lock_days, create=True, remedy="add --allow-unlocked")
@@ -471,6 +474,7 @@ def verify_key_file(output: Output, repository: str, key_file: Path) -> None:
 
 def _open_for_key_change(repository: str) -> tuple[str, EncryptedStore]:
     """Like `_open_encrypted_repository`, but fail if the format file or the key objects are missing."""
+    check_repository_user(repository)
     repository_id, objects = _open_encrypted_repository(repository)
     objects.refuse_if_read_only()
     return repository_id, objects

@@ -39,6 +39,7 @@ from quiesce_core.repository.maintenance.recovery_kit import (
 )
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, format_repair_command
+from quiesce_core.repository.storage.storage import check_repository_user
 
 _AFTER_REPAIR_HINT = (
     "If another repository has copies of these snapshots, specify it with --from. Otherwise run `quiesce backup` to "
@@ -159,6 +160,7 @@ def _check_object_locks(output: Output, repository: Repository, snapshot_id: str
 
 def _check_whole_repository(output: Output, repository: str, read_fraction: float) -> None:
     """Check a repository, reading `read_fraction` (0 to 1) of its data. Print its statistics, and raise on damage."""
+    check_repository_user(repository)
     opened_repository = open_repository(repository)
     with output.show_progress("Check", unit="bytes") as bar:
         # This also writes to the repository: it marks damaged objects, and saves where the next check continues.
@@ -228,6 +230,7 @@ def run_repository_repair(output: Output, repository: str, source: str | None, r
     the --from repository, or with identical data from other snapshots in the same repository. If you use the recovery
     kit as the key file, it also restores a missing `format.json` and missing keys.
     """
+    check_repository_user(repository)
     kit = read_configured_key_file().kit
     kit_file = str(Path(os.environ.get(KEY_FILE_VARIABLE, "")).absolute())
     key_objects = restore_key_objects(kit, repository, clock_ms(), file=kit_file) if kit else []

@@ -61,6 +61,7 @@ from quiesce.v1.snapshots_pb2 import SnapshotDetails
 from quiesce_cli.terminal.clients import DaemonStartWait, connect_cluster, connect_coordinator
 from quiesce_cli.terminal.commands.access.restore_admin import log_in_after_restore
 from quiesce_cli.terminal.completion import complete_snapshots
+from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.formatting import RepositoryWaitPrinter, format_snapshot_protection, show_restore_progress
 from quiesce_cli.terminal.options import (
     DIRECTORY,
@@ -127,7 +128,7 @@ class _LocalCluster:
 
 
 @click.command("restore")
-@click.argument("snapshot", required=False, shell_complete=complete_snapshots)
+@click.argument("snapshot", type=NAME_OR_FILE, required=False, shell_complete=complete_snapshots)
 @add_point_options
 @click.option(
     "--repository",

@@ -15,6 +15,7 @@ from quiesce.rpc.conversion import to_protos
 from quiesce.text import escape_to_single_line, format_amount, format_size, format_time
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
+from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.options import add_source_cluster_option, names_option
 from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_cli.terminal.source.files import add_passphrase_option, choose_passphrase
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 
 
 @click.command("save")
-@click.argument("snapshot", shell_complete=complete_snapshots)
+@click.argument("snapshot", type=NAME_OR_FILE, shell_complete=complete_snapshots)
 @click.argument("file", type=click.Path(path_type=Path))
 @names_option(
     "--database",

@@ -37,6 +37,7 @@ def check_node(output: Output, directory: Path, quick: bool, extent: bool) -> in
     from quiesce_node.offline.check import check_data_directory
 
     data = DataDirectory(directory.expanduser().absolute())
+    data.check_access()
     # Check this first, to avoid creating a lock file in an unrelated directory.
     if not (data.path / IDENTITY_FILE).exists():
         raise FileUnusable(file=data.path, detail="it is not the data directory of a node")

@@ -9,7 +9,7 @@ import click
 
 from quiesce_coordinator.config import KEYS, parse_coordinator_config
 from quiesce_core.daemon import speed_up_imports
-from quiesce_core.daemon.configuration import add_config_options, warn_of_unknown_variables
+from quiesce_core.daemon.configuration import add_config_options
 
 
 @click.command("coordinator", context_settings={"auto_envvar_prefix": "QUIESCE_COORDINATOR"})
@@ -25,5 +25,4 @@ def start_coordinator(**values: Any) -> None:
         from quiesce_core.daemon.process import configure_logs, run_daemon_process
 
     configure_logs(log_format=settings.log_format, level=settings.log_level)
-    warn_of_unknown_variables()
     run_daemon_process(partial(serve, settings), settings.certificates, settings.key_file, insecure=settings.insecure)

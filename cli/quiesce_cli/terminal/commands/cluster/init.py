@@ -45,6 +45,7 @@ from quiesce_cli.host_directories import (
     write_host_directory,
 )
 from quiesce_cli.terminal.alarm_options import heartbeat_option, update_alarms, webhook_option
+from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.options import DIRECTORY, NEW_REPOSITORY
 from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_coordinator.config import parse_secret_url
@@ -68,6 +69,7 @@ from quiesce_core.repository.maintenance.recovery_kit import (
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.storage.protection import PLAIN_VARIABLE, Protection
+from quiesce_core.repository.storage.storage import check_repository_user
 from quiesce_core.server.access import FIRST_ADMIN, generate_token, hash_token
 from quiesce_core.server.certificates import create_authority
 from quiesce_core.server.daemon_certificate import AUTHORITY
@@ -150,7 +152,11 @@ class PreparedRepositories:
     help="Directory or bucket URL for the encrypted backup repository.",
 )
 @click.option(
-    "--repositories", default="", metavar="LIST", help="Additional repositories for backup copies, as NAME=ADDRESS,…"
+    "--repositories",
+    type=NAME_OR_FILE,
+    default="",
+    metavar="LIST",
+    help="Additional repositories for backup copies, as NAME=ADDRESS,…",
 )
 @click.option(
     "--lock-days",
@@ -269,6 +275,8 @@ def init_cluster(
     if hosts and not replaces_original:
         _check_context_replaceable(context_name, directory)
     _check_addresses(addresses, directory, own_kit)
+    for address in addresses.values():
+        check_repository_user(address)
 
     # Validation is complete. Set up the repositories and the certificate authority, then write the files.
     os.umask(0o077)

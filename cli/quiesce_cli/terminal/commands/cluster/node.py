@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from quiesce_core.daemon import speed_up_imports
-from quiesce_core.daemon.configuration import add_config_options, warn_of_unknown_variables
+from quiesce_core.daemon.configuration import add_config_options
 from quiesce_node.config import KEYS, parse_node_config
 
 _SWITCH_INTERVAL_S = 0.0005
@@ -30,12 +30,13 @@ def start_node(**values: Any) -> None:
 
         from quiesce_core.daemon.process import configure_logs, run_daemon_process
         from quiesce_node.daemon import run_daemon
+        from quiesce_node.data_directory import DataDirectory
         from quiesce_node.membership.replacement import adopt_successor_id
 
+    DataDirectory(config.data).check_access()
     # After `quiesce nodes replace`, the data directory belongs to a new node id, but the configuration has the old one.
     config = adopt_successor_id(config)
     configure_logs(log_format=config.log_format, level=config.log_level, node=config.node_id)
-    warn_of_unknown_variables()
     # With a short interval, threads that scan or apply return the interpreter lock to the event loop sooner. With two
     # scans running, this doubled the number of point reads and halved their p50 latency.
     sys.setswitchinterval(_SWITCH_INTERVAL_S)

@@ -65,6 +65,7 @@ def salvage_data(
     _validate_options(address, cluster_name)
 
     source = DataDirectory(directory.expanduser().absolute())
+    source.check_access()
     # Check this first, to avoid creating a lock file in an unrelated directory.
     identity = require_identity(source.path)
     source.lock()

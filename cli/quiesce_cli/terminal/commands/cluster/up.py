@@ -41,6 +41,7 @@ from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
 from quiesce_cli.administrators import choose_admin_name, is_token_usable
 from quiesce_cli.context_file import write_contexts
 from quiesce_cli.terminal.child_command import QUIESCE_COMMAND
+from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.formatting import get_os_user_name
 from quiesce_cli.terminal.options import DIRECTORY, FIRST_PORT, NEW_REPOSITORY, count_option, resolve_addresses
 from quiesce_cli.terminal.output import Output
@@ -48,6 +49,7 @@ from quiesce_cli.terminal.supervisor import COORDINATOR, Supervisor
 from quiesce_core.base.leases import find_drain_lease
 from quiesce_core.base.network import list_listener_hosts
 from quiesce_core.base.paths import parse_named_repositories
+from quiesce_core.repository.storage.storage import check_repository_user
 from quiesce_core.server.daemon_certificate import AUTHORITY, allow_plain_text, get_daemon_credentials, use_certificates
 from quiesce_core.server.server import open_listening_socket
 from quiesce_node.offline.cluster_layout import (
@@ -92,6 +94,7 @@ _DEFAULT_PORT = 7100
 )
 @click.option(
     "--repositories",
+    type=NAME_OR_FILE,
     metavar="LIST",
     help="Additional repositories, as NAME=ADDRESS,… The list is saved for later starts.",
 )
@@ -138,6 +141,9 @@ def start_local_cluster(
     if repositories is not None:
         layout = msgspec.structs.replace(layout, repositories=parse_named_repositories("--repositories", repositories))
 
+    for address in (layout.repository, *layout.repositories.values()):
+        check_repository_user(address)
+
     with contextlib.ExitStack() as stack:
         with _explain_running_cluster(output):
             if not data.exists():
@@ -148,7 +154,6 @@ def start_local_cluster(
             check_addresses_free(layout, metrics_port)
         if layout != existing_layout:
             write_layout(data, layout)
-        (data / "logs").mkdir(exist_ok=True)
         if insecure:
             allow_plain_text()
         certificates = None if insecure else _issue_certificates(data / _CERTIFICATES_DIRECTORY, layout)
@@ -240,7 +245,6 @@ async def _run_cluster(
 
 def _stop_processes(output: Output, processes: Supervisor) -> None:
     processes.stop()
-    # Print only after stopping, because printing fails if the output pipe is closed.
     output.print_message("Stopping. Press Ctrl-C again to force.")
 
 
@@ -365,7 +369,7 @@ def check_addresses_free(layout: ClusterLayout, metrics_port: int | None = None)
     """Check that all client, peer and metrics addresses are available and distinct.
 
     Raises:
-        AddressInUse: an address is in use, or does not belong to this machine.
+        CannotListen: an address is in use, or does not belong to this machine.
     """
     addresses = [*layout.addresses, *map(to_internal_address, layout.members.values())]
     if metrics_port:

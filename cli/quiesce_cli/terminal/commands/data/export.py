@@ -22,6 +22,7 @@ from quiesce_cli.parquet.datasets import select_datasets
 from quiesce_cli.parquet.destination import ExportDestination
 from quiesce_cli.parquet.exporter import DatasetReport, ParquetManifest, export_parquet, require_pyarrow
 from quiesce_cli.terminal.completion import complete_databases, complete_files
+from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.options import LONG_TIMEOUT_S, cluster_option, find_credentials
 from quiesce_cli.terminal.orientdb_options import add_option_flags, apply_flags
 from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
@@ -48,7 +49,7 @@ Report = TypeVar("Report")
 
 @click.command(name="export")
 @click.argument("name", shell_complete=complete_databases)
-@click.argument("file", required=False, default="", shell_complete=complete_files)
+@click.argument("file", type=NAME_OR_FILE, required=False, default="", shell_complete=complete_files)
 @click.option(
     "--format", "file_format", type=click.Choice(["json", "parquet"]), default="json",
     help="Export format: OrientDB JSON (the default) or Parquet.",
@@ -59,14 +60,17 @@ Report = TypeVar("Report")
 @click.option("--without", metavar="SECTIONS", help="Skip the listed sections. See --only for the section names.")
 @add_option_flags(ExportOptions)
 @click.option(
-    "--admin-password-file", type=click.File(), cls=AdvancedOption, metavar="FILE",
+    "--admin-password-file", type=click.File(encoding="utf-8"), cls=AdvancedOption, metavar="FILE",
     help="If the database has no users, add an `admin` user to the export, with the password from this file. "
     "Only used with --security.",
 )  # fmt: skip
 @click.option("--plain", is_flag=True, help="Write uncompressed JSON instead of gzip.")
 @click.option("--overwrite", is_flag=True, help="Replace an existing export.")
 @click.option(
-    "--snapshot", metavar="ID", help="Export from this snapshot (an id or `latest`) instead of the live data."
+    "--snapshot",
+    type=NAME_OR_FILE,
+    metavar="ID",
+    help="Export from this snapshot (an id or `latest`) instead of the live data.",
 )
 @add_point_options
 @add_source_options
