@@ -13,6 +13,7 @@ import shutil
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -116,14 +117,16 @@ class DataDirectory:
         self._lock_descriptor: int | None = None
 
     def check_access(self) -> None:
-        """Check that this user may use the directory, and can read all of it. Otherwise files would appear to be lost.
+        """Check that this user may use the directory, and can read its files. Otherwise files would appear to be lost.
 
         Raises:
             WrongUser: this process is root, and the directory belongs to another user.
             FileAccessDenied: a file or a directory cannot be read.
         """
         refuse_root_in_foreign_directory(self.path, IDENTITY_FILE)
-        for path in walk_tree(self.path, [REPLACED_DIRECTORY]):
+        # Skip unrelated files, which must not keep the node from starting.
+        trees = (walk_tree(self.path / name) for name in (*_NODE_FILES, _RESTORE_DIRECTORY, _LOCK_FILE))
+        for path in chain([self.path], *trees):
             try:
                 # Looking up `.` also needs the permission to enter the directory.
                 os.close(os.open(f"{path}/." if path.is_dir() else path, os.O_RDONLY | os.O_NONBLOCK))

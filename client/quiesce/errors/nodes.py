@@ -76,7 +76,7 @@ class NodeCannotLead(NotApplied, status=Status.FAILED_PRECONDITION, retryable=Tr
 
 
 class CannotListen(QuiesceError, status=Status.UNAVAILABLE, scope=Scope.NODE):
-    template = "Cannot listen on {address}: {detail}."
+    template = "Cannot listen on {address}: {detail}. Choose another address or port."
 
 
 class AddressInUse(CannotListen):
@@ -170,7 +170,7 @@ class FileAccessDenied(DiskFailed, status=Status.FAILED_PRECONDITION, exit_code=
     template = (
         "{operation} on {path} failed: {detail}. This is a problem of file ownership or permissions, not of the disk. "
         "The daemon's user must own all files in its directories. Correct that with `chown -R` or `chmod`, and try "
-        "again. `quiesce doctor --config FILE` lists such files."
+        "again. To list such files, see `quiesce doctor --help`."
     )
 
 

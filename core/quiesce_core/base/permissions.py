@@ -80,13 +80,14 @@ def explain_denied_access(path: Path) -> str:
 
 
 def walk_tree(directory: Path, ignored_names: Collection[str] = ()) -> Iterator[Path]:
-    """Yield a directory and everything in it, parents first, except `lost+found` and `ignored_names` at the top.
+    """Yield a directory and everything in it, parents first. Symbolic links are not followed.
 
-    Symbolic links are not followed. The contents of a directory that cannot be read are skipped.
+    This skips the contents of unreadable directories, and the top-level directories that are in `ignored_names` or
+    belong to the file system, such as `lost+found` and `.snapshot`.
     """
     yield directory
     for parent, folders, files in os.walk(directory):
         if parent == str(directory):
-            folders[:] = set(folders) - {LOST_AND_FOUND, *ignored_names}
+            folders[:] = [name for name in folders if name not in (LOST_AND_FOUND, *ignored_names) and name[0] != "."]
         folders.sort()
         yield from (Path(parent, name) for name in (*folders, *sorted(files)))

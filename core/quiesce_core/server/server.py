@@ -70,7 +70,7 @@ def _build_listen_error(address: str, error: OSError | UnicodeError) -> CannotLi
     if error.errno == errno.EADDRINUSE:
         return AddressInUse(address=address, detail=detail)
     if error.errno == errno.EACCES:
-        detail += ". Only a privileged process may use a port below 1024, so choose a higher port"
+        detail += ". Only a privileged process may use a port below 1024"
     return CannotListen(address=address, detail=detail)
 
 

@@ -116,6 +116,29 @@ def test_stalled_log_keeps_the_newest_lines_and_reports_the_loss(kind: str) -> N
     assert len(lines) + int(json.loads(report)["total"]) == QUEUE_BYTES // 512
 
 
+# Fills the log's disk in the middle of a line, and frees the space again.
+_FILL_DISK = """
+import os, sys
+from quiesce_core.daemon.log_stream import count_lost_lines, detach_standard_streams, flush_logs
+detach_standard_streams()
+print("x" * 8192, file=sys.stderr)
+flush_logs()
+os.remove("filler")
+print("next line", file=sys.stderr)
+flush_logs()
+print(count_lost_lines(), open("log").read().splitlines()[-1])
+"""
+
+
+def test_log_continues_on_a_new_line_when_the_disk_has_space_again(tmp_path: Path) -> None:
+    script = 'mount -t tmpfs -o size=8k tmpfs "$0" && cd "$0" && echo >filler && exec "$@" 2>log'
+    command = ["unshare", "--mount", "sh", "-c", script, str(tmp_path), sys.executable, "-c", _FILL_DISK]
+    process = subprocess.run(command, capture_output=True, text=True, check=False)
+    if process.stderr:
+        pytest.skip("mounting a small file system is not allowed here")
+    assert process.stdout == "1 next line\n"
+
+
 def test_fatal_error_is_logged_and_a_stalled_log_does_not_block_the_exit(tmp_path: Path) -> None:
     arguments = ("--output", "text", "node", "--config", tmp_path / "missing.toml")
     answer = run_through((), *arguments)

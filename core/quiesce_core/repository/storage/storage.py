@@ -249,7 +249,7 @@ class DirectoryStore:
                 with self._lock:
                     self._temp_files.discard(output.temporary_path)
         except OSError as error:
-            raise self._translate_os_error(error, f"writing {name}", name) from error
+            raise self._translate_os_error(error, f"writing {name}", name.rpartition("/")[0]) from error
         return output.is_created
 
     def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
@@ -476,7 +476,10 @@ class DirectoryStore:
     def _translate_os_error(self, error: OSError, operation: str, name: str = "") -> QuiesceError:
         """Return the error for a failed operation on the object or folder `name`, or on the root directory."""
         if error.errno == errno.EACCES:
-            remedy = "The daemons' user must own all files in the repository. Correct that with `chown -R` or `chmod`"
+            remedy = (
+                "Check that the file system is mounted, and that the daemons' user owns all files in the repository. "
+                "`chown -R` corrects the owner"
+            )
             detail = f"{operation}: {explain_denied_access(self.root / name)}. {remedy}"
             return RepositoryUnusable(repository=self.location, detail=detail)
         detail = f"{operation}: {error.strerror or error}"

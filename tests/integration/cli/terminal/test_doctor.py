@@ -105,7 +105,7 @@ def make_key_world_readable(daemon: HostedDaemon, _: pytest.MonkeyPatch) -> Host
 
 
 WRONG_HOSTS: dict[str, tuple[Callable[[HostedDaemon, pytest.MonkeyPatch], HostedDaemon], str]] = {
-    "host ports": (use_occupied_port, "Node 1 cannot listen on 192.0.2.1:7201: Cannot assign requested address"),
+    "host ports": (use_occupied_port, "Node 1 cannot listen on 192.0.2.1:7201: no network interface"),
     "host connections": (use_unknown_host, "Cannot resolve the host name in nowhere.invalid:17101"),
     "host clock": (use_unsynchronized_clock, "clock is not synchronized"),
     "host limits": (use_low_open_files_limit, "may open only 1,024 files"),
