@@ -37,6 +37,8 @@ LATE_READ_S = 1
 NOT_READY_AFTER_S = 10
 # A node is ready again after none of its reads has been late for this many seconds.
 READY_AFTER_S = 3
+# The default `timeout` of a client for the nodes, in seconds.
+CLIENT_TIMEOUT_S = 10
 # Seconds that a server waits for the cluster, a leader or a snapshot read if the caller has set no deadline.
 DEFAULT_WAIT_S = 60
 # Seconds that an open stream may continue while the cluster cannot revalidate the user's token.

@@ -13,7 +13,7 @@ import click
 
 from quiesce.client import Client, Coordinator
 from quiesce.errors import Unavailable
-from quiesce_cli.terminal.options import TIMEOUT_S, find_credentials
+from quiesce_cli.terminal.options import find_credentials, get_timeout_s
 from quiesce_cli.terminal.output import Output
 from quiesce_core.base.store_timeouts import get_store_timeouts
 
@@ -22,28 +22,31 @@ _CONNECT_PAUSE_S = 0.5
 _RESTART_WAIT_MS = 20_000
 
 
-def connect_cluster(addresses: str, timeout_s: float = TIMEOUT_S) -> Client:
+def connect_cluster(addresses: str, timeout_s: float | None = None) -> Client:
     """Return a new cluster client. It never follows a new primary, so all steps of a command reach the same cluster."""
+    timeout_s = timeout_s or get_timeout_s()
     client = Client(addresses, timeout=timeout_s, follow_primary=False, **find_credentials(addresses))
     return click.get_current_context().with_resource(client)
 
 
-def connect_coordinator(addresses: str, timeout_s: float | None = None) -> Coordinator:
+def connect_coordinator(addresses: str) -> Coordinator:
     """Return a coordinator client. It is cached for the whole command, so the leader is discovered only once."""
     ctx = click.get_current_context().find_root()
-    clients: dict[tuple[str, float | None], Coordinator] = ctx.meta.setdefault("quiesce.coordinators", {})
-    if (addresses, timeout_s) not in clients:
-        clients[addresses, timeout_s] = ctx.with_resource(create_coordinator(addresses, timeout_s))
-    return clients[addresses, timeout_s]
+    clients: dict[str, Coordinator] = ctx.meta.setdefault("quiesce.coordinators", {})
+    if addresses not in clients:
+        clients[addresses] = ctx.with_resource(create_coordinator(addresses))
+    return clients[addresses]
 
 
-def create_coordinator(addresses: str, timeout_s: float | None = None) -> Coordinator:
+def create_coordinator(addresses: str) -> Coordinator:
     """Return a new coordinator client, which the caller must close.
 
     Its calls tolerate a repository outage for as long as a command that opens the repository directly would.
     """
     repository_wait_s = get_store_timeouts().outage_s
-    return Coordinator(addresses, timeout=timeout_s, repository_wait=repository_wait_s, **find_credentials(addresses))
+    return Coordinator(
+        addresses, timeout=get_timeout_s(), repository_wait=repository_wait_s, **find_credentials(addresses)
+    )
 
 
 class DaemonStartWait:

@@ -15,7 +15,14 @@ from click.shell_completion import CompletionItem, add_completion_class
 
 from quiesce_cli.terminal.commands.completion import COMPLETION_CLASSES
 from quiesce_cli.terminal.encodings import TEXT
-from quiesce_cli.terminal.options import AddressOption, build_context_option, build_help_all_option, build_output_option
+from quiesce_cli.terminal.options import (
+    AddressOption,
+    ServerCommand,
+    build_context_option,
+    build_help_all_option,
+    build_output_option,
+    build_timeout_option,
+)
 from quiesce_cli.terminal.output import Output
 from quiesce_core.base import event_log
 from quiesce_core.base.advanced_option import AdvancedOption
@@ -136,6 +143,8 @@ def _add_shared_options(command: click.Command) -> click.Command:
     names = {parameter.name for parameter in command.params}
     if "context" not in names and any(isinstance(parameter, AddressOption) for parameter in command.params):
         command.params.append(build_context_option())
+        if not isinstance(command, ServerCommand):
+            command.params.append(build_timeout_option())
     if "output" not in names:
         command.params.append(build_output_option())
     if "help_all" not in names and any(isinstance(parameter, AdvancedOption) for parameter in command.params):
@@ -177,7 +186,7 @@ def cli(ctx: click.Context) -> None:
     ctx.ensure_object(Output)
 
 
-cli.params.append(build_context_option())
+cli.params += [build_context_option(), build_timeout_option()]
 _add_shared_options(cli)
 
 

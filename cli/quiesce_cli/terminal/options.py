@@ -30,13 +30,11 @@ if TYPE_CHECKING:
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 Value = TypeVar("Value")
 
-# A user is waiting at the prompt, so an unreachable cluster must be reported quickly.
-TIMEOUT_S = 5.0
-# Timeout for checking that a context still points to the same cluster.
-_CLUSTER_ID_TIMEOUT_S = 2.0
-# Timeout for imports, exports and the console, which must survive a leader election. Also used for calls that make
-# the coordinator open a repository, which may be remote.
-LONG_TIMEOUT_S = 30.0
+# The default of --timeout for commands that move data or wait for an election. The other commands use the default of
+# the client library, because a user is waiting at the prompt, and an unreachable cluster must be reported quickly.
+_LONG_TIMEOUT_S = 30.0
+# The share of the timeout for a step without which the command can continue.
+_OPTIONAL_SHARE = 0.5
 
 
 class ParsedValue(click.ParamType[Value]):
@@ -186,7 +184,10 @@ def _look_up_repository(ctx: click.Context, name: str, *, wait_for_failover: boo
     try:
         addresses = resolve_addresses(ctx, "coordinator")
         credentials = find_credentials(addresses, ctx)
-        return asyncio.run(look_up_repository(name, addresses, credentials, wait_for_failover=wait_for_failover))
+        quick_timeout_s = None if wait_for_failover else get_optional_timeout_s()
+        return asyncio.run(
+            look_up_repository(name, addresses, credentials, timeout_s=get_timeout_s(), quick_timeout_s=quick_timeout_s)
+        )
     except (QuiesceError, TimeoutError) as error:
         if wait_for_failover:
             raise
@@ -313,6 +314,7 @@ _EXPLICIT_ADDRESS_KEY = "quiesce.given."
 _ADDRESS_SOURCE_KEY = "quiesce.source."
 _NO_ADDRESS_KEY = "quiesce.unused"
 _PREFERS_CA_KEY = "quiesce.prefers_ca_key"
+_TIMEOUT_KEY = "quiesce.timeout"
 
 
 def resolve_addresses(ctx: click.Context, option_name: str) -> str:
@@ -337,6 +339,24 @@ def get_selected_context(ctx: click.Context | None = None) -> str:
     """Return the `--context` value of a command (default: the running one), or an empty string if it is not set."""
     ctx = ctx or click.get_current_context(silent=True)
     return "" if ctx is None else str(ctx.meta.get(_CONTEXT_KEY, ""))
+
+
+def get_timeout_s() -> float | None:
+    """Return the `--timeout` of the running command, or None if its clients should use their default."""
+    ctx = click.get_current_context(silent=True)
+    return None if ctx is None else ctx.meta.get(_TIMEOUT_KEY)
+
+
+def get_long_timeout_s() -> float:
+    """Return the `--timeout` of a running command that moves data, or that has to wait for an election."""
+    return get_timeout_s() or _LONG_TIMEOUT_S
+
+
+def get_optional_timeout_s() -> float:
+    """Return how long the running command waits for an answer that it can do without."""
+    from quiesce.limits import CLIENT_TIMEOUT_S
+
+    return (get_timeout_s() or CLIENT_TIMEOUT_S) * _OPTIONAL_SHARE
 
 
 def find_credentials(addresses: str, ctx: click.Context | None = None) -> Credentials:
@@ -391,7 +411,7 @@ def fetch_cluster_id(addresses: str, credentials: Credentials) -> str:
     from quiesce.client import Client
     from quiesce.errors import QuiesceError
 
-    with Client(addresses, timeout=_CLUSTER_ID_TIMEOUT_S, **credentials) as client:
+    with Client(addresses, timeout=get_optional_timeout_s(), **credentials) as client:
         try:
             return client.admin.members().cluster_id
         except QuiesceError:
@@ -477,6 +497,10 @@ def skip_address_resolution(ctx: click.Context, _param: click.Parameter, value: 
     return value
 
 
+class ServerCommand(click.Command):
+    """A command that serves other clients. It has no `--timeout`, because its requests have their own limits."""
+
+
 class MutatingCommand(click.Command):
     """A command that modifies a cluster. It prints the target cluster first, in case the user meant a different one."""
 
@@ -520,6 +544,27 @@ def build_context_option() -> click.Option:
         callback=_select_context,
         shell_complete=complete_contexts,
         help="Saved cluster connection to use (see `quiesce context`).",
+    )
+
+
+def _set_timeout(ctx: click.Context, _param: click.Parameter, timeout_s: float | None) -> None:
+    if timeout_s == 0:
+        raise click.BadParameter("it must be longer than 0s")
+    if timeout_s is not None:
+        ctx.meta[_TIMEOUT_KEY] = timeout_s
+
+
+def build_timeout_option() -> click.Option:
+    """Return the `--timeout` option, which is added to every command with an address option."""
+    return click.Option(
+        ["--timeout"],
+        type=SECONDS,
+        metavar="DURATION",
+        expose_value=False,
+        # Like --context, it must be known before an option such as --repository contacts a coordinator.
+        is_eager=True,
+        callback=_set_timeout,
+        help="How long to wait for each response.",
     )
 
 

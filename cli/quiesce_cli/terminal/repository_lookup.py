@@ -11,11 +11,6 @@ from quiesce.client.connections import split_addresses
 from quiesce.errors import NotAllowed, QuiesceError, UnknownRepository
 from quiesce.rpc.credentials import Credentials
 
-# A command that can work without a cluster must not wait for a failover, which takes up to 20 s.
-_QUICK_TIMEOUT_S = 3.0
-# The coordinator probes the repository before it returns the address, and the repository may be remote.
-_ADDRESS_TIMEOUT_S = 10.0
-
 
 @dataclass(frozen=True, slots=True)
 class NamedRepository:
@@ -29,20 +24,23 @@ class NamedRepository:
 
 
 async def look_up_repository(
-    name: str, addresses: str, credentials: Credentials, *, wait_for_failover: bool
+    name: str, addresses: str, credentials: Credentials, *, timeout_s: float | None, quick_timeout_s: float | None
 ) -> NamedRepository | None:
     """Return the repository with this name, or None if the coordinator says that there is none.
 
+    `timeout_s` is the timeout of the client. A command that can work without a cluster should not wait for a failover,
+    and passes `quick_timeout_s` too.
+
     Raises:
         QuiesceError: no coordinator answered, or the user is not logged in.
-        TimeoutError: no coordinator answered within a few seconds, and `wait_for_failover` is not set.
+        TimeoutError: no coordinator answered within `quick_timeout_s`.
     """
-    if wait_for_failover:
-        return await _ask_coordinator(name, addresses, credentials, timeout_s=None)
+    if quick_timeout_s is None:
+        return await _ask_coordinator(name, addresses, credentials, timeout_s, quick_timeout_s)
 
     # A client with several addresses would retry until one of them answers, so give each address its own client.
     requests = [
-        asyncio.create_task(_ask_coordinator(name, address, credentials, _QUICK_TIMEOUT_S))
+        asyncio.create_task(_ask_coordinator(name, address, credentials, timeout_s, quick_timeout_s))
         for address in split_addresses(addresses)
     ]
     try:
@@ -58,19 +56,18 @@ async def look_up_repository(
 
 
 async def _ask_coordinator(
-    name: str, addresses: str, credentials: Credentials, timeout_s: float | None
+    name: str, addresses: str, credentials: Credentials, timeout_s: float | None, quick_timeout_s: float | None
 ) -> NamedRepository | None:
-    async with AsyncCoordinator(addresses, **credentials) as coordinator:
+    async with AsyncCoordinator(addresses, timeout=timeout_s, **credentials) as coordinator:
         # Ask for the names first, because that call opens no repository. If it hangs, the coordinator is at fault.
         with suppress(NotAllowed):
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(quick_timeout_s):
                 if name not in await coordinator.snapshot_records.list_repositories():
                     return None
 
         try:
-            async with asyncio.timeout(_ADDRESS_TIMEOUT_S):
-                statuses = await coordinator.snapshots.list_repositories(name)
-        except (QuiesceError, TimeoutError) as error:
+            statuses = await coordinator.snapshots.list_repositories(name)
+        except QuiesceError as error:
             # The coordinator is running, so assume that the name exists unless the coordinator denies it.
             return None if isinstance(error, UnknownRepository) else NamedRepository(address="")
         return NamedRepository(statuses[0].address_with_profile)

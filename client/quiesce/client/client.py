@@ -20,12 +20,11 @@ from quiesce.errors import (
     DatabaseExists,
     InvalidRequest,
 )
+from quiesce.limits import CLIENT_TIMEOUT_S
 from quiesce.records import arguments
 from quiesce.records.arguments import Duration
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials, TokenSource, resolve_credentials
-
-_DEFAULT_TIMEOUT_S = 10.0
 
 
 class AsyncClient:
@@ -93,7 +92,7 @@ class AsyncClient:
             insecure=parsed.insecure if insecure is None else insecure,
         )
         if timeout is None:
-            timeout = parsed.timeout or _DEFAULT_TIMEOUT_S
+            timeout = parsed.timeout or CLIENT_TIMEOUT_S
         name = name or parsed.name
         self._calls = CallDispatcher(
             parsed.addresses,

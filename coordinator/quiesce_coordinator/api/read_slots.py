@@ -25,8 +25,6 @@ from quiesce_core.server.calls import detach_from_call, get_caller_timeout_s
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool
 
 Result = TypeVar("Result")
-# A call is rejected after waiting this long for a slot, and the client then retries it.
-QUEUE_S = 5.0
 # How long a paused read waits for a retry. It keeps its slot meanwhile.
 _PAUSE_S = 5.0
 _POLL_S = 0.05
@@ -154,7 +152,7 @@ class ReadSlots:
     async def _start_in_slot(self, repository: RepositoryHandle, work: Callable[[], Awaitable[Any]]) -> _SnapshotRead:
         pool = self._pools[repository.location]
         try:
-            slot = await pool.wait_and_acquire(PRINCIPAL.get(), min(QUEUE_S, get_caller_timeout_s()))
+            slot = await pool.wait_and_acquire(PRINCIPAL.get(), get_caller_timeout_s())
         except ServerOverloaded:
             repository.check_not_stalled()
             raise

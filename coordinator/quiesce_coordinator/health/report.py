@@ -8,8 +8,8 @@ from dataclasses import replace
 
 from quiesce.client import AsyncClient
 from quiesce.client.connections import ConnectionPool, split_addresses
-from quiesce.errors import InvalidRequest, QuiesceError, Unavailable, WrongCluster
-from quiesce.limits import STATUS_CONDITIONS
+from quiesce.errors import DeadlineExceeded, InvalidRequest, NoAnswer, QuiesceError, Unavailable, WrongCluster
+from quiesce.limits import CLIENT_TIMEOUT_S, STATUS_CONDITIONS
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
 from quiesce.v1.conditions_pb2 import GetHealthRequest, HealthReport
@@ -18,14 +18,10 @@ from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_coordinator.health.conditions import Condition
 from quiesce_coordinator.health.state import (
     HealthState,
-    await_result_or_error,
     build_archive_status,
     build_standby_statuses,
     fetch_node_state,
 )
-
-# A coordinator responds within 7 s.
-_REPORT_TIMEOUT_S = 8.0
 
 
 def build_report(state: HealthState, conditions: Sequence[Condition], *, leads: bool = False) -> HealthReport:
@@ -57,9 +53,15 @@ def build_report(state: HealthState, conditions: Sequence[Condition], *, leads: 
 
 
 async def fetch_health(
-    client: AsyncClient, cluster: str, coordinator: str, credentials: Credentials, *, refresh: bool
+    client: AsyncClient,
+    cluster: str,
+    coordinator: str,
+    credentials: Credentials,
+    *,
+    refresh: bool,
+    timeout_s: float = CLIENT_TIMEOUT_S,
 ) -> tuple[HealthReport, HealthState]:
-    """Fetch the health report, preferably from the leading coordinator. Takes at most ten seconds.
+    """Fetch the health report, preferably from the leading coordinator.
 
     If no coordinator of this cluster provides a report, build one locally. It contains that failure, and the
     conditions that can be derived from the nodes alone.
@@ -70,13 +72,14 @@ async def fetch_health(
         coordinator: the comma-separated coordinator addresses. Empty if unknown.
         credentials: used to connect to the coordinators.
         refresh: whether the coordinator should read the state again instead of using its cache.
+        timeout_s: how long to wait for the coordinators. One whose refresh is slower sends its previous report.
 
     Returns:
         The report, and the state that this process read directly from the nodes.
     """
     state, answer = await asyncio.gather(
         fetch_node_state(client.admin, split_addresses(cluster), client.cluster_id),
-        ask_coordinators(coordinator, credentials, GetHealthRequest(refresh=refresh)),
+        ask_coordinators(coordinator, credentials, GetHealthRequest(refresh=refresh), timeout_s),
     )
     cluster_id = build_report(state, ()).cluster_id
     error: QuiesceError
@@ -101,7 +104,7 @@ async def fetch_health(
 
 
 async def ask_coordinators(
-    addresses: str, credentials: Credentials, request: GetHealthRequest
+    addresses: str, credentials: Credentials, request: GetHealthRequest, timeout_s: float = CLIENT_TIMEOUT_S
 ) -> HealthReport | QuiesceError:
     """Request the health report from all coordinators concurrently, so that a hung one does not block the others.
 
@@ -111,11 +114,15 @@ async def ask_coordinators(
         return InvalidRequest(detail="no coordinator address was specified")
 
     async def ask_coordinator(address: str) -> HealthReport | QuiesceError:
-        call = connections.call(address, rpc.Conditions.GetHealth.with_request(request), 2 * _REPORT_TIMEOUT_S)
-        answer = await await_result_or_error(call, address, _REPORT_TIMEOUT_S)
-        if isinstance(answer, Unavailable):
-            answer.fields["detail"] = f"{address}: {answer.fields.get('detail')}"
-        return answer
+        try:
+            return await connections.call(address, rpc.Conditions.GetHealth.with_request(request), timeout_s)
+        except Unavailable as error:
+            error.fields["detail"] = f"{address}: {error.fields.get('detail')}"
+            return error
+        except DeadlineExceeded:
+            return NoAnswer(addresses=address, seconds=timeout_s, detail=f"{address}: no answer within {timeout_s:g} s")
+        except QuiesceError as error:
+            return error
 
     answers: list[HealthReport | QuiesceError] = []
     connections = ConnectionPool(credentials)

@@ -10,6 +10,7 @@ from quiesce.addresses import to_client_address
 from quiesce.client import AsyncClient
 from quiesce.client.admin import AsyncAdmin
 from quiesce.client.calls import CallDispatcher
+from quiesce.client.watchdog import PROBE_INTERVAL_S
 from quiesce.internal import methods_pb2 as internal_rpc
 from quiesce.internal.v1.audit_log_pb2 import AppendAuditEntriesRequest
 from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest, ChangeRoleRequest, GetChangeLogResponse, SystemState
@@ -28,12 +29,24 @@ from quiesce.rpc.method import ResponseT, RpcCall
 from quiesce.v1 import node_pb2
 from quiesce.v1.changes_pb2 import ChangeLogStatus, Replication, WatchRequest, WatchResponse
 from quiesce.v1.node_pb2 import CheckpointPosition, RestoreNodeRequest, RestoreProgress
+from quiesce_core.server.calls import get_caller_timeout_s, is_read_only_call
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.majority import MajorityReader
 from quiesce_core.server.system_cache import SystemCache
 
 # Workers report progress about once a second, so a worker that is silent for this long is considered dead.
 STREAM_IDLE_S = 60.0
+
+
+def _limit_to_callers_deadline(timeout_s: float) -> float:
+    """Shorten the timeout of a call that a read-only handler makes, so that its caller learns the cause in time.
+
+    A change keeps the full timeout, because it may have to clean up after its caller has left.
+    """
+    if not is_read_only_call():
+        return timeout_s
+    # All handlers share the client, which avoids a node after a timeout. An impatient caller must not cause that.
+    return min(timeout_s, max(get_caller_timeout_s(), PROBE_INTERVAL_S))
 
 
 class DaemonClient(AsyncClient):
@@ -46,6 +59,7 @@ class DaemonClient(AsyncClient):
 
     def __init__(self, addresses: str | Sequence[str], credentials: Credentials | None = None, **options: Any) -> None:
         super().__init__(addresses, follow_primary=False, **(credentials or get_daemon_credentials()), **options)
+        self._calls.limit_timeout = _limit_to_callers_deadline
         self.admin = DaemonAdmin(self._calls)
         self.system = SystemCache(self, self.admin.get_system_state)
 

@@ -11,7 +11,12 @@ import click
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
-from quiesce_cli.terminal.options import LONG_TIMEOUT_S, add_yes_option, cluster_option, find_credentials
+from quiesce_cli.terminal.options import (
+    add_yes_option,
+    cluster_option,
+    find_credentials,
+    get_long_timeout_s,
+)
 from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_cli.terminal.source.options import add_point_options, add_source_options
 from quiesce_cli.terminal.source.point import Source, print_point
@@ -84,7 +89,7 @@ def run_console(
 
     session: ConsoleSession
     if backup_source is None:
-        client = Client(cluster, timeout=LONG_TIMEOUT_S, **find_credentials(cluster))
+        client = Client(cluster, timeout=get_long_timeout_s(), **find_credentials(cluster))
         session = ConsoleSession(client, cluster, source.coordinator, passphrase_file=source.passphrase_file)
     else:
         session = SnapshotSession(backup_source, database)

@@ -28,7 +28,7 @@ from quiesce.sql.syntax import (
 from quiesce.text import escape_to_single_line, format_amount
 from quiesce_cli.terminal.commands.data.databases import describe_database_loss
 from quiesce_cli.terminal.console.session import ConsoleSession
-from quiesce_cli.terminal.options import LONG_TIMEOUT_S, find_credentials
+from quiesce_cli.terminal.options import find_credentials, get_long_timeout_s
 
 
 def is_destructive(statement: Statement) -> bool:
@@ -70,7 +70,7 @@ def describe_statement_loss(statement: Statement, session: ConsoleSession) -> st
             return describe_statement_loss(source, session)
         case DropDatabase(address) if address is not None and address.cluster:
             # The statement specifies node addresses, which may belong to a different cluster than the session's.
-            with Client(address.cluster, timeout=LONG_TIMEOUT_S, **find_credentials(address.cluster)) as client:
+            with Client(address.cluster, timeout=get_long_timeout_s(), **find_credentials(address.cluster)) as client:
                 loss = describe_database_loss(client.raw.get_definition(address.name))
                 return f"{loss} Its cluster is {address.cluster}."
         case DropDatabase(address):

@@ -91,7 +91,7 @@ from quiesce_cli.terminal.console import display
 from quiesce_cli.terminal.console.confirmation import describe_script_loss, describe_statement_loss, is_destructive
 from quiesce_cli.terminal.console.display import format_record, format_record_json, format_result_table, row_to_json
 from quiesce_cli.terminal.console.session import ConsoleSession, SnapshotSession
-from quiesce_cli.terminal.options import LONG_TIMEOUT_S, find_credentials
+from quiesce_cli.terminal.options import find_credentials, get_long_timeout_s
 from quiesce_cli.terminal.output import Output
 from quiesce_cli.terminal.source.files import open_user_file
 from quiesce_cli.terminal.source.point import Source
@@ -337,7 +337,7 @@ class Interpreter:
             # Use a temporary client. If the session switched clusters, the next DROP DATABASE would also affect the
             # other cluster.
             cluster = database.cluster
-            with Client(cluster, timeout=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
+            with Client(cluster, timeout=get_long_timeout_s(), **find_credentials(cluster)) as client:
                 if is_open_database:
                     # The names match, but it is the same database only if the cluster ids match too. A client learns
                     # its cluster id from its first call, so make one on each client while the database still exists.

@@ -20,7 +20,7 @@ from quiesce.sql.parsing.parser import Statement
 from quiesce.sql.point_queries import PointScriptSession, PointView, check_read_only
 from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.sql.scripts import ScriptSession
-from quiesce_cli.terminal.options import LONG_TIMEOUT_S, find_credentials
+from quiesce_cli.terminal.options import find_credentials, get_long_timeout_s
 from quiesce_cli.terminal.source.point import Source
 
 Result = TypeVar("Result")
@@ -120,7 +120,7 @@ class ConsoleSession:
 
         If `action` fails, the session does not change.
         """
-        client = Client(cluster, timeout=LONG_TIMEOUT_S, **find_credentials(cluster))
+        client = Client(cluster, timeout=get_long_timeout_s(), **find_credentials(cluster))
         try:
             result = action(client)
         except BaseException:

@@ -8,6 +8,7 @@ import click
 
 from quiesce.client import AsyncClient
 from quiesce.errors import ExitCode, UnknownSnapshot
+from quiesce.limits import CLIENT_TIMEOUT_S
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount, format_duration, format_time
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY
@@ -18,6 +19,7 @@ from quiesce_cli.terminal.options import (
     cluster_option,
     coordinator_option,
     find_credentials,
+    get_timeout_s,
     key_file_option,
     refuse_unused_key_file,
     skip_address_resolution,
@@ -101,8 +103,13 @@ def _show_recovery_window(output: Output, repository: str) -> int:
 
 async def read_health(cluster: str, coordinator: str) -> tuple[HealthReport, HealthState]:
     """Call `fetch_health` with the credentials of the running command."""
-    async with AsyncClient(cluster, name="quiesce status", follow_primary=False, **find_credentials(cluster)) as client:
-        return await fetch_health(client, cluster, coordinator, find_credentials(coordinator), refresh=True)
+    timeout_s = get_timeout_s() or CLIENT_TIMEOUT_S
+    async with AsyncClient(
+        cluster, timeout=timeout_s, name="quiesce status", follow_primary=False, **find_credentials(cluster)
+    ) as client:
+        return await fetch_health(
+            client, cluster, coordinator, find_credentials(coordinator), refresh=True, timeout_s=timeout_s
+        )
 
 
 def _format_standby(report: HealthReport) -> str:

@@ -35,7 +35,7 @@ from quiesce.v1.jobs_pb2 import Job
 from quiesce.v1.policies_pb2 import Policy
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.doctor.command import DoctorReport, config_option, format_findings, run_all_checks
-from quiesce_cli.terminal.options import cluster_option, coordinator_option, find_credentials
+from quiesce_cli.terminal.options import cluster_option, coordinator_option, find_credentials, get_optional_timeout_s
 from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_coordinator.health.state import await_result_or_error
 from quiesce_core.base.durable_files import write_user_file
@@ -47,7 +47,6 @@ _METRICS_TIMEOUT_S = 5.0
 _JOURNAL_TIMEOUT_S = 20.0
 _SYSTEMD_UNITS = ("quiesce-node", "quiesce-coordinator")
 _HOST_FILES = ("/etc/os-release", "/proc/loadavg", "/proc/meminfo", "/proc/pressure/io", "/proc/self/mountinfo")
-_COORDINATOR_TIMEOUT_S = 5.0
 _MAX_JOBS = 100
 
 
@@ -138,10 +137,11 @@ class SupportBundle:
 async def _fetch_policies_and_jobs(
     coordinator: str,
 ) -> tuple[Sequence[Policy] | QuiesceError, Sequence[Job] | QuiesceError]:
+    timeout_s = get_optional_timeout_s()
     async with AsyncCoordinator(coordinator, **find_credentials(coordinator)) as client:
         policies, jobs = await asyncio.gather(
-            await_result_or_error(client.policies.list(), coordinator, _COORDINATOR_TIMEOUT_S),
-            await_result_or_error(client.backups.list(limit=_MAX_JOBS), coordinator, _COORDINATOR_TIMEOUT_S),
+            await_result_or_error(client.policies.list(), coordinator, timeout_s),
+            await_result_or_error(client.backups.list(limit=_MAX_JOBS), coordinator, timeout_s),
         )
     return (
         policies if isinstance(policies, QuiesceError) else to_protos(policies),

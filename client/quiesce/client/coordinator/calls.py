@@ -116,7 +116,7 @@ class CoordinatorDispatcher:
                     raise
 
                 # The next two errors are safe to retry. A call that already made an unrepeatable change never fails
-                # with RepositoryUnreachable. A snapshot read continues after its timeout, so the retry gets its result.
+                # with RepositoryUnreachable. A snapshot read is paused at its timeout, and the retry resumes it.
                 awaits_repository = isinstance(error, RepositoryUnreachable | SnapshotReadTimeout)
                 if awaits_repository and await repository_outage.wait_before_retry(error):
                     attempts.started_s = time.monotonic()

@@ -6,6 +6,7 @@ import asyncio
 import io
 import json
 import re
+import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -16,7 +17,7 @@ from pathlib import Path
 import click
 import pytest
 
-from quiesce.errors import ExitCode, InvalidRequest, NotServing, SeveralClusters, Unavailable, UnknownNode
+from quiesce.errors import ExitCode, InvalidRequest, NoAnswer, NotServing, SeveralClusters, Unavailable, UnknownNode
 from quiesce.text import format_time
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.snapshots_pb2 import SnapshotSummary
@@ -269,3 +270,19 @@ def test_a_password_comes_from_the_terminal_although_standard_input_is_a_file() 
         terminal.expect("Password")
         terminal.type("hunter2\n")
         assert "hunter2" not in terminal.expect("HUNTER2")
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["users", "list", "--timeout", "1s", "--cluster"],
+        ["--timeout", "1s", "users", "audit", "--cluster"],
+        ["policies", "--timeout", "1s", "list", "--coordinator"],
+    ],
+)
+def test_timeout_option_limits_a_call_and_the_error_names_it(
+    words: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        assert run([*words, f"127.0.0.1:{silent.getsockname()[1]}"]) == NoAnswer.exit_code
+    assert re.search(r"within 1(\.\d)? s", capsys.readouterr().err)

@@ -39,7 +39,6 @@ from quiesce.v1.records_pb2 import RecordId
 from quiesce.v1.snapshot_records_pb2_grpc import add_SnapshotRecordsServicer_to_server
 from quiesce.v1.snapshots_pb2 import GetSnapshotRequest
 from quiesce.v1.users_pb2 import User
-from quiesce_coordinator.api import read_slots
 from quiesce_coordinator.api import snapshot_records as records
 from quiesce_coordinator.api.snapshot_records import SnapshotRecordsService
 from quiesce_coordinator.repositories.access import Repositories
@@ -259,7 +258,6 @@ async def test_hanging_repository_keeps_its_slots_and_delays_no_other(
         assert (await site.get("s1", "other")).records
     finally:
         mount.repair()
-    monkeypatch.setattr(read_slots, "QUEUE_S", 60)
     assert (await site.get("s1")).records
 
 

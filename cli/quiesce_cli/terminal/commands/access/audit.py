@@ -16,7 +16,11 @@ from quiesce.text import clock_ms, format_amount, format_time, parse_duration_ms
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.clients import connect_cluster
-from quiesce_cli.terminal.options import LONG_TIMEOUT_S, ParsedValue, cluster_option
+from quiesce_cli.terminal.options import (
+    ParsedValue,
+    cluster_option,
+    get_long_timeout_s,
+)
 from quiesce_cli.terminal.output import Column, Output, pass_output
 
 # Splits a subject value such as `roles=admin databases=shop,blog` into names.
@@ -76,7 +80,7 @@ def show_audit_log(
     on all nodes. An attacker with a node's private key could still rewrite the entire log. To detect that, copy the
     hash printed by --verify to another machine, and pass it to --contains later.
     """
-    client = connect_cluster(cluster, LONG_TIMEOUT_S)
+    client = connect_cluster(cluster, get_long_timeout_s())
     if verify or contains:
         _verify_audit_log(output, client, contains)
         return

@@ -13,14 +13,15 @@ from quiesce_cli.administrators import choose_admin_name, is_token_usable
 from quiesce_cli.context_file import store_token
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.formatting import get_os_user_name
-from quiesce_cli.terminal.options import find_key_holder_context
+from quiesce_cli.terminal.options import (
+    find_key_holder_context,
+    get_long_timeout_s,
+)
 from quiesce_cli.terminal.output import Output
 from quiesce_core.server.access import SETUP_ADMIN_ROLES
 
 # Not `first-admin`, because a restore must not give a new token to a user whose tokens were revoked.
 _RESTORE_ADMIN = "restore-admin"
-# The restored nodes must first open their stores, and elect a leader.
-_START_TIMEOUT_S = 60.0
 
 
 def log_in_after_restore(output: Output, addresses: str) -> list[str]:
@@ -34,7 +35,8 @@ def log_in_after_restore(output: Output, addresses: str) -> list[str]:
         return []
     context_name, context = named_context
     try:
-        user_name = _save_admin_token(connect_cluster(addresses, _START_TIMEOUT_S), context_name, context.token)
+        # The restored nodes must first open their stores, and elect a leader.
+        user_name = _save_admin_token(connect_cluster(addresses, get_long_timeout_s()), context_name, context.token)
     except QuiesceError as error:
         output.print_message(
             f"Warning: the restore succeeded, but no user's token was saved in context `{context_name}`. To get one, "

@@ -20,21 +20,20 @@ from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.commands.access.audit import show_audit_log
 from quiesce_cli.terminal.commands.access.tokens import tokens_group
 from quiesce_cli.terminal.options import (
-    TIMEOUT_S,
     Decorated,
     MutatingCommand,
     add_yes_option,
     cluster_option,
     find_credentials,
+    get_long_timeout_s,
     get_selected_context,
+    get_timeout_s,
 )
 from quiesce_cli.terminal.output import Column, Output, pass_output
 
 _ROLES = [name.removeprefix("ROLE_").lower() for name, _ in Role.items() if name != "ROLE_UNSPECIFIED"]
 
 
-# A busy node takes seconds to hash a password, and may queue a request for up to 10 s.
-_PASSWORD_TIMEOUT_S = 20.0
 password_option = click.option(
     "--password-file",
     type=click.File(encoding="utf-8"),
@@ -142,7 +141,7 @@ def create_user(
     $ quiesce users create ada --role writer --database shop
     """
     password = "" if no_password else read_password(password_file, f"Password for {name}", confirm=True)
-    client = connect_cluster(cluster, _PASSWORD_TIMEOUT_S)
+    client = connect_cluster(cluster, get_long_timeout_s())
     user = client.users.create(name, password=password, roles=roles, databases=databases).proto
     text = f"User `{name}` created."
     if not roles:
@@ -207,7 +206,7 @@ def change_password(output: Output, name: str, own: bool, password_file: TextIO 
     """
     old_password = read_password(password_file, "Current password") if own else ""
     new_password = read_password(password_file, f"New password for {name}", confirm=True)
-    connect_cluster(cluster, _PASSWORD_TIMEOUT_S).users.set_password(name, new_password, old_password=old_password)
+    connect_cluster(cluster, get_long_timeout_s()).users.set_password(name, new_password, old_password=old_password)
     output.print_result({"name": name}, f"Password of `{name}` changed.")
 
 
@@ -241,7 +240,7 @@ def login(output: Output, user: str | None, password_file: TextIO | None, cluste
     """
     user = user or output.prompt_user_name()
     name, _ = _find_tls_context(cluster)
-    token = connect_cluster(cluster, _PASSWORD_TIMEOUT_S).users.log_in(user, read_password(password_file)).proto
+    token = connect_cluster(cluster, get_long_timeout_s()).users.log_in(user, read_password(password_file)).proto
     with _connect_with_token(cluster, token.token) as client:
         store_token(name, token.token, client.admin.members().cluster_id)
     output.print_result(
@@ -272,7 +271,9 @@ def logout(output: Output, cluster: str) -> None:
 
 
 def _connect_with_token(cluster: str, token: str) -> Client:
-    return Client(cluster, timeout=TIMEOUT_S, follow_primary=False, **find_credentials(cluster) | {"token": token})
+    return Client(
+        cluster, timeout=get_timeout_s(), follow_primary=False, **find_credentials(cluster) | {"token": token}
+    )
 
 
 def _find_tls_context(cluster: str) -> tuple[str, ClusterContext]:

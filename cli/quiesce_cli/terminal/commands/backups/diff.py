@@ -16,9 +16,9 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.options import (
-    LONG_TIMEOUT_S,
     cluster_option,
     find_credentials,
+    get_long_timeout_s,
     names_option,
     resolve_addresses,
 )
@@ -91,7 +91,7 @@ def run_diff(
             # address, because reading a repository directly needs no cluster. Look the default up now.
             cluster = cluster or resolve_addresses(click.get_current_context(), "cluster")
             client = stack.enter_context(
-                Client(cluster, timeout=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(cluster))
+                Client(cluster, timeout=get_long_timeout_s(), follow_primary=False, **find_credentials(cluster))
             )
             live_view = _open_live_view(stack, client, database)
             diff = DatabaseDiff(PointView(before.database), live_view, classes)

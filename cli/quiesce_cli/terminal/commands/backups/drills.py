@@ -17,7 +17,6 @@ from quiesce_cli.terminal.completion import complete_policies, complete_snapshot
 from quiesce_cli.terminal.formatting import RepositoryWaitPrinter, format_job, format_job_duration, format_properties
 from quiesce_cli.terminal.options import (
     NAMED_REPOSITORY,
-    TIMEOUT_S,
     MutatingCommand,
     add_source_cluster_option,
     coordinator_option,
@@ -74,7 +73,7 @@ def run_drill(
     if source_cluster:
         route = CoordinatorRoute(Source(repository or "", coordinator, source_cluster))
         resolved_id = route.resolve_id(snapshot_id or LATEST)
-    drills = connect_coordinator(coordinator, TIMEOUT_S).drills
+    drills = connect_coordinator(coordinator).drills
     drill = drills.run(resolved_id, repository=repository or "", policy=policy, assertions=assertions)
     follow_drill(output, stream_protos(drill.watch()))
 

@@ -22,7 +22,6 @@ from quiesce_cli.terminal.formatting import (
     format_job_problems,
 )
 from quiesce_cli.terminal.options import (
-    TIMEOUT_S,
     MutatingCommand,
     coordinator_option,
     count_option,
@@ -52,7 +51,7 @@ def list_jobs(output: Output, kind: str | None, limit: int, coordinator: str) ->
 
     $ quiesce jobs list --limit 5
     """
-    client = connect_coordinator(coordinator, TIMEOUT_S)
+    client = connect_coordinator(coordinator)
     list_by_kind = {"backup": client.backups.list, "recovery": client.recoveries.list, "drill": client.drills.list}
     kinds = [kind] if kind else list(list_by_kind)
     jobs = [job.proto for name in kinds for job in list_by_kind[name](limit=limit)]
@@ -113,8 +112,7 @@ def show_job(output: Output, job_id: str, watch: bool, coordinator: str) -> None
 
     Use `latest` as JOB_ID to select the most recent backup.
     """
-    # --watch does not use the short timeout, so that it survives a coordinator restart.
-    client = connect_coordinator(coordinator, None if watch else TIMEOUT_S)
+    client = connect_coordinator(coordinator)
     job = _find_job(client, _resolve_job_id(client.backups, job_id))
     if not watch:
         formatter = {JOB_KIND_RECOVERY: format_recovery, JOB_KIND_DRILL: format_drill}.get(job.kind, format_job)

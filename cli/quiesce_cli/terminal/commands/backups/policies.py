@@ -33,10 +33,8 @@ from quiesce_cli.terminal.encodings import decode_argument
 from quiesce_cli.terminal.formatting import format_properties
 from quiesce_cli.terminal.options import (
     COUNT,
-    LONG_TIMEOUT_S,
     NAMED_REPOSITORY,
     SECONDS,
-    TIMEOUT_S,
     Decorated,
     MutatingCommand,
     ParsedValue,
@@ -202,7 +200,7 @@ def create_policy(output: Output, /, name: str, coordinator: str, wait: bool, **
     settings = _collect_settings(option_values)
     if "cron" not in settings and "every" not in settings:
         raise click.UsageError("A policy needs a schedule, for example --every 1d or --cron '30 2 * * *'.")
-    policies = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies
+    policies = connect_coordinator(coordinator).policies
     policy = _call_with_confirmation(output, partial(policies.create, name, **settings)).proto
     _print_changed_policy(output, policy, "created", report_protection(output, coordinator, policy, wait=wait))
 
@@ -296,7 +294,7 @@ def update_policy(
     if not settings and pause is None:
         raise click.UsageError("Nothing to change. Specify at least one setting, or --pause or --resume.")
 
-    policies = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies
+    policies = connect_coordinator(coordinator).policies
     policy = _call_with_confirmation(output, partial(policies.update, name, paused=pause, **settings)).proto
     verbs = ["changed"] if settings else []
     if pause is not None:
@@ -334,7 +332,7 @@ def apply_policies(output: Output, path: Path, dry_run: bool, wait: bool, coordi
     from quiesce_cli.terminal.policy_file import describe_file, read_policy_file
 
     entries = read_policy_file(path)
-    policies = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies
+    policies = connect_coordinator(coordinator).policies
     apply = partial(policies.apply, [entry.spec for entry in entries], dry_run=dry_run)
     try:
         changes = to_protos(_call_with_confirmation(output, apply))
@@ -385,7 +383,7 @@ def list_policies(output: Output, coordinator: str) -> None:
 
     With `--output yaml`, the result is a file for `quiesce policies apply`.
     """
-    policy_list = to_protos(connect_coordinator(coordinator, TIMEOUT_S).policies.list())
+    policy_list = to_protos(connect_coordinator(coordinator).policies.list())
     if output.output_format == "yaml":
         from quiesce_cli.terminal.policy_file import to_file_form
 
@@ -413,7 +411,7 @@ def show_policy(output: Output, name: str, coordinator: str) -> None:
 
     $ quiesce policies show nightly
     """
-    policies = connect_coordinator(coordinator, TIMEOUT_S).policies
+    policies = connect_coordinator(coordinator).policies
     policy = policies.get(name).proto
     next_runs = to_protos(policies.list_next_runs(name, count=_SHOWN_RUNS))
     _print_policy(output, policy, _format_policy(policy, next_runs), next_runs=next_runs)
@@ -458,7 +456,7 @@ def delete_policy(output: Output, name: str, coordinator: str) -> None:
 
     $ quiesce policies delete nightly
     """
-    policies = connect_coordinator(coordinator, TIMEOUT_S).policies
+    policies = connect_coordinator(coordinator).policies
     output.confirm_change(lambda: _describe_policy_loss(policies.get(name).proto))
     policies.delete(name, confirm=True)
     output.print_result({"name": name, "deleted": True}, f'Policy "{name}" deleted.')

@@ -17,7 +17,7 @@ from quiesce.text import escape_to_single_line, format_duration, format_exact_ti
 from quiesce.v1.conditions_pb2 import CONDITION_SEVERITY_ERROR, ArchiveStatus, GetHealthRequest, HealthReport
 from quiesce.v1.policies_pb2 import Policy
 from quiesce_cli.terminal.clients import connect_coordinator
-from quiesce_cli.terminal.options import TIMEOUT_S, find_credentials
+from quiesce_cli.terminal.options import find_credentials
 from quiesce_cli.terminal.output import Output
 
 # The wait fails after this long without progress. It allows for a coordinator failover and for retries of the archiver.
@@ -64,7 +64,7 @@ def _wait_for_protection(output: Output, coordinator: str, saved: Policy) -> int
     name = saved.spec.name
     _refuse_inactive_policy(saved)
     output.print_message("Waiting until continuous backup protects new writes.")
-    policies = connect_coordinator(coordinator, TIMEOUT_S).policies
+    policies = connect_coordinator(coordinator).policies
     started_s = time.monotonic()
     deadline_s = started_s + STALL_TIMEOUT_S
     previous: ArchiveStatus | None = None

@@ -27,7 +27,6 @@ from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.commands.backups.kit import kit_group
 from quiesce_cli.terminal.commands.backups.repository_check import run_repository_check, run_repository_repair
 from quiesce_cli.terminal.options import (
-    LONG_TIMEOUT_S,
     NAMED_REPOSITORY,
     NEW_REPOSITORY,
     RATE,
@@ -292,7 +291,7 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
     confirm that the change was intended. Also run it to let a policy copy snapshots to a repository that has a
     shorter lock period than the source repository. This command requires the `admin` role.
     """
-    snapshots = connect_coordinator(coordinator, LONG_TIMEOUT_S).snapshots
+    snapshots = connect_coordinator(coordinator).snapshots
     status = snapshots.list_repositories(repository)[0].proto
     if not status.HasField("actual"):
         raise build_error_from_reason(status.error_reason, dict(status.error_fields))

@@ -67,8 +67,6 @@ from quiesce_cli.terminal.options import (
     DIRECTORY,
     DURATION,
     FIRST_PORT,
-    LONG_TIMEOUT_S,
-    TIMEOUT_S,
     UNRESOLVED_REPOSITORY,
     RepositoryOpener,
     add_bucket_time_option,
@@ -76,6 +74,8 @@ from quiesce_cli.terminal.options import (
     coordinator_option,
     count_option,
     find_credentials,
+    get_long_timeout_s,
+    get_timeout_s,
     key_file_option,
     names_option,
     prefer_ca_key,
@@ -402,7 +402,7 @@ def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str
 
 def _connect_to_members(members: dict[int, str], coordinator: str) -> Client:
     addresses = list(map(to_client_address, members.values()))
-    return Client(addresses, timeout=TIMEOUT_S, follow_primary=False, **find_credentials(coordinator))
+    return Client(addresses, timeout=get_timeout_s(), follow_primary=False, **find_credentials(coordinator))
 
 
 def _wait_for_members(client: Client, addresses: list[str], wait: DaemonStartWait) -> None:
@@ -479,7 +479,7 @@ def _describe_cluster_state(statuses: list[NodeStatus], member_count: int) -> st
 def _suggest_other_repositories(output: Output, coordinator: str, repository: str) -> None:
     """Suggest the coordinator's other repositories. There is no automatic fallback, because a copy may be older."""
     with suppress(QuiesceError):
-        for name in connect_coordinator(coordinator, TIMEOUT_S).snapshot_records.list_repositories():
+        for name in connect_coordinator(coordinator).snapshot_records.list_repositories():
             if name != (repository or DEFAULT_REPOSITORY):
                 output.print_message(f"Repository {name} may have a copy. To restore from it, use --repository {name}")
 
@@ -587,17 +587,17 @@ def _get_snapshot(output: Output, source: Source, snapshot_id: str, **options: A
     """
 
     def get_within(timeout_s: float) -> SnapshotDetails:
-        snapshots = connect_coordinator(source.coordinator, timeout_s).snapshots
+        snapshots = connect_coordinator(source.coordinator).snapshots
         return snapshots.get(snapshot_id, repository=source.repository, **options).proto
 
-    deadline_s = time.monotonic() + LONG_TIMEOUT_S
+    deadline_s = time.monotonic() + get_long_timeout_s()
     try:
-        return get_within(LONG_TIMEOUT_S)
+        return get_within(get_long_timeout_s())
     except NoAnswer as error:
         if error.never_sent or time.monotonic() < deadline_s:
             raise
         output.print_message(
-            f"The coordinator did not find the recovery point within {format_duration(LONG_TIMEOUT_S)}. Its link to "
+            f"The coordinator did not find the recovery point within {format_duration(get_long_timeout_s())}. Its link to "
             f"the repository may be slow. Waiting up to {format_duration(_SLOW_LINK_TIMEOUT_S)} more."
         )
         return get_within(_SLOW_LINK_TIMEOUT_S)
@@ -629,7 +629,7 @@ def _restore_into_waiting_nodes(
     2. Resolve `source` to a snapshot (`manifest`) and, for a point-in-time restore, an archive position (`point`).
     3. Run the restore. A dry run only requests the plan.
     """
-    snapshots = connect_coordinator(source.coordinator, _SLOW_LINK_TIMEOUT_S).snapshots
+    snapshots = connect_coordinator(source.coordinator).snapshots
     connect_nodes = partial(_connect_to_members, members, source.coordinator)
     addresses = list(map(to_client_address, members.values()))
 

@@ -36,7 +36,6 @@ from quiesce_cli.terminal.formatting import (
 )
 from quiesce_cli.terminal.options import (
     KEYS_STAY_IN_COORDINATOR,
-    LONG_TIMEOUT_S,
     RETENTION_PERIOD,
     MutatingCommand,
     add_bucket_time_option,
@@ -168,7 +167,7 @@ def _describe_snapshot(summary: SnapshotSummary) -> str:
 
 
 def _list_readable_snapshots(output: Output, source: Source, label: str | None) -> None:
-    records = connect_coordinator(source.coordinator, LONG_TIMEOUT_S).snapshot_records
+    records = connect_coordinator(source.coordinator).snapshot_records
     oldest_first = reversed(to_protos(records.list(source.repository)))
     snapshots = [snapshot for snapshot in oldest_first if label in (None, snapshot.label)]
     columns: list[Column[ReadableSnapshot]] = [
@@ -231,7 +230,7 @@ def _fetch_retention_decision(output: Output, source: Source, snapshot_id: str) 
     if source.is_direct:
         return None
     try:
-        snapshots = connect_coordinator(source.coordinator, LONG_TIMEOUT_S).snapshots
+        snapshots = connect_coordinator(source.coordinator).snapshots
         return snapshots.explain(snapshot_id, repository=source.repository).proto.decision
     except QuiesceError as error:
         output.print_message(f"Warning: could not determine the snapshot's retention status. {error}")

@@ -41,11 +41,11 @@ from quiesce_cli.terminal.completion import complete_nodes
 from quiesce_cli.terminal.formatting import get_os_user_name
 from quiesce_cli.terminal.options import (
     DURATION,
-    TIMEOUT_S,
     MutatingCommand,
     ParsedValue,
     add_yes_option,
     cluster_option,
+    get_long_timeout_s,
 )
 from quiesce_cli.terminal.output import Column, Output, pass_output
 from quiesce_coordinator.health.state import get_cluster_levels
@@ -316,8 +316,6 @@ def transfer_leader(output: Output, node_id: int, cluster: str) -> None:
     output.print_result({"leader_id": leader}, f"Node {leader} is the leader.")
 
 
-# Leadership may have to move first, and the new leader must then hear from the other nodes.
-_CHANGE_TIMEOUT_S = 15.0
 _POLL_INTERVAL_S = 0.5
 # After this long without progress, `add --promote` reports what it is waiting for.
 _STALLED_S = 10.0
@@ -363,7 +361,7 @@ def add_node(output: Output, node: tuple[int, str], promote: bool, wait_ms: int,
     The command is safe to repeat. If you interrupt it while it is waiting, the node remains a member.
     """
     node_id, address = node
-    client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
+    client = connect_cluster(cluster, get_long_timeout_s())
     member_list = client.admin.add_node(node_id, address).proto
     start_command = _build_node_start_command(node_id, address, member_list)
     json_form = {"node_id": node_id, "address": address, "start": start_command}
@@ -505,7 +503,7 @@ def replace_node(output: Output, node_id: int, address: str, wait_ms: int, clust
     node gets a new id, moves any old data aside, copies the current data from the leader, and becomes a voter. The
     command is safe to interrupt and repeat.
     """
-    client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
+    client = connect_cluster(cluster, get_long_timeout_s())
     output.confirm_change(lambda: _describe_node_replacement(node_id, client.admin.members().proto))
     successor = _find_successor(node_id, client.admin.replace_node(node_id, address).proto)
     if successor.learner:
@@ -571,7 +569,7 @@ def promote_node(output: Output, node_id: int, cluster: str) -> None:
 
     $ quiesce nodes promote 4
     """
-    connect_cluster(cluster, _CHANGE_TIMEOUT_S).admin.promote_node(node_id)
+    connect_cluster(cluster, get_long_timeout_s()).admin.promote_node(node_id)
     output.print_result({"node_id": node_id, "learner": False}, f"Node {node_id} is now a voter.")
 
 
@@ -592,7 +590,7 @@ def remove_node(output: Output, node_id: int, force: bool, cluster: str) -> None
     voters is reachable. If removing a running node would leave the cluster unable to tolerate a failure, you must add
     --force. A node counts as running until its host rejects connections, or it has been unreachable for 30 seconds.
     """
-    client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
+    client = connect_cluster(cluster, get_long_timeout_s())
     output.confirm_change(lambda: _describe_node_removal(node_id, client.admin.members().proto))
     member_list = client.admin.remove_node(node_id, force=force).proto
     remaining_ids = sorted(member.node_id for member in member_list.members)
@@ -634,7 +632,7 @@ def change_node_address(output: Output, node: tuple[int, str], force: bool, clus
     $ quiesce nodes address 2=10.0.0.9:7101
     """
     node_id, new_address = node
-    client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
+    client = connect_cluster(cluster, get_long_timeout_s())
     if not force:
         _check_node_at_address(client, node_id, new_address)
     client.admin.change_node_address(node_id, new_address)
@@ -653,7 +651,7 @@ def _check_node_at_address(client: Client, node_id: int, address: str) -> None:
         # Let the cluster reject the unknown id, because its error lists the valid ids.
         return
     try:
-        status = client.admin.status(address, timeout=TIMEOUT_S)
+        status = client.admin.status(address)
     except QuiesceError:
         detail = f"node {node_id} is unreachable at {address}"
     else:

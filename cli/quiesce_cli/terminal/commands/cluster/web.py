@@ -9,13 +9,13 @@ import click
 from click.core import ParameterSource
 
 from quiesce.addresses import is_loopback
-from quiesce_cli.terminal.options import cluster_option, coordinator_option, find_credentials
+from quiesce_cli.terminal.options import ServerCommand, cluster_option, coordinator_option, find_credentials
 from quiesce_cli.terminal.output import Output, pass_output
 
 EXISTING_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
-@click.command(name="web")
+@click.command(name="web", cls=ServerCommand)
 @click.option(
     "--listen", default="127.0.0.1:2480", show_default=True, metavar="HOST:PORT", help="Address to listen on."
 )

@@ -23,7 +23,11 @@ from quiesce_cli.parquet.destination import ExportDestination
 from quiesce_cli.parquet.exporter import DatasetReport, ParquetManifest, export_parquet, require_pyarrow
 from quiesce_cli.terminal.completion import complete_databases, complete_files
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
-from quiesce_cli.terminal.options import LONG_TIMEOUT_S, cluster_option, find_credentials
+from quiesce_cli.terminal.options import (
+    cluster_option,
+    find_credentials,
+    get_long_timeout_s,
+)
 from quiesce_cli.terminal.orientdb_options import add_option_flags, apply_flags
 from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
 from quiesce_cli.terminal.source.options import add_point_options, add_source_options
@@ -142,7 +146,7 @@ class _ExportedDatabase:
 
     async def export_from_cluster(self, export: Callable[[ExportClient], Awaitable[Report]]) -> Report:
         async with AsyncClient(
-            self.cluster, timeout=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(self.cluster)
+            self.cluster, timeout=get_long_timeout_s(), follow_primary=False, **find_credentials(self.cluster)
         ) as client:
             return await export(client.raw)
 

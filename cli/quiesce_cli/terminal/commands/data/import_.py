@@ -29,12 +29,13 @@ from quiesce.text import format_amount
 from quiesce.v1.orientdb_files_pb2 import ImportSettings
 from quiesce_cli.terminal.completion import complete_databases
 from quiesce_cli.terminal.options import (
-    LONG_TIMEOUT_S,
-    TIMEOUT_S,
     MutatingCommand,
     cluster_option,
     coordinator_option,
     find_credentials,
+    get_long_timeout_s,
+    get_optional_timeout_s,
+    get_timeout_s,
 )
 from quiesce_cli.terminal.orientdb_options import add_option_flags, apply_flags
 from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
@@ -52,8 +53,6 @@ from quiesce_core.orientdb import (
 )
 from quiesce_core.orientdb.options import list_declared_options
 
-# Short, because a dry run can proceed without the cluster.
-DRY_RUN_TIMEOUT_S = 1.0
 # The maximum number of items in each list of the text report.
 MAX_LISTED = 10
 
@@ -375,7 +374,7 @@ async def _import_locally(
     try:
         async with AsyncClient(
             cluster,
-            timeout=DRY_RUN_TIMEOUT_S if can_run_offline else TIMEOUT_S,
+            timeout=get_optional_timeout_s() if can_run_offline else get_timeout_s(),
             follow_primary=False,
             **find_credentials(cluster),
         ) as client:
@@ -389,7 +388,7 @@ async def _import_locally(
         return await import_database(None, file, database, options, progress=progress)
 
     async with AsyncClient(
-        cluster, timeout=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(cluster)
+        cluster, timeout=get_long_timeout_s(), follow_primary=False, **find_credentials(cluster)
     ) as client:
         return await import_database(client, file, database, options, progress=progress)
 
@@ -456,7 +455,9 @@ async def import_via_coordinator(
     try:
         with ExitStack() as bars:
             progress = StagedProgress(output, bars)
-            async with AsyncCoordinator(coordinator, **find_credentials(coordinator)) as client:
+            async with AsyncCoordinator(
+                coordinator, timeout=get_timeout_s(), **find_credentials(coordinator)
+            ) as client:
                 report = await client.orientdb_files.import_file(file, database, on_progress=show_response, **settings)
     except QuiesceError:
         # A failed dry run sends its report before the error. The report may be truncated if the connection was lost.

@@ -12,7 +12,7 @@ from quiesce.records import RecordKind
 from quiesce.records.changes import describe_schema_change, format_statement_id
 from quiesce.text import escape_to_single_line, format_rfc3339, format_size, format_time
 from quiesce_cli.terminal.clients import connect_cluster
-from quiesce_cli.terminal.options import LONG_TIMEOUT_S, cluster_option
+from quiesce_cli.terminal.options import cluster_option, get_long_timeout_s
 from quiesce_cli.terminal.output import Output, pass_output
 
 _MAX_BODY_CHARACTERS = 200
@@ -41,7 +41,7 @@ def watch_database(output: Output, database: str, after: str | None, limit: int 
     """
     count = 0
     token = None
-    client = connect_cluster(cluster, LONG_TIMEOUT_S)
+    client = connect_cluster(cluster, get_long_timeout_s())
     try:
         for event in client.raw.watch(database, after=after):
             if token is None:
