@@ -35,7 +35,7 @@ from quiesce.errors import (
 from quiesce.limits import UPLOAD_S
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
-from quiesce.rpc.method import Idempotency, RpcCall
+from quiesce.rpc.method import SILENCE_KEY, Idempotency, RpcCall
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
 from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.jobs_pb2 import Job, JobProgress, ListJobsResponse
@@ -43,7 +43,7 @@ from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce_coordinator.api.jobs import stream_job
 from quiesce_coordinator.cluster_state.leadership import TTL_MS, LeaderLease, Leadership
 from quiesce_coordinator.jobs.manager import JobManager
-from quiesce_core.server.calls import Context, get_remaining_timeout_s
+from quiesce_core.server.calls import Context, get_header, get_remaining_timeout_s
 from quiesce_core.server.forwarding import LeaderConnections, build_forwarded_call, find_public_method, is_forwarded
 
 log = structlog.get_logger("forwarding")
@@ -243,9 +243,15 @@ class _IncomingCall:
             # The caller's messages can be read only once.
             self._can_start_again = False
             call.request = self._read_upload()
+        if silence_ms := get_header(self._context, SILENCE_KEY):
+            # The leader takes its waits from this limit.
+            call.metadata += ((SILENCE_KEY, silence_ms),)
         async with contextlib.aclosing(connections.stream(address, call, _SILENCE_S)) as responses:
             async for response in responses:
-                yield response
+                # A keepalive is no response, so it must not prevent a retry. This coordinator sends its own.
+                is_keepalive = silence_ms and not response.ByteSize()
+                if not is_keepalive:
+                    yield response
 
     async def _probe_leader(self, address: str) -> None:
         """Raise Unavailable unless the leader answers a health check."""

@@ -103,10 +103,9 @@ def format_source(context: Context) -> str:
 
 def _read_silence_limit_s(context: Context) -> float | None:
     """Return how long the caller of a stream waits for each message, or None if it did not say so."""
-    for key, value in context.invocation_metadata() or ():
-        if key == SILENCE_KEY and value.isascii() and value.isdigit() and len(value) <= _MAX_SILENCE_DIGITS:
-            return int(value) / 1000
-    return None
+    text = get_header(context, SILENCE_KEY) or ""
+    is_valid = text.isascii() and text.isdigit() and len(text) <= _MAX_SILENCE_DIGITS
+    return int(text) / 1000 if is_valid else None
 
 
 def get_remaining_timeout_s(context: Context) -> float:
