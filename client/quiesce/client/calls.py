@@ -22,12 +22,7 @@ from typing import TYPE_CHECKING, Any
 from quiesce.client.connections import Connection, ConnectionPool, Request, Response, build_selector
 from quiesce.client.discovery import Discovery
 from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_unanswered, to_routing_event
-from quiesce.client.routing import (
-    NodeNotLeading,
-    NodeResponded,
-    Router,
-    RoutingTarget,
-)
+from quiesce.client.routing import NodeNotLeading, NodeResponded, Router, RoutingTarget
 from quiesce.client.sites import PrimaryTracker
 from quiesce.client.watchdog import Watchdog
 from quiesce.errors import (

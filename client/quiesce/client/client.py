@@ -16,10 +16,7 @@ from quiesce.client.database import AsyncDatabase
 from quiesce.client.raw import AsyncRawClient
 from quiesce.client.url import parse_url
 from quiesce.client.writes import SessionWriter
-from quiesce.errors import (
-    DatabaseExists,
-    InvalidRequest,
-)
+from quiesce.errors import DatabaseExists, InvalidRequest
 from quiesce.limits import CLIENT_TIMEOUT_S
 from quiesce.records import arguments
 from quiesce.records.arguments import Duration

@@ -16,12 +16,7 @@ from quiesce.v1.conditions_pb2 import GetHealthRequest, HealthReport
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_coordinator.health.conditions import Condition
-from quiesce_coordinator.health.state import (
-    HealthState,
-    build_archive_status,
-    build_standby_statuses,
-    fetch_node_state,
-)
+from quiesce_coordinator.health.state import HealthState, build_archive_status, build_standby_statuses, fetch_node_state
 
 
 def build_report(state: HealthState, conditions: Sequence[Condition], *, leads: bool = False) -> HealthReport:

@@ -356,7 +356,6 @@ def test_restore_command_refuses_invalid_usage(
     arguments: list[str],
     error: type[QuiesceError] | type[click.UsageError],
 ) -> None:
-    monkeypatch.setattr("quiesce_cli.terminal.commands.backups.restore.LONG_TIMEOUT_S", 0.2)
     given = [argument.format(r=repository.location, d=tmp_path / "new") for argument in arguments]
     with pytest.raises((QuiesceError, click.UsageError)) as caught:
         cli.main(["restore", *given], obj=Output(), standalone_mode=False)
@@ -481,7 +480,6 @@ def test_restore_without_response_names_the_certificates(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A coordinator that has lost its cluster cannot check the token of a user."""
-    monkeypatch.setattr("quiesce_cli.terminal.commands.backups.restore.LONG_TIMEOUT_S", 0.2)
     assert (
         run(["restore", "s1", "--coordinator", "127.0.0.1:1", "--member", "1=127.0.0.1:2", "--wait", "1s"])
         == Unavailable.exit_code

@@ -16,11 +16,7 @@ from quiesce.text import clock_ms, format_amount, format_time, parse_duration_ms
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.clients import connect_cluster
-from quiesce_cli.terminal.options import (
-    ParsedValue,
-    cluster_option,
-    get_long_timeout_s,
-)
+from quiesce_cli.terminal.options import ParsedValue, cluster_option, get_long_timeout_s
 from quiesce_cli.terminal.output import Column, Output, pass_output
 
 # Splits a subject value such as `roles=admin databases=shop,blog` into names.

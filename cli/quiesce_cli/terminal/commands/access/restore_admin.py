@@ -13,10 +13,7 @@ from quiesce_cli.administrators import choose_admin_name, is_token_usable
 from quiesce_cli.context_file import store_token
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.formatting import get_os_user_name
-from quiesce_cli.terminal.options import (
-    find_key_holder_context,
-    get_long_timeout_s,
-)
+from quiesce_cli.terminal.options import find_key_holder_context, get_long_timeout_s
 from quiesce_cli.terminal.output import Output
 from quiesce_core.server.access import SETUP_ADMIN_ROLES
 

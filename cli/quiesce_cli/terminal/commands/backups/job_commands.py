@@ -16,16 +16,8 @@ from quiesce_cli.terminal.commands.backups.backup import follow_backup
 from quiesce_cli.terminal.commands.backups.drills import follow_drill, format_drill
 from quiesce_cli.terminal.commands.backups.recover import follow_recovery, format_recovery
 from quiesce_cli.terminal.completion import complete_jobs
-from quiesce_cli.terminal.formatting import (
-    format_job,
-    format_job_duration,
-    format_job_problems,
-)
-from quiesce_cli.terminal.options import (
-    MutatingCommand,
-    coordinator_option,
-    count_option,
-)
+from quiesce_cli.terminal.formatting import format_job, format_job_duration, format_job_problems
+from quiesce_cli.terminal.options import MutatingCommand, coordinator_option, count_option
 from quiesce_cli.terminal.output import Column, Output, pass_output
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -32,7 +31,6 @@ from quiesce.errors import (
     DirectoryNotEmpty,
     InvalidConfiguration,
     LaterChangesExist,
-    NoAnswer,
     NodeNotPrepared,
     NotAwaitingRestore,
     OutsideRecoveryWindow,
@@ -46,7 +44,7 @@ from quiesce.errors import (
     UnknownSnapshot,
 )
 from quiesce.records.changes import ChangePosition
-from quiesce.text import format_amount, format_duration, format_protection
+from quiesce.text import format_amount, format_protection
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY
 from quiesce.v1.node_pb2 import (
     SERVING_STATE_AWAITING_RESTORE,
@@ -74,7 +72,6 @@ from quiesce_cli.terminal.options import (
     coordinator_option,
     count_option,
     find_credentials,
-    get_long_timeout_s,
     get_timeout_s,
     key_file_option,
     names_option,
@@ -98,8 +95,6 @@ from quiesce_core.snapshot.manifest import LATEST, Manifest, decode_manifest
 from quiesce_core.snapshot.short_ids import list_matching_ids
 
 _STATUS_TIMEOUT_S = 2.0
-# Enough for three change files of the largest size, at 0.5 Mbit/s.
-_SLOW_LINK_TIMEOUT_S = 900.0
 _END = RecoveryTarget(end=True)
 # The messages of these errors already describe the state of the nodes.
 _ERRORS_WITH_STATE = (
@@ -580,36 +575,12 @@ def _explain_local_failure(output: Output, directory: Path) -> Iterator[None]:
         raise
 
 
-def _get_snapshot(output: Output, source: Source, snapshot_id: str, **options: Any) -> SnapshotDetails:
-    """Fetch snapshot details from the coordinator. After a timeout, tell the user and retry with a much longer one.
-
-    The call can be slow, because the coordinator may have to read every manifest and a change file over a slow link.
-    """
-
-    def get_within(timeout_s: float) -> SnapshotDetails:
-        snapshots = connect_coordinator(source.coordinator).snapshots
-        return snapshots.get(snapshot_id, repository=source.repository, **options).proto
-
-    deadline_s = time.monotonic() + get_long_timeout_s()
-    try:
-        return get_within(get_long_timeout_s())
-    except NoAnswer as error:
-        if error.never_sent or time.monotonic() < deadline_s:
-            raise
-        output.print_message(
-            f"The coordinator did not find the recovery point within {format_duration(get_long_timeout_s())}. Its link to "
-            f"the repository may be slow. Waiting up to {format_duration(_SLOW_LINK_TIMEOUT_S)} more."
-        )
-        return get_within(_SLOW_LINK_TIMEOUT_S)
-
-
 def _fetch_recovery_point(output: Output, source: Source, wait: DaemonStartWait) -> SnapshotDetails:
     """Ask the coordinator which snapshot and position `source` selects. On failure, print a hint if one applies."""
     try:
+        get_snapshot = partial(connect_coordinator(source.coordinator).snapshots.get, repository=source.repository)
         return wait.call(
-            lambda: _get_snapshot(
-                output, source, source.snapshot, source_cluster=source.source_cluster, at=source.target
-            )
+            lambda: get_snapshot(source.snapshot, source_cluster=source.source_cluster, at=source.target).proto
         )
     except QuiesceError as error:
         if isinstance(error, ClusterAwaitsRestore | DeadlineExceeded | Unavailable):
@@ -655,9 +626,13 @@ def _restore_into_waiting_nodes(
             _wait_for_members(client, addresses, wait)
         # If changes were archived after the snapshot, reject `latest`, or warn if the user chose the snapshot by id.
         fetch_archive_end = partial(
-            _get_snapshot, output, source, manifest.snapshot_id, source_cluster=source.source_cluster, at=_END
+            snapshots.get,
+            manifest.snapshot_id,
+            repository=source.repository,
+            source_cluster=source.source_cluster,
+            at=_END,
         )
-        _check_later_changes(output, source, manifest, lambda: fetch_archive_end().point)
+        _check_later_changes(output, source, manifest, lambda: fetch_archive_end().proto.point)
     print_point(output, point)
 
     # Archived changes need to be replayed only if the recovery point is later than the snapshot.

@@ -10,14 +10,7 @@ import click
 
 from quiesce.errors import DamagedObject, QuiesceError, UnknownSnapshot
 from quiesce.rpc.conversion import to_protos
-from quiesce.text import (
-    clock_ms,
-    escape_to_single_line,
-    format_age,
-    format_amount,
-    format_size,
-    format_time,
-)
+from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount, format_size, format_time
 from quiesce.v1.retention_pb2 import ApplyRetentionResponse, RetentionDecision
 from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
 from quiesce.v1.snapshots_pb2 import OtherSnapshots, SnapshotSummary

@@ -23,11 +23,7 @@ from quiesce_cli.parquet.destination import ExportDestination
 from quiesce_cli.parquet.exporter import DatasetReport, ParquetManifest, export_parquet, require_pyarrow
 from quiesce_cli.terminal.completion import complete_databases, complete_files
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
-from quiesce_cli.terminal.options import (
-    cluster_option,
-    find_credentials,
-    get_long_timeout_s,
-)
+from quiesce_cli.terminal.options import cluster_option, find_credentials, get_long_timeout_s
 from quiesce_cli.terminal.orientdb_options import add_option_flags, apply_flags
 from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
 from quiesce_cli.terminal.source.options import add_point_options, add_source_options
