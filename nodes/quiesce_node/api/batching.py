@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import structlog
 
@@ -307,9 +307,12 @@ class BatchExecutor:
 
 
 async def _forward_writes(
-    forwarder: NodeForwarder, writes: dict[int, Request], response: CombineResponse, limit_bytes: int, context: Context
+    forwarder: NodeForwarder, writes: dict[int, Any], response: CombineResponse, limit_bytes: int, context: Context
 ) -> None:
-    """Have the leader execute the writes that have no part in `response` yet, and add its results."""
+    """Have the leader execute the writes that have no part in `response` yet, and add its results.
+
+    `writes` contains WriteRequests, or the parts that wrap them, by their index in the call.
+    """
     part_indexes = sorted(writes.keys() - {part.place for part in response.parts})
     # The leader divides this size equally, so each write keeps its limit.
     request = CombineRequest(max_response_bytes=(limit_bytes + _PART_BYTES) * len(part_indexes))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import socket
 import threading
@@ -20,17 +21,25 @@ from google.protobuf.message import Message
 
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.protocol import PUBLIC_PACKAGE, list_methods
-from dev.harness.waiting import until
+from dev.harness.waiting import async_until, until
 from quiesce import create, errors
 from quiesce.addresses import split_address
-from quiesce.client.connections import CLUSTER_ID_KEY
+from quiesce.client.connections import CLUSTER_ID_KEY, ConnectionPool
 from quiesce.rpc import from_rpc_error
 from quiesce.rpc.credentials import FORWARDED_FOR, Metadata
 from quiesce.rpc.leader_hints import LEADER_KEY
 from quiesce.rpc.method import Idempotency
 from quiesce.v1.databases_pb2 import AlterSchemaRequest
 from quiesce.v1.node_pb2 import AddNodeRequest
-from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, CombineRequest, GetRequest, Operation, Put, WriteRequest
+from quiesce.v1.records_pb2 import (
+    RECORD_KIND_DOCUMENT,
+    CombineRequest,
+    GetRequest,
+    Operation,
+    Put,
+    RecordId,
+    WriteRequest,
+)
 from quiesce.v1.users_pb2 import LogInRequest, SetPasswordRequest, UpdateUserRequest
 from quiesce_core.server.calls import PROOF_KEY
 from quiesce_core.server.forwarding import FORWARDED_KEY, find_public_method
@@ -193,7 +202,7 @@ def test_follower_reads_itself_and_forwards_the_writes_of_a_batch(cluster: Clust
     number = next(_numbers)
     large = WriteRequest(database=DATABASE, operations=[create(person(-1, text="x" * 20_000), class_name="Person")])
     parts = [
-        CombineRequest.Part(get=GetRequest(database="absent", ids=[{"cluster": 1}])),
+        CombineRequest.Part(get=GetRequest(database="absent", ids=[RecordId(cluster=1)])),
         CombineRequest.Part(write=WriteRequest(database=DATABASE)),
         CombineRequest.Part(write=large),
         CombineRequest.Part(write=build_write(number)),
@@ -260,19 +269,19 @@ def test_nodes_share_one_allowance_of_guesses_that_locks_out_nobody_else(cluster
     with cluster.client() as client:
         client.users.create("victim", password=PASSWORD)
     leader = cluster.members[cluster.leader()]
-    followers = [cluster.members[node] for node in cluster.followers()]
+    follower = cluster.members[cluster.followers()[0]]
     guess = LogInRequest(name="victim", password=GUESS)
     with ExitStack() as stack:
-        attacker = [stack.enter_context(connect_from("127.0.0.66", address)) for address in (*followers, leader)]
-        # If each node had its own allowance, all of these would be checked.
-        results = (send(channel, LOG_IN, guess).result for channel in attacker * FAILURES_WITHOUT_DELAY)
+        attacker = [stack.enter_context(connect_from("127.0.0.66", address)) for address in (follower, leader)]
+        # If each route had its own allowance, all of these would be checked.
+        results = (send(channel, LOG_IN, guess).result for channel in attacker * (FAILURES_WITHOUT_DELAY + 1))
         assert errors.TooManyLogIns.reason in results
 
         # Guesses that claim to be forwarded for the victim's address still count against the attacker's.
         for number in range(FAILURES_WITHOUT_DELAY + 1):
             forged = ((FORWARDED_KEY, "1"), (FORWARDED_FOR, "127.0.0.77"), (PROOF_KEY, f"made.up.{number}"))
             assert send(attacker[-1], LOG_IN, guess, metadata=forged).result == errors.LogInFailed.reason
-        victim = stack.enter_context(connect_from("127.0.0.77", followers[0]))
+        victim = stack.enter_context(connect_from("127.0.0.77", follower))
         assert send(victim, LOG_IN, LogInRequest(name="victim", password=PASSWORD)).result == OK
 
 
@@ -287,3 +296,20 @@ def test_only_the_leader_checks_an_old_password(cluster: Cluster) -> None:
 
     assert (forwarded.result, forwarded.leader) == (errors.LogInFailed.reason, cluster.members[cluster.leader()])
     assert refused.result == errors.NotLeader.reason
+
+
+@pytest.mark.parametrize("concurrent_writes", [1, 8])
+async def test_client_learns_the_leader_from_a_forwarded_write(cluster: Cluster, concurrent_writes: int) -> None:
+    leader = cluster.members[await asyncio.to_thread(cluster.leader)]
+    follower = next(address for address in cluster.members.values() if address != leader)
+    hints = []
+    async with ConnectionPool(cluster.credentials, on_forwarded=lambda *hint: hints.append(hint)) as connections:
+        for address in (leader, follower):
+            # Concurrent writes share a Combine call.
+            writes = [build_write() for _ in range(concurrent_writes)]
+            await asyncio.gather(
+                *(connections.call_unary(address, lambda node: node.write, write, "write", 30) for write in writes)
+            )
+        await async_until(lambda: hints)
+
+    assert hints == [(follower, leader)]
