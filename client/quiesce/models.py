@@ -1430,12 +1430,15 @@ class RecoveryTarget(Model[recovery_target_pb2.RecoveryTarget], message=recovery
         position: ``str | None``. The state after the change at this position.
         end: ``bool | None``. The latest state that can be restored from the repository.
         before_statement: ``str | None``. The state before the first change of the statement with this id.
+        relative: ``bool``. `time` was computed from the current time, as for "10 minutes ago". If a restore with such a
+            target is repeated after an interruption, it keeps the recovery point of its first attempt.
     """
 
     time: datetime | None
     position: str | None
     end: bool | None
     before_statement: str | None
+    relative: bool
 
 
 class RefusedRemoval(Model[retention_pb2.RefusedRemoval], message=retention_pb2.RefusedRemoval):
@@ -1726,16 +1729,33 @@ class RestoreNodeRequest(Model[node_pb2.RestoreNodeRequest], message=node_pb2.Re
 
 
 class RestorePlan(Model[node_pb2.RestorePlan], message=node_pb2.RestorePlan):
-    """How a restore into waiting nodes handles users.
+    """What a restore loads into the new cluster.
 
     Attributes:
         with_users: ``bool``. Whether the users in the snapshot are restored.
         staging: ``bool``. Whether the request or a node's configuration specifies a staging cluster.
+        snapshot_id: ``str``. The snapshot that the nodes load.
+        point: ``ResolvedTarget | None``. The recovery point that `at` resolves to. Unset if only the snapshot is
+            restored.
+        manifest: ``str``. The manifest of the snapshot, without its objects and policy settings.
+        protection: ``RepositoryProtection | None``.
+        omits_later_changes: ``bool``. The snapshot was chosen by its id, although changes may have been archived after
+            it.
+        finished_node_ids: ``list[int]``. If the restore continues an interrupted one: the nodes that have already
+            finished.
+        standby_promoted: ``bool``. Those nodes formed a standby, which has since been promoted.
         point_manifest: ``str``. See RestoreProgress. Set only by PlanRestore.
     """
 
     with_users: bool
     staging: bool
+    snapshot_id: str
+    point: ResolvedTarget | None
+    manifest: str
+    protection: RepositoryProtection | None
+    omits_later_changes: bool
+    finished_node_ids: list[int]
+    standby_promoted: bool
     point_manifest: str
 
 
@@ -1756,9 +1776,9 @@ class RestoreProgress(Model[node_pb2.RestoreProgress], message=node_pb2.RestoreP
         failure: ``str``. Why the restore failed on this node, if it did. The other nodes continue. Set by the
             coordinator.
         exclusions: ``RestoreExclusions | None``. The parts of the snapshot that the node excludes.
-        plan: ``RestorePlan | None``. Set by the coordinator.
-        point_manifest: ``str``. A manifest that describes the state at `until`, and references no objects. Set only if
-            the request specifies `until`, once the changes have been read.
+        plan: ``RestorePlan | None``. The coordinator sends the plan in a message of its own, before any node starts.
+        point_manifest: ``str``. A manifest that describes the state at the recovery point, and references no objects.
+            Set only if archived changes are restored, once they have been read.
     """
 
     node_id: int

@@ -57,8 +57,10 @@ LIMITS = {
     "NextRun.policy": 64,
     "ResolvedTarget.warnings": 6,
     # It names at most 1,000 databases and 1,000 indexes.
-    "RestorePlan.point_manifest": 1_500_000,
-    "RestoreProgress.point_manifest": 1_500_000,
+    "RestorePlan.manifest": 1_200_000,
+    "RestorePlan.point_manifest": 1_200_000,
+    "RestorePlan.finished_node_ids": NODES,
+    "RestoreProgress.point_manifest": 1_200_000,
     "Database.allocation": 0,  # Only snapshots have it.
     "Database.classes": 0,  # These are left out of the answer to `Databases.Create` if they are too large.
     "Database.clusters": 0,

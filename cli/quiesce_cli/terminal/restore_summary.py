@@ -1,44 +1,66 @@
-"""The summary that `quiesce restore` prints: which parts of the old cluster are restored, and which are not."""
+"""What `quiesce restore` prints: its plan, and which parts of the old cluster are restored and which are not."""
 
 from __future__ import annotations
 
 import shlex
-from dataclasses import dataclass
 from typing import Any
 
 from quiesce.records.recovery_target import format_point
-from quiesce.text import escape_to_single_line, format_amount, format_time
-from quiesce.v1.node_pb2 import RestoreExclusions, RestorePlan
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
-from quiesce_core.snapshot.manifest import NO_DIGEST, DatabaseSummary, Manifest, UserTableSummary
+from quiesce.text import escape_to_single_line, format_amount, format_protection, format_time
+from quiesce.v1.node_pb2 import NodeStatus, RestorePlan
+from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
+from quiesce_cli.terminal.output import Output
+from quiesce_cli.terminal.source.point import print_point
+from quiesce_coordinator.jobs.restore_texts import describe_partial_cluster
+from quiesce_core.snapshot.manifest import NO_DIGEST, DatabaseSummary, Manifest, UserTableSummary, decode_manifest
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED, describe_omissions
 
 _OWN_FILES = "configuration files, certificates and keys"
 
 
-@dataclass(frozen=True, slots=True)
-class RestoreOptions:
-    """The options shared by both kinds of restore: into data directories, and into waiting nodes."""
+def print_plan(output: Output, plan: RestorePlan, member_count: int) -> None:
+    """Print what the user should know before the restore starts: its recovery point, and why it was chosen."""
+    if plan.finished_node_ids:
+        state = describe_partial_cluster(plan.finished_node_ids, member_count)
+        output.print_message(f"Continuing the earlier restore from snapshot {plan.snapshot_id}. {state}.")
+    if plan.omits_later_changes:
+        output.print_message(
+            "Warning: this leaves out the changes archived after the snapshot. To include them, use `--at end`."
+        )
+    print_point(output, plan.point if plan.HasField("point") else None)
 
-    exclusions: RestoreExclusions
-    staging: bool
-    dry_run: bool
-    target: RecoveryTarget | None = None
-    standby: bool = False
+
+def describe_cluster_after_failure(statuses: list[NodeStatus], member_count: int) -> str:
+    """Describe the new cluster after a failed restore. `statuses` includes only the reachable nodes."""
+    finished_ids = [status.node_id for status in statuses if status.cluster_id]
+    waiting_count = len(statuses) - len(finished_ids)
+    if len(finished_ids) == member_count:
+        return "All nodes have finished, and the new cluster is running. Check it with `quiesce status`."
+
+    has_confirmed_quorum = 2 * len(finished_ids) > member_count
+    # Unreachable nodes may have finished too.
+    may_have_quorum = 2 * (member_count - waiting_count) > member_count
+    if may_have_quorum and not has_confirmed_quorum:
+        state = "Some nodes are unreachable, but the new cluster may be running. Check it with `quiesce status`"
+    elif finished_ids:
+        state = describe_partial_cluster(finished_ids, member_count)
+    else:
+        state = "The restore did not finish, and the new cluster is not running"
+    return f"{state}. The nodes keep their downloads, so do not wipe them. Run the same command again to continue."
 
 
-@dataclass(frozen=True, slots=True)
 class RestoreSummary:
-    """The result of a restore, or of its dry run."""
+    """The result of a restore, or of its dry run. `restored` describes the state after any archived changes."""
 
-    snapshot: Manifest
-    # Describes the restored state. It differs from `snapshot` only if archived changes were applied.
-    manifest: Manifest
-    point: ResolvedTarget | None
-    options: RestoreOptions
-    plan: RestorePlan
-    # True if a quorum already completed this standby restore, and the standby has since been promoted.
-    is_promoted: bool = False
+    def __init__(
+        self, request: RestoreSnapshotRequest, plan: RestorePlan, restored: Manifest | None, *, dry_run: bool
+    ) -> None:
+        self.request = request
+        self.plan = plan
+        self.dry_run = dry_run
+        self.snapshot = decode_manifest(plan.manifest)
+        self.manifest = restored or self.snapshot
+        self.point = plan.point if plan.HasField("point") else None
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields for `--output json`. `users` and `tokens` are counts, or None if they are left out."""
@@ -48,7 +70,8 @@ class RestoreSummary:
             # A dry run does not merge archived changes, so the resulting content id may be unknown.
             "content_id": None if self.manifest.content_id == NO_DIGEST else self.manifest.content_id,
             "point": self.point,
-            "dry_run": self.options.dry_run,
+            "protection": self.plan.protection,
+            "dry_run": self.dry_run,
             "staging": self.plan.staging,
             "records": self._count_records(),
             "databases": [database.name for database in self._list_databases()],
@@ -61,7 +84,7 @@ class RestoreSummary:
 
     def format_headline(self) -> str:
         """Return the beginning of the first sentence, without a full stop."""
-        action = "Dry run, nothing was written. Would restore" if self.options.dry_run else "Restored"
+        action = "Dry run, nothing was written. Would restore" if self.dry_run else "Restored"
         source = format_point(self.point) if self.point else f"snapshot {self.snapshot.snapshot_id}"
         return f"{action} {source}: {format_amount(self._count_records(), 'records')}"
 
@@ -74,7 +97,7 @@ class RestoreSummary:
         if user_table := self._get_user_table():
             restored_parts.append(f"{format_user_counts(user_table)}, with their roles and passwords")
         return [
-            "To be restored:" if self.options.dry_run else "Restored:",
+            "To be restored:" if self.dry_run else "Restored:",
             *(f"  {escape_to_single_line(text)}" for text in restored_parts or ["nothing"]),
             self._format_policies(),
             f"The audit log, past jobs, {_OWN_FILES} are never backed up. Use `--output json` for details.",
@@ -82,11 +105,16 @@ class RestoreSummary:
             *(f"Warning: {text}" for text in self._list_warnings()),
         ]
 
+    def format_protection(self) -> str:
+        """Return the line about the encryption and the locks of the repository that was read."""
+        protection = self.plan.protection
+        return f"Protection of the repository: {format_protection(protection.encrypted, protection.lock_days)}."
+
     def _get_user_table(self) -> UserTableSummary | None:
         return self.manifest.user_table if self.plan.with_users else None
 
     def _list_databases(self) -> list[DatabaseSummary]:
-        excluded_names = self.options.exclusions.databases
+        excluded_names = self.request.exclusions.databases
         return [database for database in self.manifest.databases if database.name not in excluded_names]
 
     def _count_records(self) -> int:
@@ -97,9 +125,9 @@ class RestoreSummary:
 
     def _format_policies(self) -> str:
         """Describe the restored backup policies and how to resume them. For a standby, describe its state instead."""
-        if self.is_promoted:
+        if self.plan.standby_promoted:
             return "The standby has since been promoted, so the cluster accepts writes."
-        if self.options.standby:
+        if self.request.standby:
             return (
                 "As a standby, the cluster follows the archive and rejects writes. `quiesce status` shows its lag.\n"
                 "Unless this is a test, run `quiesce standby expect` on the primary so that it monitors this standby."
@@ -110,7 +138,7 @@ class RestoreSummary:
             return "The old cluster had no policies."
 
         names = escape_to_single_line(", ".join(self._list_policy_names()))
-        if self.options.dry_run:
+        if self.dry_run:
             return f"Policies to be restored (paused): {names}."
         resume_commands = (
             f"quiesce policies update {escape_to_single_line(shlex.quote(name))} --resume"
@@ -123,7 +151,7 @@ class RestoreSummary:
 
     def _list_omissions(self) -> list[str]:
         """List the data that this particular restore omits. Unlike what no backup includes, it may require action."""
-        exclusions = self.options.exclusions
+        exclusions = self.request.exclusions
         texts = [f"database `{name}` (--without-database)" for name in exclusions.databases]
         texts += [f"index `{name}` (--without-index)" for name in exclusions.indexes]
         if not self.manifest.complete:
@@ -158,9 +186,9 @@ class RestoreSummary:
         snapshot_ms = self.snapshot.log_position.time_ms
         users_as_of_ms = self.point.time_ms if self.point and user_table.changes_logged else snapshot_ms
         # No revocation is lost if all archived user changes were replayed, or if a standby will go on to apply them.
-        target = self.options.target
-        replayed_all_user_changes = target is not None and target.end and users_as_of_ms > snapshot_ms
-        if user_table.user_count and not (replayed_all_user_changes or self.options.standby):
+        is_at_end = self.request.at.end and not self.plan.finished_node_ids
+        replayed_all_user_changes = is_at_end and users_as_of_ms > snapshot_ms
+        if user_table.user_count and not (replayed_all_user_changes or self.request.standby):
             warnings.append(
                 f"users are restored as of {format_time(users_as_of_ms)}. Later revocations are lost: "
                 "revoked tokens, old passwords, and deleted or locked users work again. "

@@ -36,7 +36,7 @@ def parse_target(text: str) -> RecoveryTarget:
     if _POSITION.fullmatch(text):
         return RecoveryTarget(position=ChangePosition.parse(text).to_message())
     try:
-        return RecoveryTarget(time_ms=parse_time_ms(text))
+        return RecoveryTarget(time_ms=parse_time_ms(text), relative=_is_relative_time(text))
     except ValueError as error:
         raise InvalidRequest(detail=f"{error}. You can also specify `{END}` or a log position such as 1234.5") from None
 
@@ -98,7 +98,7 @@ def parse_time_ms(text: str) -> int:
     return time_ms
 
 
-def is_relative_time(text: str) -> bool:
+def _is_relative_time(text: str) -> bool:
     """Return whether the string is `now` or ends in `ago`, so that its meaning depends on when it is parsed."""
     words = text.lower().split()
     return words == ["now"] or words[-1:] == ["ago"]

@@ -9,6 +9,7 @@ from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from quiesce.v1 import changes_pb2 as _changes_pb2
+from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -1628,29 +1629,61 @@ Global___RestoreExclusions: _TypeAlias = RestoreExclusions  # noqa: Y015
 
 @_typing.final
 class RestorePlan(_message.Message):
-    """How a restore into waiting nodes handles users."""
+    """What a restore loads into the new cluster."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     WITH_USERS_FIELD_NUMBER: _builtins.int
     STAGING_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    POINT_FIELD_NUMBER: _builtins.int
+    MANIFEST_FIELD_NUMBER: _builtins.int
+    PROTECTION_FIELD_NUMBER: _builtins.int
+    OMITS_LATER_CHANGES_FIELD_NUMBER: _builtins.int
+    FINISHED_NODE_IDS_FIELD_NUMBER: _builtins.int
+    STANDBY_PROMOTED_FIELD_NUMBER: _builtins.int
     POINT_MANIFEST_FIELD_NUMBER: _builtins.int
     with_users: _builtins.bool
     """Whether the users in the snapshot are restored."""
     staging: _builtins.bool
     """Whether the request or a node's configuration specifies a staging cluster."""
+    snapshot_id: _builtins.str
+    """The snapshot that the nodes load."""
+    manifest: _builtins.bytes
+    """The manifest of the snapshot, without its objects and policy settings."""
+    omits_later_changes: _builtins.bool
+    """The snapshot was chosen by its id, although changes may have been archived after it."""
+    standby_promoted: _builtins.bool
+    """Those nodes formed a standby, which has since been promoted."""
     point_manifest: _builtins.bytes
     """See RestoreProgress. Set only by PlanRestore."""
+    @_builtins.property
+    def point(self) -> _recovery_target_pb2.ResolvedTarget:
+        """The recovery point that `at` resolves to. Unset if only the snapshot is restored."""
+
+    @_builtins.property
+    def protection(self) -> Global___RepositoryProtection: ...
+    @_builtins.property
+    def finished_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """If the restore continues an interrupted one: the nodes that have already finished."""
+
     def __init__(
         self,
         *,
         with_users: _builtins.bool = ...,
         staging: _builtins.bool = ...,
+        snapshot_id: _builtins.str = ...,
+        point: _recovery_target_pb2.ResolvedTarget | None = ...,
+        manifest: _builtins.bytes = ...,
+        protection: Global___RepositoryProtection | None = ...,
+        omits_later_changes: _builtins.bool = ...,
+        finished_node_ids: _abc.Iterable[_builtins.int] | None = ...,
+        standby_promoted: _builtins.bool = ...,
         point_manifest: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["point", b"point", "protection", b"protection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["point_manifest", b"point_manifest", "staging", b"staging", "with_users", b"with_users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished_node_ids", b"finished_node_ids", "manifest", b"manifest", "omits_later_changes", b"omits_later_changes", "point", b"point", "point_manifest", b"point_manifest", "protection", b"protection", "snapshot_id", b"snapshot_id", "staging", b"staging", "standby_promoted", b"standby_promoted", "with_users", b"with_users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1686,8 +1719,8 @@ class RestoreProgress(_message.Message):
     failure: _builtins.str
     """Why the restore failed on this node, if it did. The other nodes continue. Set by the coordinator."""
     point_manifest: _builtins.bytes
-    """A manifest that describes the state at `until`, and references no objects. Set only if the request specifies
-    `until`, once the changes have been read.
+    """A manifest that describes the state at the recovery point, and references no objects. Set only if archived changes
+    are restored, once they have been read.
     """
     @_builtins.property
     def repository_wait(self) -> Global___RepositoryWait:
@@ -1699,7 +1732,7 @@ class RestoreProgress(_message.Message):
 
     @_builtins.property
     def plan(self) -> Global___RestorePlan:
-        """Set by the coordinator."""
+        """The coordinator sends the plan in a message of its own, before any node starts."""
 
     def __init__(
         self,

@@ -33,12 +33,17 @@ class RecoveryTarget(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     BEFORE_STATEMENT_FIELD_NUMBER: _builtins.int
+    RELATIVE_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     """Unix milliseconds. The state after the last change up to this time."""
     end: _builtins.bool
     """The latest state that can be restored from the repository."""
     before_statement: _builtins.int
     """The state before the first change of the statement with this id."""
+    relative: _builtins.bool
+    """`time_ms` was computed from the current time, as for "10 minutes ago". If a restore with such a target is repeated
+    after an interruption, it keeps the recovery point of its first attempt.
+    """
     @_builtins.property
     def position(self) -> _changes_pb2.ChangePosition:
         """The state after the change at this position."""
@@ -50,10 +55,11 @@ class RecoveryTarget(_message.Message):
         position: _changes_pb2.ChangePosition | None = ...,
         end: _builtins.bool = ...,
         before_statement: _builtins.int = ...,
+        relative: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["before_statement", b"before_statement", "end", b"end", "kind", b"kind", "position", b"position", "time_ms", b"time_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_statement", b"before_statement", "end", b"end", "kind", b"kind", "position", b"position", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_statement", b"before_statement", "end", b"end", "kind", b"kind", "position", b"position", "relative", b"relative", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["time_ms", "position", "end", "before_statement"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015

@@ -23,13 +23,12 @@ _sym_db = _symbol_database.Default()
 
 
 from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
-from quiesce.v1 import changes_pb2 as quiesce_dot_v1_dot_changes__pb2
 from quiesce.v1 import node_pb2 as quiesce_dot_v1_dot_node__pb2
 from quiesce.v1 import recovery_target_pb2 as quiesce_dot_v1_dot_recovery__target__pb2
 from quiesce.v1 import retention_pb2 as quiesce_dot_v1_dot_retention__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aquiesce/v1/snapshots.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/changes.proto\x1a\x15quiesce/v1/node.proto\x1a quiesce/v1/recovery_target.proto\x1a\x1aquiesce/v1/retention.proto\"n\n\x17ListRepositoriesRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x0f\n\x07measure\x18} \x01(\x08\"g\n\x18ListRepositoriesResponse\x12\x32\n\x0crepositories\x18\x01 \x03(\x0b\x32\x1c.quiesce.v1.RepositoryStatus\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\x97\x03\n\x10RepositoryStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x32\n\x08\x65xpected\x18\x03 \x01(\x0b\x32 .quiesce.v1.RepositoryProtection\x12\x30\n\x06\x61\x63tual\x18\x04 \x01(\x0b\x32 .quiesce.v1.RepositoryProtection\x12\x14\n\x0c\x65rror_reason\x18\x05 \x01(\t\x12\x43\n\x0c\x65rror_fields\x18\x06 \x03(\x0b\x32-.quiesce.v1.RepositoryStatus.ErrorFieldsEntry\x12%\n\x04kits\x18K \x01(\x0b\x32\x17.quiesce.v1.KitReceipts\x12\x19\n\x0cstored_bytes\x18} \x01(\x04H\x00\x88\x01\x01\x12\x1c\n\x14\x61\x64\x64ress_with_profile\x18~ \x01(\t\x1a\x32\n\x10\x45rrorFieldsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x0f\n\r_stored_bytes\"=\n\x0bKitReceipts\x12.\n\x08receipts\x18\x01 \x03(\x0b\x32\x1c.quiesce.v1.KitReceiptStatus\"r\n\x10KitReceiptStatus\x12\x0c\n\x04\x66ile\x18\x01 \x01(\t\x12\x12\n\nwritten_ms\x18\x02 \x01(\x03\x12\x10\n\x08has_keys\x18\x03 \x01(\x08\x12\x13\n\x0bhas_address\x18\x04 \x01(\x08\x12\x15\n\rhas_authority\x18\x05 \x01(\x08\"_\n\x17\x41\x63\x63\x65ptRepositoryRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x11\n\tencrypted\x18\x03 \x01(\x08\x12\x11\n\tlock_days\x18\x04 \x01(\r\"i\n\x14ListSnapshotsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\r\n\x05label\x18\x04 \x01(\t\"`\n\x15ListSnapshotsResponse\x12.\n\tsnapshots\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.SnapshotSummary\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xa1\x04\n\x0fSnapshotSummary\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ncontent_id\x18\x02 \x01(\t\x12\x34\n\x0clog_position\x18\x03 \x01(\x0b\x32\x1e.quiesce.v1.CheckpointPosition\x12\x12\n\ncluster_id\x18\x04 \x01(\t\x12\x0f\n\x07node_id\x18\x05 \x01(\x04\x12\x12\n\nstarted_ms\x18\x06 \x01(\x04\x12\x10\n\x08\x65nded_ms\x18\x07 \x01(\x04\x12\r\n\x05pages\x18\x08 \x01(\x04\x12\x16\n\x0epages_uploaded\x18\t \x01(\x04\x12\x0f\n\x07records\x18\n \x01(\x04\x12\x11\n\tbytes_raw\x18\x0b \x01(\x04\x12\x16\n\x0e\x62ytes_uploaded\x18\x0c \x01(\x04\x12\x19\n\x10\x62ytes_downloaded\x18\xb6\x02 \x01(\x04\x12\x14\n\x0b\x64\x65lta_pages\x18\xb7\x02 \x01(\x04\x12\x11\n\tdatabases\x18\r \x03(\t\x12\x10\n\x08\x63omplete\x18\x0e \x01(\x08\x12\x13\n\x0bverified_ms\x18( \x01(\x04\x12\x0e\n\x06policy\x18) \x01(\t\x12\x14\n\x0crequested_by\x18, \x01(\t\x12\r\n\x05label\x18- \x01(\t\x12\x0e\n\x06pinned\x18* \x01(\t\x12\x0e\n\x06\x64\x61mage\x18+ \x01(\t\x12\x14\n\x0c\x63luster_name\x18# \x01(\t\x12\x34\n\nprotection\x18\x32 \x01(\x0b\x32 .quiesce.v1.RepositoryProtection\"\xb0\x01\n\x12GetSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x16\n\x0esource_cluster\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\x12\'\n\x02\x61t\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryTarget\x12\x14\n\x0bwith_window\x18\xe7\x01 \x01(\x08\"\x98\x01\n\x0fSnapshotDetails\x12,\n\x07summary\x18\x01 \x01(\x0b\x32\x1b.quiesce.v1.SnapshotSummary\x12\x10\n\x08manifest\x18\x02 \x01(\x0c\x12*\n\x05point\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\x12\x19\n\x10sole_base_end_ms\x18\xe7\x01 \x01(\x04\"@\n\x15VerifySnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"\x90\x01\n\x0eVerifyProgress\x12\x13\n\x0bpages_total\x18\x01 \x01(\x04\x12\x12\n\npages_done\x18\x02 \x01(\x04\x12\x12\n\nbytes_read\x18\x03 \x01(\x04\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\x12\x33\n\x0frepository_wait\x18\x05 \x01(\x0b\x32\x1a.quiesce.v1.RepositoryWait\"\xe8\x01\n\x16RestoreSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12#\n\x07members\x18\x03 \x03(\x0b\x32\x12.quiesce.v1.Member\x12\x31\n\nexclusions\x18- \x01(\x0b\x32\x1d.quiesce.v1.RestoreExclusions\x12\x0f\n\x07staging\x18P \x01(\x08\x12*\n\x05until\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x10\n\x07standby\x18\xe7\x01 \x01(\x08\"8\n\x11\x41\x63\x63\x65ptLossRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"W\n\x18HandOverSnapshotsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x16\n\x0esource_cluster\x18\x02 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"\x92\x01\n\x0eOtherSnapshots\x12\r\n\x05\x63ount\x18\x01 \x01(\r\x12\x13\n\x0b\x63luster_ids\x18\x02 \x03(\t\x12\x1a\n\x12newest_snapshot_id\x18\x03 \x01(\t\x12\x10\n\x08policies\x18\x04 \x03(\t\x12\x18\n\x10\x61rchive_diverged\x18\x05 \x01(\x08\x12\x14\n\x0cwindow_short\x18\x06 \x01(\x08\"O\n\x15\x44\x65leteSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\r\n\x05\x66orce\x18\x03 \x01(\x08\"-\n\x16\x44\x65leteSnapshotResponse\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\"Y\n\x12PinSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\n\n\x02\x62y\x18\x04 \x01(\t\"*\n\x13PinSnapshotResponse\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\"?\n\x14UnpinSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\":\n\x15UnpinSnapshotResponse\x12\x0c\n\x04pins\x18\x01 \x01(\r\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"A\n\x16\x45xplainSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"V\n\x13SnapshotExplanation\x12/\n\x08\x64\x65\x63ision\x18\x01 \x01(\x0b\x32\x1d.quiesce.v1.RetentionDecision\x12\x0e\n\x06policy\x18\x02 \x01(\t2\xfa\x08\n\tSnapshots\x12T\n\x04List\x12 .quiesce.v1.ListSnapshotsRequest\x1a!.quiesce.v1.ListSnapshotsResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x12K\n\x03Get\x12\x1e.quiesce.v1.GetSnapshotRequest\x1a\x1b.quiesce.v1.SnapshotDetails\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x12R\n\x06Verify\x12!.quiesce.v1.VerifySnapshotRequest\x1a\x1a.quiesce.v1.VerifyProgress\"\x07\x90\x02\x01\xc8\xa5\x19\x07\x30\x01\x12Z\n\x07Restore\x12\".quiesce.v1.RestoreSnapshotRequest\x1a\x1b.quiesce.v1.RestoreProgress\"\x0c\xc8\xa5\x19\x08\xd8\xa5\x19\x01\xe0\xa5\x19\x01\x30\x01\x12Y\n\x0bPlanRestore\x12\".quiesce.v1.RestoreSnapshotRequest\x1a\x17.quiesce.v1.RestorePlan\"\x0b\x90\x02\x01\xc8\xa5\x19\x08\xd8\xa5\x19\x01\x30\x01\x12M\n\nAcceptLoss\x12\x1d.quiesce.v1.AcceptLossRequest\x1a\x1a.quiesce.v1.OtherSnapshots\"\x04\xc8\xa5\x19\t\x12R\n\x08HandOver\x12$.quiesce.v1.HandOverSnapshotsRequest\x1a\x1a.quiesce.v1.OtherSnapshots\"\x04\xc8\xa5\x19\t\x12U\n\x06\x44\x65lete\x12!.quiesce.v1.DeleteSnapshotRequest\x1a\".quiesce.v1.DeleteSnapshotResponse\"\x04\xc8\xa5\x19\t\x12L\n\x03Pin\x12\x1e.quiesce.v1.PinSnapshotRequest\x1a\x1f.quiesce.v1.PinSnapshotResponse\"\x04\xc8\xa5\x19\x07\x12R\n\x05Unpin\x12 .quiesce.v1.UnpinSnapshotRequest\x1a!.quiesce.v1.UnpinSnapshotResponse\"\x04\xc8\xa5\x19\n\x12W\n\x07\x45xplain\x12\".quiesce.v1.ExplainSnapshotRequest\x1a\x1f.quiesce.v1.SnapshotExplanation\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x12\x66\n\x10ListRepositories\x12#.quiesce.v1.ListRepositoriesRequest\x1a$.quiesce.v1.ListRepositoriesResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x12\x62\n\x10\x41\x63\x63\x65ptRepository\x12#.quiesce.v1.AcceptRepositoryRequest\x1a\x1c.quiesce.v1.RepositoryStatus\"\x0b\x90\x02\x02\xc8\xa5\x19\x0f\xe0\xa5\x19\x01\x42@\n\nquiesce.v1B\x0eSnapshotsProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aquiesce/v1/snapshots.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x15quiesce/v1/node.proto\x1a quiesce/v1/recovery_target.proto\x1a\x1aquiesce/v1/retention.proto\"n\n\x17ListRepositoriesRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x0f\n\x07measure\x18} \x01(\x08\"g\n\x18ListRepositoriesResponse\x12\x32\n\x0crepositories\x18\x01 \x03(\x0b\x32\x1c.quiesce.v1.RepositoryStatus\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\x97\x03\n\x10RepositoryStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x32\n\x08\x65xpected\x18\x03 \x01(\x0b\x32 .quiesce.v1.RepositoryProtection\x12\x30\n\x06\x61\x63tual\x18\x04 \x01(\x0b\x32 .quiesce.v1.RepositoryProtection\x12\x14\n\x0c\x65rror_reason\x18\x05 \x01(\t\x12\x43\n\x0c\x65rror_fields\x18\x06 \x03(\x0b\x32-.quiesce.v1.RepositoryStatus.ErrorFieldsEntry\x12%\n\x04kits\x18K \x01(\x0b\x32\x17.quiesce.v1.KitReceipts\x12\x19\n\x0cstored_bytes\x18} \x01(\x04H\x00\x88\x01\x01\x12\x1c\n\x14\x61\x64\x64ress_with_profile\x18~ \x01(\t\x1a\x32\n\x10\x45rrorFieldsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x0f\n\r_stored_bytes\"=\n\x0bKitReceipts\x12.\n\x08receipts\x18\x01 \x03(\x0b\x32\x1c.quiesce.v1.KitReceiptStatus\"r\n\x10KitReceiptStatus\x12\x0c\n\x04\x66ile\x18\x01 \x01(\t\x12\x12\n\nwritten_ms\x18\x02 \x01(\x03\x12\x10\n\x08has_keys\x18\x03 \x01(\x08\x12\x13\n\x0bhas_address\x18\x04 \x01(\x08\x12\x15\n\rhas_authority\x18\x05 \x01(\x08\"_\n\x17\x41\x63\x63\x65ptRepositoryRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x11\n\tencrypted\x18\x03 \x01(\x08\x12\x11\n\tlock_days\x18\x04 \x01(\r\"i\n\x14ListSnapshotsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\r\n\x05label\x18\x04 \x01(\t\"`\n\x15ListSnapshotsResponse\x12.\n\tsnapshots\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.SnapshotSummary\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xa1\x04\n\x0fSnapshotSummary\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ncontent_id\x18\x02 \x01(\t\x12\x34\n\x0clog_position\x18\x03 \x01(\x0b\x32\x1e.quiesce.v1.CheckpointPosition\x12\x12\n\ncluster_id\x18\x04 \x01(\t\x12\x0f\n\x07node_id\x18\x05 \x01(\x04\x12\x12\n\nstarted_ms\x18\x06 \x01(\x04\x12\x10\n\x08\x65nded_ms\x18\x07 \x01(\x04\x12\r\n\x05pages\x18\x08 \x01(\x04\x12\x16\n\x0epages_uploaded\x18\t \x01(\x04\x12\x0f\n\x07records\x18\n \x01(\x04\x12\x11\n\tbytes_raw\x18\x0b \x01(\x04\x12\x16\n\x0e\x62ytes_uploaded\x18\x0c \x01(\x04\x12\x19\n\x10\x62ytes_downloaded\x18\xb6\x02 \x01(\x04\x12\x14\n\x0b\x64\x65lta_pages\x18\xb7\x02 \x01(\x04\x12\x11\n\tdatabases\x18\r \x03(\t\x12\x10\n\x08\x63omplete\x18\x0e \x01(\x08\x12\x13\n\x0bverified_ms\x18( \x01(\x04\x12\x0e\n\x06policy\x18) \x01(\t\x12\x14\n\x0crequested_by\x18, \x01(\t\x12\r\n\x05label\x18- \x01(\t\x12\x0e\n\x06pinned\x18* \x01(\t\x12\x0e\n\x06\x64\x61mage\x18+ \x01(\t\x12\x14\n\x0c\x63luster_name\x18# \x01(\t\x12\x34\n\nprotection\x18\x32 \x01(\x0b\x32 .quiesce.v1.RepositoryProtection\"\xb0\x01\n\x12GetSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x16\n\x0esource_cluster\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\x12\'\n\x02\x61t\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryTarget\x12\x14\n\x0bwith_window\x18\xe7\x01 \x01(\x08\"\x98\x01\n\x0fSnapshotDetails\x12,\n\x07summary\x18\x01 \x01(\x0b\x32\x1b.quiesce.v1.SnapshotSummary\x12\x10\n\x08manifest\x18\x02 \x01(\x0c\x12*\n\x05point\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\x12\x19\n\x10sole_base_end_ms\x18\xe7\x01 \x01(\x04\"@\n\x15VerifySnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"\x90\x01\n\x0eVerifyProgress\x12\x13\n\x0bpages_total\x18\x01 \x01(\x04\x12\x12\n\npages_done\x18\x02 \x01(\x04\x12\x12\n\nbytes_read\x18\x03 \x01(\x04\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\x12\x33\n\x0frepository_wait\x18\x05 \x01(\x0b\x32\x1a.quiesce.v1.RepositoryWait\"\x8d\x02\n\x16RestoreSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12#\n\x07members\x18\x03 \x03(\x0b\x32\x12.quiesce.v1.Member\x12\x31\n\nexclusions\x18- \x01(\x0b\x32\x1d.quiesce.v1.RestoreExclusions\x12\x0f\n\x07staging\x18P \x01(\x08\x12\x10\n\x07standby\x18\xe7\x01 \x01(\x08\x12\'\n\x02\x61t\x18\xe8\x01 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryTarget\x12\x17\n\x0esource_cluster\x18\xe9\x01 \x01(\tJ\x06\x08\xe6\x01\x10\xe7\x01R\x05until\"8\n\x11\x41\x63\x63\x65ptLossRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"W\n\x18HandOverSnapshotsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x16\n\x0esource_cluster\x18\x02 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"\x92\x01\n\x0eOtherSnapshots\x12\r\n\x05\x63ount\x18\x01 \x01(\r\x12\x13\n\x0b\x63luster_ids\x18\x02 \x03(\t\x12\x1a\n\x12newest_snapshot_id\x18\x03 \x01(\t\x12\x10\n\x08policies\x18\x04 \x03(\t\x12\x18\n\x10\x61rchive_diverged\x18\x05 \x01(\x08\x12\x14\n\x0cwindow_short\x18\x06 \x01(\x08\"O\n\x15\x44\x65leteSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\r\n\x05\x66orce\x18\x03 \x01(\x08\"-\n\x16\x44\x65leteSnapshotResponse\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\"Y\n\x12PinSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\n\n\x02\x62y\x18\x04 \x01(\t\"*\n\x13PinSnapshotResponse\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\"?\n\x14UnpinSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\":\n\x15UnpinSnapshotResponse\x12\x0c\n\x04pins\x18\x01 \x01(\r\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"A\n\x16\x45xplainSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"V\n\x13SnapshotExplanation\x12/\n\x08\x64\x65\x63ision\x18\x01 \x01(\x0b\x32\x1d.quiesce.v1.RetentionDecision\x12\x0e\n\x06policy\x18\x02 \x01(\t2\xfa\x08\n\tSnapshots\x12T\n\x04List\x12 .quiesce.v1.ListSnapshotsRequest\x1a!.quiesce.v1.ListSnapshotsResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x12K\n\x03Get\x12\x1e.quiesce.v1.GetSnapshotRequest\x1a\x1b.quiesce.v1.SnapshotDetails\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x12R\n\x06Verify\x12!.quiesce.v1.VerifySnapshotRequest\x1a\x1a.quiesce.v1.VerifyProgress\"\x07\x90\x02\x01\xc8\xa5\x19\x07\x30\x01\x12Z\n\x07Restore\x12\".quiesce.v1.RestoreSnapshotRequest\x1a\x1b.quiesce.v1.RestoreProgress\"\x0c\xc8\xa5\x19\x08\xd8\xa5\x19\x01\xe0\xa5\x19\x01\x30\x01\x12Y\n\x0bPlanRestore\x12\".quiesce.v1.RestoreSnapshotRequest\x1a\x17.quiesce.v1.RestorePlan\"\x0b\x90\x02\x01\xc8\xa5\x19\x08\xd8\xa5\x19\x01\x30\x01\x12M\n\nAcceptLoss\x12\x1d.quiesce.v1.AcceptLossRequest\x1a\x1a.quiesce.v1.OtherSnapshots\"\x04\xc8\xa5\x19\t\x12R\n\x08HandOver\x12$.quiesce.v1.HandOverSnapshotsRequest\x1a\x1a.quiesce.v1.OtherSnapshots\"\x04\xc8\xa5\x19\t\x12U\n\x06\x44\x65lete\x12!.quiesce.v1.DeleteSnapshotRequest\x1a\".quiesce.v1.DeleteSnapshotResponse\"\x04\xc8\xa5\x19\t\x12L\n\x03Pin\x12\x1e.quiesce.v1.PinSnapshotRequest\x1a\x1f.quiesce.v1.PinSnapshotResponse\"\x04\xc8\xa5\x19\x07\x12R\n\x05Unpin\x12 .quiesce.v1.UnpinSnapshotRequest\x1a!.quiesce.v1.UnpinSnapshotResponse\"\x04\xc8\xa5\x19\n\x12W\n\x07\x45xplain\x12\".quiesce.v1.ExplainSnapshotRequest\x1a\x1f.quiesce.v1.SnapshotExplanation\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x12\x66\n\x10ListRepositories\x12#.quiesce.v1.ListRepositoriesRequest\x1a$.quiesce.v1.ListRepositoriesResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x12\x62\n\x10\x41\x63\x63\x65ptRepository\x12#.quiesce.v1.AcceptRepositoryRequest\x1a\x1c.quiesce.v1.RepositoryStatus\"\x0b\x90\x02\x02\xc8\xa5\x19\x0f\xe0\xa5\x19\x01\x42@\n\nquiesce.v1B\x0eSnapshotsProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -65,58 +64,58 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SNAPSHOTS'].methods_by_name['ListRepositories']._serialized_options = b'\220\002\001\310\245\031\006'
   _globals['_SNAPSHOTS'].methods_by_name['AcceptRepository']._loaded_options = None
   _globals['_SNAPSHOTS'].methods_by_name['AcceptRepository']._serialized_options = b'\220\002\002\310\245\031\017\340\245\031\001'
-  _globals['_LISTREPOSITORIESREQUEST']._serialized_start=178
-  _globals['_LISTREPOSITORIESREQUEST']._serialized_end=288
-  _globals['_LISTREPOSITORIESRESPONSE']._serialized_start=290
-  _globals['_LISTREPOSITORIESRESPONSE']._serialized_end=393
-  _globals['_REPOSITORYSTATUS']._serialized_start=396
-  _globals['_REPOSITORYSTATUS']._serialized_end=803
-  _globals['_REPOSITORYSTATUS_ERRORFIELDSENTRY']._serialized_start=736
-  _globals['_REPOSITORYSTATUS_ERRORFIELDSENTRY']._serialized_end=786
-  _globals['_KITRECEIPTS']._serialized_start=805
-  _globals['_KITRECEIPTS']._serialized_end=866
-  _globals['_KITRECEIPTSTATUS']._serialized_start=868
-  _globals['_KITRECEIPTSTATUS']._serialized_end=982
-  _globals['_ACCEPTREPOSITORYREQUEST']._serialized_start=984
-  _globals['_ACCEPTREPOSITORYREQUEST']._serialized_end=1079
-  _globals['_LISTSNAPSHOTSREQUEST']._serialized_start=1081
-  _globals['_LISTSNAPSHOTSREQUEST']._serialized_end=1186
-  _globals['_LISTSNAPSHOTSRESPONSE']._serialized_start=1188
-  _globals['_LISTSNAPSHOTSRESPONSE']._serialized_end=1284
-  _globals['_SNAPSHOTSUMMARY']._serialized_start=1287
-  _globals['_SNAPSHOTSUMMARY']._serialized_end=1832
-  _globals['_GETSNAPSHOTREQUEST']._serialized_start=1835
-  _globals['_GETSNAPSHOTREQUEST']._serialized_end=2011
-  _globals['_SNAPSHOTDETAILS']._serialized_start=2014
-  _globals['_SNAPSHOTDETAILS']._serialized_end=2166
-  _globals['_VERIFYSNAPSHOTREQUEST']._serialized_start=2168
-  _globals['_VERIFYSNAPSHOTREQUEST']._serialized_end=2232
-  _globals['_VERIFYPROGRESS']._serialized_start=2235
-  _globals['_VERIFYPROGRESS']._serialized_end=2379
-  _globals['_RESTORESNAPSHOTREQUEST']._serialized_start=2382
-  _globals['_RESTORESNAPSHOTREQUEST']._serialized_end=2614
-  _globals['_ACCEPTLOSSREQUEST']._serialized_start=2616
-  _globals['_ACCEPTLOSSREQUEST']._serialized_end=2672
-  _globals['_HANDOVERSNAPSHOTSREQUEST']._serialized_start=2674
-  _globals['_HANDOVERSNAPSHOTSREQUEST']._serialized_end=2761
-  _globals['_OTHERSNAPSHOTS']._serialized_start=2764
-  _globals['_OTHERSNAPSHOTS']._serialized_end=2910
-  _globals['_DELETESNAPSHOTREQUEST']._serialized_start=2912
-  _globals['_DELETESNAPSHOTREQUEST']._serialized_end=2991
-  _globals['_DELETESNAPSHOTRESPONSE']._serialized_start=2993
-  _globals['_DELETESNAPSHOTRESPONSE']._serialized_end=3038
-  _globals['_PINSNAPSHOTREQUEST']._serialized_start=3040
-  _globals['_PINSNAPSHOTREQUEST']._serialized_end=3129
-  _globals['_PINSNAPSHOTRESPONSE']._serialized_start=3131
-  _globals['_PINSNAPSHOTRESPONSE']._serialized_end=3173
-  _globals['_UNPINSNAPSHOTREQUEST']._serialized_start=3175
-  _globals['_UNPINSNAPSHOTREQUEST']._serialized_end=3238
-  _globals['_UNPINSNAPSHOTRESPONSE']._serialized_start=3240
-  _globals['_UNPINSNAPSHOTRESPONSE']._serialized_end=3298
-  _globals['_EXPLAINSNAPSHOTREQUEST']._serialized_start=3300
-  _globals['_EXPLAINSNAPSHOTREQUEST']._serialized_end=3365
-  _globals['_SNAPSHOTEXPLANATION']._serialized_start=3367
-  _globals['_SNAPSHOTEXPLANATION']._serialized_end=3453
-  _globals['_SNAPSHOTS']._serialized_start=3456
-  _globals['_SNAPSHOTS']._serialized_end=4602
+  _globals['_LISTREPOSITORIESREQUEST']._serialized_start=152
+  _globals['_LISTREPOSITORIESREQUEST']._serialized_end=262
+  _globals['_LISTREPOSITORIESRESPONSE']._serialized_start=264
+  _globals['_LISTREPOSITORIESRESPONSE']._serialized_end=367
+  _globals['_REPOSITORYSTATUS']._serialized_start=370
+  _globals['_REPOSITORYSTATUS']._serialized_end=777
+  _globals['_REPOSITORYSTATUS_ERRORFIELDSENTRY']._serialized_start=710
+  _globals['_REPOSITORYSTATUS_ERRORFIELDSENTRY']._serialized_end=760
+  _globals['_KITRECEIPTS']._serialized_start=779
+  _globals['_KITRECEIPTS']._serialized_end=840
+  _globals['_KITRECEIPTSTATUS']._serialized_start=842
+  _globals['_KITRECEIPTSTATUS']._serialized_end=956
+  _globals['_ACCEPTREPOSITORYREQUEST']._serialized_start=958
+  _globals['_ACCEPTREPOSITORYREQUEST']._serialized_end=1053
+  _globals['_LISTSNAPSHOTSREQUEST']._serialized_start=1055
+  _globals['_LISTSNAPSHOTSREQUEST']._serialized_end=1160
+  _globals['_LISTSNAPSHOTSRESPONSE']._serialized_start=1162
+  _globals['_LISTSNAPSHOTSRESPONSE']._serialized_end=1258
+  _globals['_SNAPSHOTSUMMARY']._serialized_start=1261
+  _globals['_SNAPSHOTSUMMARY']._serialized_end=1806
+  _globals['_GETSNAPSHOTREQUEST']._serialized_start=1809
+  _globals['_GETSNAPSHOTREQUEST']._serialized_end=1985
+  _globals['_SNAPSHOTDETAILS']._serialized_start=1988
+  _globals['_SNAPSHOTDETAILS']._serialized_end=2140
+  _globals['_VERIFYSNAPSHOTREQUEST']._serialized_start=2142
+  _globals['_VERIFYSNAPSHOTREQUEST']._serialized_end=2206
+  _globals['_VERIFYPROGRESS']._serialized_start=2209
+  _globals['_VERIFYPROGRESS']._serialized_end=2353
+  _globals['_RESTORESNAPSHOTREQUEST']._serialized_start=2356
+  _globals['_RESTORESNAPSHOTREQUEST']._serialized_end=2625
+  _globals['_ACCEPTLOSSREQUEST']._serialized_start=2627
+  _globals['_ACCEPTLOSSREQUEST']._serialized_end=2683
+  _globals['_HANDOVERSNAPSHOTSREQUEST']._serialized_start=2685
+  _globals['_HANDOVERSNAPSHOTSREQUEST']._serialized_end=2772
+  _globals['_OTHERSNAPSHOTS']._serialized_start=2775
+  _globals['_OTHERSNAPSHOTS']._serialized_end=2921
+  _globals['_DELETESNAPSHOTREQUEST']._serialized_start=2923
+  _globals['_DELETESNAPSHOTREQUEST']._serialized_end=3002
+  _globals['_DELETESNAPSHOTRESPONSE']._serialized_start=3004
+  _globals['_DELETESNAPSHOTRESPONSE']._serialized_end=3049
+  _globals['_PINSNAPSHOTREQUEST']._serialized_start=3051
+  _globals['_PINSNAPSHOTREQUEST']._serialized_end=3140
+  _globals['_PINSNAPSHOTRESPONSE']._serialized_start=3142
+  _globals['_PINSNAPSHOTRESPONSE']._serialized_end=3184
+  _globals['_UNPINSNAPSHOTREQUEST']._serialized_start=3186
+  _globals['_UNPINSNAPSHOTREQUEST']._serialized_end=3249
+  _globals['_UNPINSNAPSHOTRESPONSE']._serialized_start=3251
+  _globals['_UNPINSNAPSHOTRESPONSE']._serialized_end=3309
+  _globals['_EXPLAINSNAPSHOTREQUEST']._serialized_start=3311
+  _globals['_EXPLAINSNAPSHOTREQUEST']._serialized_end=3376
+  _globals['_SNAPSHOTEXPLANATION']._serialized_start=3378
+  _globals['_SNAPSHOTEXPLANATION']._serialized_end=3464
+  _globals['_SNAPSHOTS']._serialized_start=3467
+  _globals['_SNAPSHOTS']._serialized_end=4613
 # @@protoc_insertion_point(module_scope)

@@ -7,7 +7,6 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
-from quiesce.v1 import changes_pb2 as _changes_pb2
 from quiesce.v1 import node_pb2 as _node_pb2
 from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
 from quiesce.v1 import retention_pb2 as _retention_pb2
@@ -560,8 +559,9 @@ class RestoreSnapshotRequest(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     EXCLUSIONS_FIELD_NUMBER: _builtins.int
     STAGING_FIELD_NUMBER: _builtins.int
-    UNTIL_FIELD_NUMBER: _builtins.int
     STANDBY_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    SOURCE_CLUSTER_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
     staging: _builtins.bool
@@ -569,7 +569,11 @@ class RestoreSnapshotRequest(_message.Message):
     cluster.
     """
     standby: _builtins.bool
-    """The new cluster is a standby: it follows the archive in this repository, and rejects writes."""
+    """The new cluster is a standby: it follows the archive in this repository, and rejects writes. Without `at`, it
+    starts at the end of the archive.
+    """
+    source_cluster: _builtins.str
+    """As in GetSnapshotRequest."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.Member]:
         """Ids and addresses of the nodes that will form the new cluster."""
@@ -577,9 +581,9 @@ class RestoreSnapshotRequest(_message.Message):
     @_builtins.property
     def exclusions(self) -> _node_pb2.RestoreExclusions: ...
     @_builtins.property
-    def until(self) -> _changes_pb2.ChangePosition:
-        """Also restore the archived changes up to this position. Call Get to obtain the position and the snapshot id. If
-        unset, `latest` fails with LATER_CHANGES_EXIST when there are changes after the snapshot.
+    def at(self) -> _recovery_target_pb2.RecoveryTarget:
+        """Also restore the archived changes up to this target. If unset, `latest` fails with LATER_CHANGES_EXIST when there
+        are changes after the snapshot.
         """
 
     def __init__(
@@ -590,12 +594,13 @@ class RestoreSnapshotRequest(_message.Message):
         members: _abc.Iterable[_node_pb2.Member] | None = ...,
         exclusions: _node_pb2.RestoreExclusions | None = ...,
         staging: _builtins.bool = ...,
-        until: _changes_pb2.ChangePosition | None = ...,
         standby: _builtins.bool = ...,
+        at: _recovery_target_pb2.RecoveryTarget | None = ...,
+        source_cluster: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "until", b"until"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "exclusions", b"exclusions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "members", b"members", "repository", b"repository", "snapshot_id", b"snapshot_id", "staging", b"staging", "standby", b"standby", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "exclusions", b"exclusions", "members", b"members", "repository", b"repository", "snapshot_id", b"snapshot_id", "source_cluster", b"source_cluster", "staging", b"staging", "standby", b"standby"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -146,7 +146,8 @@ class SnapshotsServicer(object):
 
     def Restore(self, request, context):
         """Restores a snapshot into nodes that are waiting for a restore, and forms a new cluster from them. If only some
-        nodes finish, repeat the call to restore the remaining nodes, which then join that cluster.
+        nodes finish, repeat the call to restore the remaining nodes, which then join that cluster. They load the
+        recovery point of the first call, even if `latest`, `end` or a relative time has moved since.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -51,7 +51,8 @@ class SnapshotsStub:
     """Reads and checks every object of a snapshot."""
     Restore: _grpc.UnaryStreamMultiCallable[_snapshots_pb2.RestoreSnapshotRequest, _node_pb2.RestoreProgress]
     """Restores a snapshot into nodes that are waiting for a restore, and forms a new cluster from them. If only some
-    nodes finish, repeat the call to restore the remaining nodes, which then join that cluster.
+    nodes finish, repeat the call to restore the remaining nodes, which then join that cluster. They load the
+    recovery point of the first call, even if `latest`, `end` or a relative time has moved since.
     """
     PlanRestore: _grpc.UnaryStreamMultiCallable[_snapshots_pb2.RestoreSnapshotRequest, _node_pb2.RestorePlan]
     """A dry run of Restore. It checks the nodes and the snapshot, but does not read records or change anything.
@@ -103,7 +104,8 @@ class SnapshotsAsyncStub(SnapshotsStub):
     """Reads and checks every object of a snapshot."""
     Restore: _aio.UnaryStreamMultiCallable[_snapshots_pb2.RestoreSnapshotRequest, _node_pb2.RestoreProgress]  # type: ignore[assignment]
     """Restores a snapshot into nodes that are waiting for a restore, and forms a new cluster from them. If only some
-    nodes finish, repeat the call to restore the remaining nodes, which then join that cluster.
+    nodes finish, repeat the call to restore the remaining nodes, which then join that cluster. They load the
+    recovery point of the first call, even if `latest`, `end` or a relative time has moved since.
     """
     PlanRestore: _aio.UnaryStreamMultiCallable[_snapshots_pb2.RestoreSnapshotRequest, _node_pb2.RestorePlan]  # type: ignore[assignment]
     """A dry run of Restore. It checks the nodes and the snapshot, but does not read records or change anything.
@@ -176,7 +178,8 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_node_pb2.RestoreProgress], _abc.AsyncIterator[_node_pb2.RestoreProgress]]:
         """Restores a snapshot into nodes that are waiting for a restore, and forms a new cluster from them. If only some
-        nodes finish, repeat the call to restore the remaining nodes, which then join that cluster.
+        nodes finish, repeat the call to restore the remaining nodes, which then join that cluster. They load the
+        recovery point of the first call, even if `latest`, `end` or a relative time has moved since.
         """
 
     @_abc_1.abstractmethod

@@ -22,26 +22,22 @@ from quiesce.errors import (
     LastSnapshot,
     QuiesceError,
     RestoreNodeUnreachable,
+    SeveralClusters,
     Unavailable,
     UnknownPolicy,
     UnknownSnapshot,
 )
 from quiesce.limits import RESPONSE_BYTES
-from quiesce.records.changes import ChangePosition
 from quiesce.v1 import node_pb2, retention_pb2, snapshots_pb2, snapshots_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_PURGE, RIGHT_READ
-from quiesce.v1.changes_pb2 import StandbySource
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.retention_pb2_grpc import RetentionServicer
 from quiesce.v1.snapshots_pb2 import VerifyProgress
 from quiesce_coordinator.jobs.feed import ProgressFeed
 from quiesce_coordinator.jobs.restore import (
     NewMembers,
-    build_node_exclusions,
+    build_node_request,
     check_members,
-    check_standby_base,
     choose_node_request,
-    plan_restore,
     restore_waiting_nodes,
     survey_new_members,
 )
@@ -55,11 +51,10 @@ from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.maintenance.summary import read_snapshot_details
 from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_for_operator, unpin_snapshot
 from quiesce_core.repository.snapshots.restore_check import check_restorable
+from quiesce_core.repository.snapshots.restore_plan import PlannedRestore, encode_description, plan_restore
 from quiesce_core.repository.snapshots.targets import (
-    check_no_later_changes,
     expand_snapshot_id,
     find_snapshot,
-    resolve_target,
 )
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import Protection
@@ -67,7 +62,7 @@ from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
-from quiesce_core.snapshot.manifest import LATEST, Manifest, PolicyDocument, decode_manifest, encode_manifest
+from quiesce_core.snapshot.manifest import Manifest, PolicyDocument, decode_manifest, encode_manifest
 from quiesce_core.snapshot.short_ids import is_short_snapshot_id
 
 SNAPSHOTS_SERVICE = snapshots_pb2.DESCRIPTOR.services_by_name["Snapshots"].full_name
@@ -83,10 +78,15 @@ class _PreparedRestore:
     """A restore that was validated and planned, but has not changed anything yet."""
 
     repository: RepositoryHandle
-    manifest: Manifest
-    plan: node_pb2.RestorePlan
+    plan: PlannedRestore
     survey: NewMembers
     node_request: node_pb2.RestoreNodeRequest
+
+    def describe_plan(self) -> node_pb2.RestorePlan:
+        message = self.plan.to_message()
+        message.finished_node_ids.extend(sorted(self.survey.finished_ids))
+        message.standby_promoted = self.survey.is_promoted
+        return message
 
 
 class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
@@ -198,13 +198,13 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
             snapshot_pin,
             _connect_to_new_nodes(request) as nodes,
         ):
+            yield node_pb2.RestoreProgress(plan=restore.describe_plan())
             # While this is nonzero, the coordinator postpones its restart for switching to the restored cluster.
             self.running_restores += 1
             try:
                 progresses = restore_waiting_nodes(nodes, node_request, restore.survey, idle_s=self._idle_s)
                 async with contextlib.aclosing(progresses):
                     async for progress in progresses:
-                        progress.plan.CopyFrom(restore.plan)
                         progress.point_manifest = _hide_policy_settings(progress.point_manifest)
                         yield progress
             finally:
@@ -215,53 +215,36 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     ) -> AsyncIterator[node_pb2.RestorePlan]:
         """Perform a dry run of a restore: validate the nodes and the snapshot, and yield the plan."""
         restore = await self._prepare_restore(request)
-        manifest = restore.manifest
         plan = restore.plan
-        exclusions = restore.node_request.exclusions
-        until = ChangePosition.from_until(request)
-        point_manifest = await restore.repository.run(
-            lambda opened: check_restorable(opened, manifest, exclusions, until)
+        restored = await restore.repository.run(
+            lambda opened: check_restorable(opened, plan.snapshot, plan.exclusions, plan.until)
         )
-        if point_manifest is not manifest:
-            plan.point_manifest = _hide_policy_settings(encode_manifest(point_manifest))
-        yield plan
+        response = restore.describe_plan()
+        if restored is not plan.snapshot:
+            response.point_manifest = encode_description(restored)
+        yield response
 
     async def _prepare_restore(self, request: snapshots_pb2.RestoreSnapshotRequest) -> _PreparedRestore:
-        """Validate the snapshot and the new nodes, and build the restore request that every node will receive.
+        """Validate the new nodes, plan the restore, and build the request that every node will receive.
 
-        `survey` shows which nodes are waiting for data, and whether an earlier restore completed on the others. In
-        that case `choose_node_request` reuses the earlier request, or raises RestoreDiffers if it does not match.
+        The nodes are asked first, because an earlier restore that some of them finished determines the recovery point.
+        `choose_node_request` raises RestoreDiffers if the caller insists on other data.
         """
         repository = self._repositories.get(request.repository)
+        require_snapshot_id(request.snapshot_id)
         check_members(request.members)
-        manifest = await _resolve_restore_snapshot(repository, request)
-        survey = await _survey_restore_nodes(request)
-        plan = plan_restore(request, manifest, survey.waiting.values())
-
-        node_request = node_pb2.RestoreNodeRequest(
-            repository=repository.address_with_profile,
-            repository_name=repository.name,
-            protection=await repository.read_protection(),
-            snapshot_id=manifest.snapshot_id,
-            content_id=manifest.content_id,
-            members=request.members,
-            exclusions=build_node_exclusions(request, plan),
-            with_users=plan.with_users,
+        try:
+            survey = await _survey_restore_nodes(request)
+        except RestoreNodeUnreachable:
+            # Callers wait for nodes that are still starting, which is pointless if there is nothing to restore.
+            with contextlib.suppress(SeveralClusters, DamagedObject):
+                await repository.find_manifest(request.snapshot_id)
+            raise
+        plan = await repository.run(
+            lambda opened: plan_restore(opened, request, nodes=survey.waiting.values(), earlier=survey.earlier_request)
         )
-        # If the target is the snapshot's own position, there are no archived changes to replay.
-        snapshot_position = ChangePosition(manifest.log_position.index)
-        if ChangePosition.from_until(request) not in (None, snapshot_position):
-            node_request.until.CopyFrom(request.until)
-        if request.standby:
-            source = StandbySource(
-                cluster_id=manifest.cluster_id,
-                timeline_id=manifest.timeline_id,
-                repository=repository.name,
-                with_users=plan.with_users,
-                staging=plan.staging,
-            )
-            node_request.standby.CopyFrom(source)
-        return _PreparedRestore(repository, manifest, plan, survey, choose_node_request(node_request, survey))
+        node_request = choose_node_request(build_node_request(plan, repository, request), survey)
+        return _PreparedRestore(repository, plan, survey, node_request)
 
     async def AcceptLoss(
         self, request: snapshots_pb2.AcceptLossRequest, context: Context
@@ -433,26 +416,6 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         await repository.accept(Protection(request.id, request.encrypted, request.lock_days))
         self._queue.request(WorkKind.COPY_SNAPSHOTS)
         return await repository.get_status(request.repository)
-
-
-async def _resolve_restore_snapshot(
-    repository: RepositoryHandle, request: snapshots_pb2.RestoreSnapshotRequest
-) -> Manifest:
-    """Return the manifest of the snapshot to restore, after checking that it suits the request."""
-    # Resolve `latest` once, because every node must load the same snapshot.
-    manifest = await repository.find_manifest(require_snapshot_id(request.snapshot_id))
-    if request.snapshot_id == LATEST and request.HasField("until"):
-        raise InvalidRequest(
-            detail="`until` cannot be used with `latest`; use the snapshot id that Get returns for the recovery target"
-        )
-    if request.standby:
-        await repository.run(lambda opened: check_standby_base(opened, manifest, request.exclusions))
-    elif request.snapshot_id == LATEST:
-        # Restoring `latest` must not silently drop changes that were archived after the snapshot.
-        target = RecoveryTarget(end=True)
-        end = await repository.run(lambda opened: resolve_target(opened, target, snapshot_id=manifest.snapshot_id))
-        check_no_later_changes(manifest, end)
-    return manifest
 
 
 async def _survey_restore_nodes(request: snapshots_pb2.RestoreSnapshotRequest) -> NewMembers:

@@ -20,26 +20,23 @@ from quiesce.errors import (
     RestoreDiffers,
     RestoreIncomplete,
     RestoreRunning,
-    StagingSharesAuthority,
     Unavailable,
 )
 from quiesce.records.changes import ChangePosition
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, StandbySource
 from quiesce.v1.node_pb2 import (
     SERVING_STATE_AWAITING_RESTORE,
     Member,
     NodeStatus,
-    RestoreExclusions,
     RestoreNodeRequest,
-    RestorePlan,
     RestoreProgress,
 )
 from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce_coordinator.jobs.restore_texts import describe_partial_cluster, format_finish_command
-from quiesce_core.repository import Repository
-from quiesce_core.repository.archive.archive import Archive
+from quiesce_coordinator.repositories.access import RepositoryHandle
+from quiesce_core.repository.snapshots.restore_plan import PlannedRestore
 from quiesce_core.server.daemon_client import DaemonAdmin
 from quiesce_core.snapshot.lineage import generate_cluster_id
-from quiesce_core.snapshot.manifest import Manifest
 
 STATUS_TIMEOUT_S = 5.0
 _PREPARE_TIMEOUT_S = 60.0
@@ -72,6 +69,8 @@ class NewMembers:
     # The request of an earlier restore that some members finished, or None if all members are waiting.
     earlier_request: RestoreNodeRequest | None = None
     finished_ids: set[int] = field(default_factory=set)
+    # Whether the earlier restore created a standby, which has been promoted since.
+    is_promoted: bool = False
     # The members that cannot finish the earlier restore now, with the reason. Empty without `earlier_request`.
     errors: dict[int, QuiesceError] = field(default_factory=dict)
 
@@ -137,11 +136,41 @@ def _adopt_earlier_restore(survey: NewMembers, restored: dict[str, NodeStatus]) 
 
     survey.earlier_request = earlier
     survey.finished_ids = {status.node_id for status in restored.values()}
+    has_primary = any(status.replication.role == CLUSTER_ROLE_PRIMARY for status in restored.values())
+    survey.is_promoted = earlier.HasField("standby") and has_primary
     # An empty node with no record of the restore may be a member that lost its disk, so it must not rejoin this way.
     for node_id, status in list(survey.waiting.items()):
         if earlier.cluster_id not in status.prepared_cluster_ids:
             del survey.waiting[node_id]
             survey.errors[node_id] = NodeNotPrepared(node_id=node_id, cluster_id=earlier.cluster_id)
+
+
+def build_node_request(
+    plan: PlannedRestore, repository: RepositoryHandle, request: RestoreSnapshotRequest
+) -> RestoreNodeRequest:
+    """Return the request that makes a node load the planned data. `choose_node_request` adds the cluster id."""
+    snapshot = plan.snapshot
+    node_request = RestoreNodeRequest(
+        repository=repository.address_with_profile,
+        repository_name=repository.name,
+        protection=plan.repository.protection.to_message(),
+        snapshot_id=snapshot.snapshot_id,
+        content_id=snapshot.content_id,
+        members=request.members,
+        exclusions=plan.exclusions,
+        with_users=plan.with_users,
+        until=None if plan.until is None else plan.until.to_message(),
+    )
+    if request.standby:
+        source = StandbySource(
+            cluster_id=snapshot.cluster_id,
+            timeline_id=snapshot.timeline_id,
+            repository=repository.name,
+            with_users=plan.with_users,
+            staging=plan.exclusions.staging,
+        )
+        node_request.standby.CopyFrom(source)
+    return node_request
 
 
 def choose_node_request(new_request: RestoreNodeRequest, survey: NewMembers) -> RestoreNodeRequest:
@@ -180,53 +209,6 @@ def _describe_restored_state(request: RestoreNodeRequest) -> dict[str, object]:
         "staging": request.exclusions.staging,
         "standby": request.HasField("standby"),
     }
-
-
-def check_standby_base(repository: Repository, manifest: Manifest, exclusions: RestoreExclusions) -> None:
-    """Check that a standby can be created from a snapshot.
-
-    Raises:
-        InvalidRequest: the standby would be missing a database or an index, or there is no archive.
-        ChangesNotArchived, ChangesDoNotFit: the archive does not continue the snapshot.
-    """
-    if exclusions.databases or exclusions.indexes or not manifest.complete:
-        raise InvalidRequest(
-            detail="a standby needs a snapshot of all databases, and cannot exclude databases or indexes"
-        )
-    archive = Archive(repository, manifest.timeline_id)
-    if archive.find_last_number() is None:
-        raise InvalidRequest(
-            detail=f"repository {repository.location} has no archive for a standby to follow. Turn on continuous "
-            "backup on the primary: see `--continuous` in `quiesce policies update --help`"
-        )
-    archive.check_base(manifest)
-
-
-def plan_restore(request: RestoreSnapshotRequest, manifest: Manifest, statuses: Collection[NodeStatus]) -> RestorePlan:
-    """Decide whether this is a staging restore, and whether it includes the users.
-
-    The decision is made once for all nodes, because the replicas must be identical.
-
-    Raises:
-        StagingSharesAuthority: certificates of the snapshot's cluster would be valid in a staging cluster.
-    """
-    staging = request.staging or any(status.staging for status in statuses)
-    for status in statuses:
-        if staging and not set(status.authority_fingerprints).isdisjoint(manifest.authority_fingerprints):
-            raise StagingSharesAuthority(node_id=status.node_id, cluster=manifest.cluster_name)
-    with_users = manifest.user_table is not None and not (staging or request.exclusions.users)
-    return RestorePlan(with_users=with_users, staging=staging)
-
-
-def build_node_exclusions(request: RestoreSnapshotRequest, plan: RestorePlan) -> RestoreExclusions:
-    """Return what the nodes exclude. Staging excludes the users, so that a damaged user table cannot block it."""
-    exclusions = request.exclusions
-    return RestoreExclusions(
-        databases=exclusions.databases,
-        indexes=exclusions.indexes,
-        users=exclusions.users or plan.staging,
-        staging=plan.staging,
-    )
 
 
 async def restore_waiting_nodes(

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from quiesce.errors import InvalidRequest
-from quiesce.records.recovery_target import is_relative_time, parse_statement_target, parse_target
+from quiesce.records.recovery_target import parse_statement_target, parse_target
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.terminal.options import (
     ANY_REPOSITORY,
@@ -23,7 +23,6 @@ from quiesce_cli.terminal.options import (
 from quiesce_cli.terminal.source.files import add_passphrase_option
 from quiesce_cli.terminal.source.point import Source
 
-_IS_TIME_RELATIVE = "quiesce.is_time_relative"
 Command = Callable[..., Any]
 _SOURCE_OPTIONS = ("repository", "coordinator", "source_cluster", "passphrase_file")
 
@@ -86,17 +85,6 @@ def _build_type(name: str, parse: Callable[[str], RecoveryTarget]) -> ParsedValu
     return ParsedValue(name, parse_option)
 
 
-def _parse_at_option(text: str) -> RecoveryTarget:
-    if context := click.get_current_context(silent=True):
-        context.meta[_IS_TIME_RELATIVE] = is_relative_time(text)
-    return parse_target(text)
-
-
-def has_relative_time() -> bool:
-    """Return whether the running command was given a relative time, such as `--at "10 minutes ago"`."""
-    return bool(click.get_current_context().meta.get(_IS_TIME_RELATIVE))
-
-
 def add_point_options(function: Command) -> Command:
     """Add the options that select a recovery point, for a command with `pass_source`.
 
@@ -106,7 +94,7 @@ def add_point_options(function: Command) -> Command:
     @click.option(
         "--at",
         multiple=True,
-        type=_build_type("time", _parse_at_option),
+        type=_build_type("time", parse_target),
         metavar="TIME",
         help='Point in time to use: a timestamp, a relative time such as "10 minutes ago", a log position, or `end` '
         "for the latest archived change.",

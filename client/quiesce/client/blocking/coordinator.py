@@ -21,7 +21,6 @@ from quiesce.client.coordinator.snapshots import AsyncSnapshots
 from quiesce.client.coordinator.standby import AsyncStandby, _log
 from quiesce.records import RID
 from quiesce.records.arguments import Duration
-from quiesce.records.changes import ChangePosition
 from quiesce.rpc.credentials import TokenSource
 from quiesce.v1.policies_pb2 import PolicySpec
 
@@ -404,13 +403,15 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         exclude_users: bool = False,
         staging: bool = False,
         standby: bool = False,
-        until: str | ChangePosition | None = None,
+        at: datetime | str | RecoveryTarget | None = None,
+        source_cluster: str = "",
         on_progress: Callable[[models.RestoreProgress], object] | None = None,
     ) -> models.RestorePlan:
         """Create a new cluster by restoring a snapshot onto empty nodes that are waiting for a restore.
 
         If the restore fails, call this method again with the same arguments. The nodes keep the data that they already
-        downloaded, and nodes that did not finish join the cluster that the other nodes formed.
+        downloaded, and nodes that did not finish join the cluster that the other nodes formed. They load the same
+        recovery point as those nodes, even if `latest`, `"end"` or `"10 minutes ago"` would now select a later one.
 
         Args:
             snapshot_id: the snapshot id, a short id, or `latest`.
@@ -420,15 +421,18 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
             exclude_indexes: the indexes to leave out, each as `DATABASE/INDEX`.
             exclude_users: leave out the users and their tokens.
             staging: leave out the users, and reject nodes that trust a certificate authority of the original cluster.
-            standby: create a read-only standby that follows the archive.
-            until: also restore the archived changes up to this log position. `get` with `at` returns it as
-                `point.position`.
-            on_progress: called with each progress update. It runs in the client's event loop, and must not block.
+            standby: create a read-only standby that follows the archive. By default, it starts at the archive's end.
+            at: also restore the archived changes up to this point. Pass a timezone-aware `datetime`, or a string such
+                as `"10 minutes ago"`, `"end"` or a log position.
+            source_cluster: the name, id or id prefix of the snapshot's cluster (default: any cluster).
+            on_progress: called with each progress update. The first one carries the `plan`. It runs in the client's
+                event loop, and must not block.
 
         Returns:
-            The plan that was executed. It shows whether the new cluster includes the users from the snapshot.
+            The plan that was executed, with `snapshot_id`, the recovery `point`, and `with_users`.
 
         Raises:
+            LaterChangesExist: `latest` would lose archived changes. Pass `at="end"`, or a snapshot id.
             RestoreIncomplete: only some of the nodes finished. The error states whether the new cluster is serving.
             RestoreNodeUnreachable: the coordinator cannot connect to a node. Nothing was restored.
             RestoreDiffers: some nodes already completed an earlier restore with different arguments.
@@ -450,7 +454,8 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
                 exclude_users=exclude_users,
                 staging=staging,
                 standby=standby,
-                until=until,
+                at=at,
+                source_cluster=source_cluster,
                 on_progress=on_progress,
             )
         )
@@ -466,7 +471,8 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         exclude_users: bool = False,
         staging: bool = False,
         standby: bool = False,
-        until: str | ChangePosition | None = None,
+        at: datetime | str | RecoveryTarget | None = None,
+        source_cluster: str = "",
     ) -> models.RestorePlan:
         """Perform a dry run of `restore`: run the checks that do not need to read records, and return the plan.
 
@@ -479,10 +485,11 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
             exclude_users: see `restore`.
             staging: see `restore`.
             standby: see `restore`.
-            until: see `restore`.
+            at: see `restore`.
+            source_cluster: see `restore`.
 
         Returns:
-            The plan. It shows whether the new cluster would include the users from the snapshot.
+            The plan, with `snapshot_id`, the recovery `point`, and `with_users`.
 
         Raises:
             QuiesceError: `restore` would fail with this error.
@@ -504,7 +511,8 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
                 exclude_users=exclude_users,
                 staging=staging,
                 standby=standby,
-                until=until,
+                at=at,
+                source_cluster=source_cluster,
             )
         )
 

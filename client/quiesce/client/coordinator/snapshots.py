@@ -12,11 +12,10 @@ from quiesce.client.calls import fetch_pages
 from quiesce.client.coordinator.calls import ModelT, ServiceClient, stream_models
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
-from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import to_target
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1 import snapshots_pb2
-from quiesce.v1.node_pb2 import Member, RestoreExclusions
+from quiesce.v1.node_pb2 import Member, RestoreExclusions, RestorePlan
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 
@@ -124,13 +123,15 @@ class AsyncSnapshots(ServiceClient):
         exclude_users: bool = False,
         staging: bool = False,
         standby: bool = False,
-        until: str | ChangePosition | None = None,
+        at: datetime | str | RecoveryTarget | None = None,
+        source_cluster: str = "",
         on_progress: Callable[[models.RestoreProgress], object] | None = None,
     ) -> models.RestorePlan:
         """Create a new cluster by restoring a snapshot onto empty nodes that are waiting for a restore.
 
         If the restore fails, call this method again with the same arguments. The nodes keep the data that they already
-        downloaded, and nodes that did not finish join the cluster that the other nodes formed.
+        downloaded, and nodes that did not finish join the cluster that the other nodes formed. They load the same
+        recovery point as those nodes, even if `latest`, `"end"` or `"10 minutes ago"` would now select a later one.
 
         Args:
             snapshot_id: the snapshot id, a short id, or `latest`.
@@ -140,15 +141,18 @@ class AsyncSnapshots(ServiceClient):
             exclude_indexes: the indexes to leave out, each as `DATABASE/INDEX`.
             exclude_users: leave out the users and their tokens.
             staging: leave out the users, and reject nodes that trust a certificate authority of the original cluster.
-            standby: create a read-only standby that follows the archive.
-            until: also restore the archived changes up to this log position. `get` with `at` returns it as
-                `point.position`.
-            on_progress: called with each progress update. It runs in the client's event loop, and must not block.
+            standby: create a read-only standby that follows the archive. By default, it starts at the archive's end.
+            at: also restore the archived changes up to this point. Pass a timezone-aware `datetime`, or a string such
+                as `"10 minutes ago"`, `"end"` or a log position.
+            source_cluster: the name, id or id prefix of the snapshot's cluster (default: any cluster).
+            on_progress: called with each progress update. The first one carries the `plan`. It runs in the client's
+                event loop, and must not block.
 
         Returns:
-            The plan that was executed. It shows whether the new cluster includes the users from the snapshot.
+            The plan that was executed, with `snapshot_id`, the recovery `point`, and `with_users`.
 
         Raises:
+            LaterChangesExist: `latest` would lose archived changes. Pass `at="end"`, or a snapshot id.
             RestoreIncomplete: only some of the nodes finished. The error states whether the new cluster is serving.
             RestoreNodeUnreachable: the coordinator cannot connect to a node. Nothing was restored.
             RestoreDiffers: some nodes already completed an earlier restore with different arguments.
@@ -164,13 +168,24 @@ class AsyncSnapshots(ServiceClient):
             RestoreExclusions, databases=exclude_databases, indexes=exclude_indexes, users=exclude_users
         )
         request = _build_restore_request(
-            snapshot_id, members, repository, exclusions, until, staging=staging, standby=standby
+            snapshot_id,
+            members,
+            repository,
+            exclusions,
+            at,
+            source_cluster=source_cluster,
+            staging=staging,
+            standby=standby,
         )
-        stream = stream_models(self._stream(rpc.Snapshots.Restore.with_request(request)), models.RestoreProgress)
-        final_progress = (await _read_to_end(stream, on_progress)).proto
-        # The manifest of the state at `until` arrives outside the plan. Copy it in, as in the result of `plan_restore`.
-        final_progress.plan.point_manifest = final_progress.point_manifest
-        return models.RestorePlan.from_proto(final_progress.plan)
+        plan = RestorePlan()
+        async with contextlib.aclosing(self._stream(rpc.Snapshots.Restore.with_request(request))) as responses:
+            async for progress in responses:
+                plan.MergeFrom(progress.plan)
+                # The nodes describe the restored state. Copy that in, as in the result of `plan_restore`.
+                plan.point_manifest = progress.point_manifest or plan.point_manifest
+                if on_progress is not None:
+                    on_progress(models.RestoreProgress.from_proto(progress))
+        return models.RestorePlan.from_proto(plan)
 
     async def plan_restore(
         self,
@@ -183,7 +198,8 @@ class AsyncSnapshots(ServiceClient):
         exclude_users: bool = False,
         staging: bool = False,
         standby: bool = False,
-        until: str | ChangePosition | None = None,
+        at: datetime | str | RecoveryTarget | None = None,
+        source_cluster: str = "",
     ) -> models.RestorePlan:
         """Perform a dry run of `restore`: run the checks that do not need to read records, and return the plan.
 
@@ -196,10 +212,11 @@ class AsyncSnapshots(ServiceClient):
             exclude_users: see `restore`.
             staging: see `restore`.
             standby: see `restore`.
-            until: see `restore`.
+            at: see `restore`.
+            source_cluster: see `restore`.
 
         Returns:
-            The plan. It shows whether the new cluster would include the users from the snapshot.
+            The plan, with `snapshot_id`, the recovery `point`, and `with_users`.
 
         Raises:
             QuiesceError: `restore` would fail with this error.
@@ -215,7 +232,14 @@ class AsyncSnapshots(ServiceClient):
             RestoreExclusions, databases=exclude_databases, indexes=exclude_indexes, users=exclude_users
         )
         request = _build_restore_request(
-            snapshot_id, members, repository, exclusions, until, staging=staging, standby=standby
+            snapshot_id,
+            members,
+            repository,
+            exclusions,
+            at,
+            source_cluster=source_cluster,
+            staging=staging,
+            standby=standby,
         )
         return models.RestorePlan.from_proto(await self._stream_result(rpc.Snapshots.PlanRestore.with_request(request)))
 
@@ -415,8 +439,9 @@ def _build_restore_request(
     members: Mapping[int, str],
     repository: str,
     exclusions: RestoreExclusions,
-    until: str | ChangePosition | None,
+    at: datetime | str | RecoveryTarget | None,
     *,
+    source_cluster: str,
     staging: bool,
     standby: bool,
 ) -> snapshots_pb2.RestoreSnapshotRequest:
@@ -433,5 +458,6 @@ def _build_restore_request(
         exclusions=exclusions,
         staging=staging,
         standby=standby,
-        until=None if until is None else ChangePosition.parse(str(until)).to_message(),
+        at=to_target(at),
+        source_cluster=source_cluster,
     )

@@ -18,7 +18,6 @@ from typing import Any, NamedTuple
 from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
-    LaterChangesExist,
     OutsideRecoveryWindow,
     QuiesceError,
     UnknownSnapshot,
@@ -374,12 +373,6 @@ def _resolve_in_history(scope: _SearchScope, target: RecoveryTarget, database: s
         raise scope.rule.build_choice_error(scope.timelines, base_ids)
     point.warnings.extend(_describe_cut_statements(timeline, point, database))
     return point
-
-
-def check_no_later_changes(snapshot: Manifest, end: ResolvedTarget) -> None:
-    """Raise LaterChangesExist if restoring only `snapshot` would lose changes. `end` is the resolved `end` target."""
-    if ChangePosition.from_message(end.position) > get_snapshot_position(snapshot):
-        raise LaterChangesExist(time=format_time(end.time_ms), snapshot_id=snapshot.snapshot_id)
 
 
 def _resolve_end(rule: LineageRule, timeline: Timeline, target: RecoveryTarget, selector: str) -> ResolvedTarget:

@@ -350,7 +350,6 @@ def test_restore_command(repository: Repository, tmp_path: Path) -> None:
     ],
 )
 def test_restore_command_refuses_invalid_usage(
-    monkeypatch: pytest.MonkeyPatch,
     repository: Repository,
     tmp_path: Path,
     arguments: list[str],
@@ -476,9 +475,7 @@ def test_missing_pack_fails_the_load(tmp_path: Path, number: int) -> None:
         load_into_memory(tmp_path)
 
 
-def test_restore_without_response_names_the_certificates(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_restore_without_response_names_the_certificates(capsys: pytest.CaptureFixture[str]) -> None:
     """A coordinator that has lost its cluster cannot check the token of a user."""
     assert (
         run(["restore", "s1", "--coordinator", "127.0.0.1:1", "--member", "1=127.0.0.1:2", "--wait", "1s"])

@@ -13,13 +13,13 @@ from quiesce.errors import DamagedObject, DirectoryNotEmpty, ExitCode, StagingSh
 from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions
 from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce_cli.terminal.main import run
-from quiesce_coordinator.jobs.restore import plan_restore
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import generate_key, rotate_keys
 from quiesce_core.repository.maintenance.damage import repair_repository, report_damage
 from quiesce_core.repository.maintenance.garbage import collect_garbage, find_unreusable_objects
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import ObjectListing
+from quiesce_core.repository.snapshots.restore_plan import plan_snapshot_restore
 from quiesce_core.repository.snapshots.users import put_user_table, read_user_table
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
@@ -252,18 +252,25 @@ def production(replica: Replica, encrypted: Repository) -> Manifest:
         (RestoreSnapshotRequest(), NodeStatus(authority_fingerprints=["old"]), True),
         (RestoreSnapshotRequest(exclusions=RestoreExclusions(users=True)), NodeStatus(), False),
         (RestoreSnapshotRequest(staging=True), NodeStatus(), False),
+        (RestoreSnapshotRequest(exclusions=RestoreExclusions(staging=True)), NodeStatus(), False),
         (RestoreSnapshotRequest(), NodeStatus(staging=True), False),
     ],
 )
 def test_all_nodes_load_the_users_or_none(
-    production: Manifest, request_message: RestoreSnapshotRequest, second_node: NodeStatus, with_users: bool
+    encrypted: Repository,
+    production: Manifest,
+    request_message: RestoreSnapshotRequest,
+    second_node: NodeStatus,
+    with_users: bool,
 ) -> None:
-    plan = plan_restore(request_message, production, [NodeStatus(), second_node])
+    plan = plan_snapshot_restore(encrypted, production, request_message, [NodeStatus(), second_node])
     assert plan.with_users is with_users
 
 
 @pytest.mark.parametrize("is_configured", [False, True])
-def test_staging_must_not_trust_an_authority_of_production(production: Manifest, is_configured: bool) -> None:
+def test_staging_must_not_trust_an_authority_of_production(
+    encrypted: Repository, production: Manifest, is_configured: bool
+) -> None:
     statuses = [NodeStatus(staging=is_configured), NodeStatus(node_id=2, authority_fingerprints=["own", "old"])]
     with pytest.raises(StagingSharesAuthority, match="node 2"):
-        plan_restore(RestoreSnapshotRequest(staging=not is_configured), production, statuses)
+        plan_snapshot_restore(encrypted, production, RestoreSnapshotRequest(staging=not is_configured), statuses)

@@ -1,0 +1,211 @@
+"""Decides what a restore loads: the snapshot, the log position, the users and the exclusions.
+
+Every restore is planned here, whether a command writes local directories or a coordinator fills waiting nodes. The
+decision is made once for all nodes, because the replicas must be identical. Planning changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, replace
+
+import msgspec
+
+from quiesce.errors import (
+    DamagedObject,
+    InvalidRequest,
+    LaterChangesExist,
+    OutsideRecoveryWindow,
+    SeveralClusters,
+    StagingSharesAuthority,
+)
+from quiesce.records.changes import ChangePosition
+from quiesce.text import format_time
+from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions, RestoreNodeRequest, RestorePlan
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
+from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.window import get_snapshot_position
+from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.snapshots.targets import find_point, resolve_target
+from quiesce_core.snapshot.manifest import LATEST, Manifest, PolicyDocument, encode_manifest
+from quiesce_core.snapshot.short_ids import list_matching_ids
+
+_END = RecoveryTarget(end=True)
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedRestore:
+    """The data that every node of the new cluster loads."""
+
+    repository: Repository
+    snapshot: Manifest
+    # What the recovery target resolved to, or None if only the snapshot was requested.
+    point: ResolvedTarget | None
+    exclusions: RestoreExclusions
+    # The snapshot was chosen by its id, although changes were archived after it.
+    omits_later_changes: bool = False
+
+    @property
+    def until(self) -> ChangePosition | None:
+        """The position up to which archived changes are replayed, or None if the snapshot is already there."""
+        if self.point is None:
+            return None
+        position = ChangePosition.from_message(self.point.position)
+        return None if position == get_snapshot_position(self.snapshot) else position
+
+    @property
+    def with_users(self) -> bool:
+        """Whether the new cluster gets the users of the old one."""
+        return self.snapshot.user_table is not None and not self.exclusions.users
+
+    def to_message(self) -> RestorePlan:
+        """Return the plan as callers see it."""
+        return RestorePlan(
+            snapshot_id=self.snapshot.snapshot_id,
+            point=self.point,
+            manifest=encode_description(self.snapshot),
+            protection=self.repository.protection.to_message(),
+            with_users=self.with_users,
+            staging=self.exclusions.staging,
+            omits_later_changes=self.omits_later_changes,
+        )
+
+
+def plan_restore(
+    repository: Repository,
+    request: RestoreSnapshotRequest,
+    *,
+    nodes: Collection[NodeStatus],
+    earlier: RestoreNodeRequest | None,
+    on_wait: Callable[[str], None] | None = None,
+) -> PlannedRestore:
+    """Resolve a request to one recovery point, and check that the point suits the request.
+
+    Args:
+        repository: contains the snapshots and the archives.
+        request: what to restore. Its `repository` and `members` are not used.
+        nodes: the running nodes that will load the data. Empty for a restore into directories.
+        earlier: the request of an interrupted restore that some nodes of the new cluster have already finished.
+        on_wait: see `resolve_target`.
+
+    Raises:
+        LaterChangesExist: `latest` would lose the changes that were archived after the snapshot.
+        InvalidRequest: an exclusion is malformed, or the snapshot cannot be the base of a standby.
+        StagingSharesAuthority: certificates of the snapshot's cluster would be valid in a staging cluster.
+        The errors of `resolve_target`.
+    """
+    if earlier is not None:
+        request = _pin_to_earlier_point(request, earlier)
+    target = request.at if request.HasField("at") else None
+    if request.standby and target is None and earlier is None:
+        # A standby keeps following the archive, so by default it starts at the latest archived change.
+        target = _END
+
+    snapshot, point = find_point(repository, request.snapshot_id, request.source_cluster, target, on_wait=on_wait)
+    plan = replace(plan_snapshot_restore(repository, snapshot, request, nodes), point=point)
+    if request.standby:
+        _check_standby_base(plan)
+    elif target is None and earlier is None:
+        plan = replace(plan, omits_later_changes=_find_later_changes(repository, snapshot, request))
+    return plan
+
+
+def plan_snapshot_restore(
+    repository: Repository, snapshot: Manifest, request: RestoreSnapshotRequest, nodes: Collection[NodeStatus]
+) -> PlannedRestore:
+    """Plan the restore of exactly this snapshot, such as the one in a snapshot file. See `plan_restore`."""
+    for index in request.exclusions.indexes:
+        if "/" not in index:
+            raise InvalidRequest(
+                detail=f"an excluded index must have the form DATABASE/INDEX, such as shop/Person.name, not `{index}`"
+            )
+
+    # A staging cluster shares neither users nor a certificate authority with the original.
+    staging = request.staging or request.exclusions.staging or any(node.staging for node in nodes)
+    for node in nodes:
+        if staging and not set(node.authority_fingerprints).isdisjoint(snapshot.authority_fingerprints):
+            raise StagingSharesAuthority(node_id=node.node_id, cluster=snapshot.cluster_name)
+    exclusions = RestoreExclusions(
+        databases=request.exclusions.databases,
+        indexes=request.exclusions.indexes,
+        users=request.exclusions.users or staging,
+        staging=staging,
+    )
+    return PlannedRestore(repository, snapshot, point=None, exclusions=exclusions)
+
+
+def encode_description(manifest: Manifest) -> bytes:
+    """Encode a manifest for the caller of a restore, without the lists that grow with the repository.
+
+    Policies are reduced to their names, because their assertions can contain record values from any database.
+    """
+    policies = manifest.policies and [PolicyDocument(policy.name, "{}") for policy in manifest.policies]
+    description = msgspec.structs.replace(
+        manifest, packs=[], policies=policies, repositories=[], unrelated_clusters=[], abandoned_snapshots=[]
+    )
+    return encode_manifest(description)
+
+
+def _pin_to_earlier_point(request: RestoreSnapshotRequest, earlier: RestoreNodeRequest) -> RestoreSnapshotRequest:
+    """Replace `latest`, `end` or a relative time with the recovery point that the interrupted restore used.
+
+    These may have moved since, but all nodes must start from the same data. An explicit id or an absolute target is
+    kept, so that the caller gets an error if it selects a different point.
+    """
+    is_latest = request.snapshot_id == LATEST
+    if not is_latest and not list_matching_ids(request.snapshot_id, [earlier.snapshot_id]):
+        return request
+
+    implies_newest_state = not request.HasField("at") and (is_latest or request.standby)
+    pinned = RestoreSnapshotRequest()
+    pinned.CopyFrom(request)
+    pinned.snapshot_id = earlier.snapshot_id
+    # The snapshot may belong to an ancestor of the requested cluster.
+    pinned.ClearField("source_cluster")
+    if implies_newest_state or request.at.end or request.at.relative:
+        pinned.ClearField("at")
+        if earlier.HasField("until"):
+            pinned.at.position.CopyFrom(earlier.until)
+    return pinned
+
+
+def _find_later_changes(repository: Repository, snapshot: Manifest, request: RestoreSnapshotRequest) -> bool:
+    """Return whether changes may have been archived after a snapshot that the caller chose by its id.
+
+    For `latest`, raise an error instead, because that caller expects to lose nothing.
+    """
+    if not snapshot.complete:
+        return False
+    is_latest = request.snapshot_id == LATEST
+    try:
+        end = resolve_target(repository, _END, snapshot_id=snapshot.snapshot_id, source_cluster=request.source_cluster)
+    except (OutsideRecoveryWindow, SeveralClusters, DamagedObject):
+        if is_latest:
+            raise
+        return True
+
+    has_later_changes = ChangePosition.from_message(end.position) > get_snapshot_position(snapshot)
+    if has_later_changes and is_latest:
+        raise LaterChangesExist(time=format_time(end.time_ms), snapshot_id=snapshot.snapshot_id)
+    return has_later_changes
+
+
+def _check_standby_base(plan: PlannedRestore) -> None:
+    """Check that a standby can be created from the planned data.
+
+    Raises:
+        InvalidRequest: the standby would be missing a database or an index, or there is no archive.
+        ChangesNotArchived, ChangesDoNotFit: the archive does not continue the snapshot.
+    """
+    if plan.exclusions.databases or plan.exclusions.indexes or not plan.snapshot.complete:
+        raise InvalidRequest(
+            detail="a standby needs a snapshot of all databases, and cannot exclude databases or indexes"
+        )
+    archive = Archive(plan.repository, plan.snapshot.timeline_id)
+    if archive.find_last_number() is None:
+        raise InvalidRequest(
+            detail=f"repository {plan.repository.location} has no archive for a standby to follow. Turn on continuous "
+            "backup on the primary: see `--continuous` in `quiesce policies update --help`"
+        )
+    archive.check_base(plan.snapshot)
