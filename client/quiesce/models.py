@@ -515,32 +515,18 @@ class FieldChange(Model[history_pb2.FieldChange], message=history_pb2.FieldChang
     after: str
 
 
-class FileNotice(Model[orientdb_files_pb2.FileNotice], message=orientdb_files_pb2.FileNotice):
-    """The model of the message FileNotice.
-
-    Attributes:
-        text: ``str``. A human-readable description.
-        facts: ``str``. Machine-readable details, as a JSON object.
-    """
-
-    text: str
-    facts: str
-
-
 class FileProgress(Model[orientdb_files_pb2.FileProgress], message=orientdb_files_pb2.FileProgress):
     """The model of the message FileProgress.
 
     Attributes:
-        title: ``str``. The current step: Check, Import...
+        step: ``Literal['unspecified', 'survey', 'check', 'write']``.
         done: ``int``.
-        total: ``int``. 0 if not known.
-        unit: ``str``. The unit of `done` and `total`.
+        total: ``int``. For an export, this is an estimate.
     """
 
-    title: str
+    step: Literal['unspecified', 'survey', 'check', 'write']
     done: int
     total: int
-    unit: str
 
 
 class GetHistoryResponse(Model[history_pb2.GetHistoryResponse], message=history_pb2.GetHistoryResponse):
@@ -559,21 +545,62 @@ class GetHistoryResponse(Model[history_pb2.GetHistoryResponse], message=history_
     warnings: list[str]
 
 
+class ImportKeyConflict(Model[orientdb_files_pb2.ImportKeyConflict], message=orientdb_files_pb2.ImportKeyConflict):
+    """Two records have the same key in a unique index.
+
+    Attributes:
+        index: ``str``.
+        key: ``str``. The key, as JSON.
+        rid: ``str``. The id of the record that already holds the key.
+        other: ``str``. The id of the record in the file that duplicates the key, and its offset in the uncompressed
+            file.
+        byte: ``int``.
+        in_database: ``bool``. Whether `rid` is in the target database of a merge, rather than in the file.
+    """
+
+    index: str
+    key: str
+    rid: str
+    other: str
+    byte: int
+    in_database: bool
+
+
 class ImportResponse(Model[orientdb_files_pb2.ImportResponse], message=orientdb_files_pb2.ImportResponse):
     """The model of the message ImportResponse.
 
     Attributes:
         received: ``int | None``. The number of file bytes received so far.
         progress: ``FileProgress | None``.
-        message: ``FileNotice | None``.
+        cluster_done: ``RecordClusterDone | None``.
+        key_conflict: ``ImportKeyConflict | None``.
+        skipped: ``ImportSkippedRecord | None``.
         report: ``str | None``. The result, as printed by `quiesce import --output json`. Large results are split into
             parts; concatenate them.
     """
 
     received: int | None
     progress: FileProgress | None
-    message: FileNotice | None
+    cluster_done: RecordClusterDone | None
+    key_conflict: ImportKeyConflict | None
+    skipped: ImportSkippedRecord | None
     report: str | None
+
+
+class ImportSkippedRecord(Model[orientdb_files_pb2.ImportSkippedRecord], message=orientdb_files_pb2.ImportSkippedRecord):
+    """A record was skipped, because it cannot be imported.
+
+    Attributes:
+        section: ``str``. The section of the file.
+        record: ``str``. The record id. Empty if it cannot be read.
+        byte: ``int``. The offset in the uncompressed file.
+        reason: ``str``.
+    """
+
+    section: str
+    record: str
+    byte: int
+    reason: str
 
 
 class Job(Model[jobs_pb2.Job], message=jobs_pb2.Job):
@@ -1263,6 +1290,18 @@ class Readiness(Model[node_pb2.Readiness], message=node_pb2.Readiness):
     problem: str
     read_delay: timedelta
     apply_rate: int
+
+
+class RecordClusterDone(Model[orientdb_files_pb2.RecordClusterDone], message=orientdb_files_pb2.RecordClusterDone):
+    """All records of a record cluster have been written.
+
+    Attributes:
+        name: ``str``.
+        records: ``int``.
+    """
+
+    name: str
+    records: int
 
 
 class RecordVersion(Model[history_pb2.RecordVersion], message=history_pb2.RecordVersion):

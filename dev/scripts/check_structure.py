@@ -5,6 +5,7 @@
 * No file imports from a test file, and only tests import `tests`.
 * A test imports and patches no private name. ruff finds the other uses of private names.
 * In the daemons, except `raft/` and `store/`: no module starts a process, and only `THREAD_MODULES` create threads.
+* Only restore drills run a child process from `quiesce_cli`. The import linter cannot see this, as it is a string.
 * A hook that guards something cannot be forgotten: it has no default, and no placeholder that is replaced later.
   A hook that only notifies is named `on_...`.
 """
@@ -37,6 +38,7 @@ _STARTS_PROCESS = re.compile(r"subprocess|multiprocessing|ProcessPoolExecutor|^o
 _CREATES_THREAD = re.compile(r"\b(Thread|Timer|ThreadPoolExecutor)$")
 # `_native` is the module of the Rust part.
 _PRIVATE_NAME = re.compile(r"([\w.]+\.)?_(?!_|native\b)[\w.]*")
+_COMMAND_ENTRY = re.compile(r"quiesce_cli\.(?!children\.drill:)[\w.]+:\w+")
 _GUARD_NAME = re.compile(r"(accepts|admit|authorize|check|may|verify)(_\w+)?")
 
 Trees = dict[Path, ast.Module]
@@ -106,6 +108,13 @@ def find_processes_and_threads(trees: Trees) -> Iterator[str]:
                     yield f"{path}:{node.lineno}: {name} creates threads: use those of the repository's handle"
 
 
+def find_children_from_commands(trees: Trees) -> Iterator[str]:
+    for path, tree in trees.items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Constant) and _COMMAND_ENTRY.fullmatch(str(node.value)):
+                yield f"{path}:{node.lineno}: a daemon depends on the command line: move {node.value} into a library"
+
+
 def find_optional_guards(trees: Trees) -> Iterator[str]:
     for path, tree in trees.items():
         for node in ast.walk(tree):
@@ -146,6 +155,7 @@ def complaints(sources: dict[Path, str]) -> list[str]:
         *find_imports_of_tests(parsed),
         *find_private_names(tests),
         *find_processes_and_threads(daemons),
+        *find_children_from_commands(daemons),
         *find_optional_guards(trees),
     ]
 

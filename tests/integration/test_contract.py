@@ -130,7 +130,6 @@ LIMITS = {
     "RestoreNodeRequest.members": NODES,
     "RetentionDecision.reasons": 100,
     "ScanIndexResponse.entries": 40,
-    "FileNotice.facts": REQUEST_TEXT,
     "User.databases": USER_DATABASES,
     "User.roles": len(ROLE_RIGHTS),
     "User.tokens": TOKENS,

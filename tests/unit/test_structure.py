@@ -53,6 +53,7 @@ def test_client_imports_only_its_dependencies_and_portable_modules() -> None:
         ({"coordinator/quiesce_coordinator/a.py": "threading.Thread()"}, "creates threads"),
         ({"dev/benchmarks/a.py": "import tests.support"}, "move the imported code"),
         ({"tests/unit/test_a.py": "monkeypatch.setattr(module, '_run', None)"}, "_run is private"),
+        ({"coordinator/quiesce_coordinator/a.py": "ChildProgram('quiesce_cli.b:run')"}, "depends on the command line"),
         ({"nodes/quiesce_node/a.py": "self.has_space = lambda: True"}, "the hook has_space is bound late"),
         ({"nodes/quiesce_node/a.py": "def run(admit: Callable[[], None] = print): ..."}, "guard admit has a default"),
         ({"core/quiesce_core/a.py": "class A:\n    may_read: Callable = bool"}, "guard may_read has a default"),

@@ -33,7 +33,7 @@ _RENAMED_FIELDS = {
     "StatementSummary.first_ms": "first_time",
     "StatementSummary.last_ms": "last_time",
 }
-_JSON_FIELDS = frozenset(("manifest", "point_manifest", "facts", "report"))
+_JSON_FIELDS = frozenset(("manifest", "point_manifest", "report"))
 
 
 class FieldKind(Enum):

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -17,6 +18,32 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _FileStep:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _FileStepEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FileStep.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    FILE_STEP_UNSPECIFIED: _FileStep.ValueType  # 0
+    FILE_STEP_SURVEY: _FileStep.ValueType  # 1
+    """Reading the whole file, to check its format. Progress is measured in bytes of the file."""
+    FILE_STEP_CHECK: _FileStep.ValueType  # 2
+    """Checking keys and links, if the options require it. Progress is measured in bytes of the file."""
+    FILE_STEP_WRITE: _FileStep.ValueType  # 3
+    """Writing the records. Progress is measured in records."""
+
+class FileStep(_FileStep, metaclass=_FileStepEnumTypeWrapper):
+    """The steps of an import, in order. An export has only the last one."""
+
+FILE_STEP_UNSPECIFIED: FileStep.ValueType  # 0
+FILE_STEP_SURVEY: FileStep.ValueType  # 1
+"""Reading the whole file, to check its format. Progress is measured in bytes of the file."""
+FILE_STEP_CHECK: FileStep.ValueType  # 2
+"""Checking keys and links, if the options require it. Progress is measured in bytes of the file."""
+FILE_STEP_WRITE: FileStep.ValueType  # 3
+"""Writing the records. Progress is measured in records."""
+Global___FileStep: _TypeAlias = FileStep  # noqa: Y015
 
 @_typing.final
 class ImportRequest(_message.Message):
@@ -177,56 +204,124 @@ Global___ImportSettings: _TypeAlias = ImportSettings  # noqa: Y015
 class FileProgress(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    TITLE_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
-    UNIT_FIELD_NUMBER: _builtins.int
-    title: _builtins.str
-    """The current step: Check, Import..."""
+    step: Global___FileStep.ValueType
     done: _builtins.int
     total: _builtins.int
-    """0 if not known."""
-    unit: _builtins.str
-    """The unit of `done` and `total`."""
+    """For an export, this is an estimate."""
     def __init__(
         self,
         *,
-        title: _builtins.str = ...,
+        step: Global___FileStep.ValueType = ...,
         done: _builtins.int = ...,
         total: _builtins.int = ...,
-        unit: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "title", b"title", "total", b"total", "unit", b"unit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "step", b"step", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FileProgress: _TypeAlias = FileProgress  # noqa: Y015
 
 @_typing.final
-class FileNotice(_message.Message):
+class RecordClusterDone(_message.Message):
+    """All records of a record cluster have been written."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
-    TEXT_FIELD_NUMBER: _builtins.int
-    FACTS_FIELD_NUMBER: _builtins.int
-    text: _builtins.str
-    """A human-readable description."""
-    facts: _builtins.bytes
-    """Machine-readable details, as a JSON object."""
+    NAME_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    records: _builtins.int
     def __init__(
         self,
         *,
-        text: _builtins.str = ...,
-        facts: _builtins.bytes = ...,
+        name: _builtins.str = ...,
+        records: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["facts", b"facts", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FileNotice: _TypeAlias = FileNotice  # noqa: Y015
+Global___RecordClusterDone: _TypeAlias = RecordClusterDone  # noqa: Y015
+
+@_typing.final
+class ImportKeyConflict(_message.Message):
+    """Two records have the same key in a unique index."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    RID_FIELD_NUMBER: _builtins.int
+    OTHER_FIELD_NUMBER: _builtins.int
+    BYTE_FIELD_NUMBER: _builtins.int
+    IN_DATABASE_FIELD_NUMBER: _builtins.int
+    index: _builtins.str
+    key: _builtins.str
+    """The key, as JSON."""
+    rid: _builtins.str
+    """The id of the record that already holds the key."""
+    other: _builtins.str
+    """The id of the record in the file that duplicates the key, and its offset in the uncompressed file."""
+    byte: _builtins.int
+    in_database: _builtins.bool
+    """Whether `rid` is in the target database of a merge, rather than in the file."""
+    def __init__(
+        self,
+        *,
+        index: _builtins.str = ...,
+        key: _builtins.str = ...,
+        rid: _builtins.str = ...,
+        other: _builtins.str = ...,
+        byte: _builtins.int = ...,
+        in_database: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["byte", b"byte", "in_database", b"in_database", "index", b"index", "key", b"key", "other", b"other", "rid", b"rid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImportKeyConflict: _TypeAlias = ImportKeyConflict  # noqa: Y015
+
+@_typing.final
+class ImportSkippedRecord(_message.Message):
+    """A record was skipped, because it cannot be imported."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SECTION_FIELD_NUMBER: _builtins.int
+    RECORD_FIELD_NUMBER: _builtins.int
+    BYTE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    section: _builtins.str
+    """The section of the file."""
+    record: _builtins.str
+    """The record id. Empty if it cannot be read."""
+    byte: _builtins.int
+    """The offset in the uncompressed file."""
+    reason: _builtins.str
+    def __init__(
+        self,
+        *,
+        section: _builtins.str = ...,
+        record: _builtins.str = ...,
+        byte: _builtins.int = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["byte", b"byte", "reason", b"reason", "record", b"record", "section", b"section"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImportSkippedRecord: _TypeAlias = ImportSkippedRecord  # noqa: Y015
 
 @_typing.final
 class ImportResponse(_message.Message):
@@ -234,7 +329,9 @@ class ImportResponse(_message.Message):
 
     RECEIVED_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
-    MESSAGE_FIELD_NUMBER: _builtins.int
+    CLUSTER_DONE_FIELD_NUMBER: _builtins.int
+    KEY_CONFLICT_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
     REPORT_FIELD_NUMBER: _builtins.int
     received: _builtins.int
     """The number of file bytes received so far."""
@@ -243,20 +340,26 @@ class ImportResponse(_message.Message):
     @_builtins.property
     def progress(self) -> Global___FileProgress: ...
     @_builtins.property
-    def message(self) -> Global___FileNotice: ...
+    def cluster_done(self) -> Global___RecordClusterDone: ...
+    @_builtins.property
+    def key_conflict(self) -> Global___ImportKeyConflict: ...
+    @_builtins.property
+    def skipped(self) -> Global___ImportSkippedRecord: ...
     def __init__(
         self,
         *,
         received: _builtins.int = ...,
         progress: Global___FileProgress | None = ...,
-        message: Global___FileNotice | None = ...,
+        cluster_done: Global___RecordClusterDone | None = ...,
+        key_conflict: Global___ImportKeyConflict | None = ...,
+        skipped: Global___ImportSkippedRecord | None = ...,
         report: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "message", b"message", "progress", b"progress", "received", b"received", "report", b"report"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_done", b"cluster_done", "event", b"event", "key_conflict", b"key_conflict", "progress", b"progress", "received", b"received", "report", b"report", "skipped", b"skipped"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "message", b"message", "progress", b"progress", "received", b"received", "report", b"report"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_done", b"cluster_done", "event", b"event", "key_conflict", b"key_conflict", "progress", b"progress", "received", b"received", "report", b"report", "skipped", b"skipped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["received", "progress", "message", "report"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["received", "progress", "cluster_done", "key_conflict", "skipped", "report"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 
@@ -290,7 +393,7 @@ class ExportResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PROGRESS_FIELD_NUMBER: _builtins.int
-    MESSAGE_FIELD_NUMBER: _builtins.int
+    CLUSTER_DONE_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     REPORT_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
@@ -299,20 +402,20 @@ class ExportResponse(_message.Message):
     @_builtins.property
     def progress(self) -> Global___FileProgress: ...
     @_builtins.property
-    def message(self) -> Global___FileNotice: ...
+    def cluster_done(self) -> Global___RecordClusterDone: ...
     def __init__(
         self,
         *,
         progress: Global___FileProgress | None = ...,
-        message: Global___FileNotice | None = ...,
+        cluster_done: Global___RecordClusterDone | None = ...,
         data: _builtins.bytes = ...,
         report: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "event", b"event", "message", b"message", "progress", b"progress", "report", b"report"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_done", b"cluster_done", "data", b"data", "event", b"event", "progress", b"progress", "report", b"report"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "event", b"event", "message", b"message", "progress", b"progress", "report", b"report"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_done", b"cluster_done", "data", b"data", "event", b"event", "progress", b"progress", "report", b"report"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["progress", "message", "data", "report"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["progress", "cluster_done", "data", "report"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 

@@ -29,8 +29,8 @@ ORIENTDB_FILES_SERVICE = orientdb_files_pb2.DESCRIPTOR.services_by_name["OrientD
 CHUNK_BYTES = 256 << 10
 _SIZE_POLL_S = 0.2
 # On SIGTERM, an import spends up to 30 s rolling back its changes. The grace period must be longer than that.
-IMPORT = ChildProgram("import", "quiesce_cli.children.orientdb:import_file", ImportResponse, grace_s=40.0)
-EXPORT = ChildProgram("export", "quiesce_cli.children.orientdb:export_file", ExportResponse)
+IMPORT = ChildProgram("import", "quiesce_coordinator.api.orientdb_child:import_file", ImportResponse, grace_s=40.0)
+EXPORT = ChildProgram("export", "quiesce_coordinator.api.orientdb_child:export_file", ExportResponse)
 
 
 class ImportTask(msgspec.Struct, frozen=True):

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from quiesce.errors import QuiesceError
 from quiesce.records.types import MAX_CLUSTER_ID
@@ -56,6 +57,10 @@ class ExportReport:
     # The number of records that were not exported, by record cluster name.
     left_out: dict[str, int] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the form that `quiesce export --output json` prints, and that a coordinator sends."""
+        return asdict(self) | {"file": str(self.file.absolute()) if self.file else None}
 
 
 async def export_database(

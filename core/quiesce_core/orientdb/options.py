@@ -251,6 +251,11 @@ class ImportOptions:
     # Options in OrientDB's syntax that were given but have no effect in Quiesce, each with the reason.
     without_effect: tuple[str, ...] = field(default=(), compare=False)
 
+    @property
+    def needs_cluster(self) -> bool:
+        """Whether the cluster must be reachable. Without it, a dry run into a new database still checks the file."""
+        return self.merge or not self.dry_run
+
 
 _WITHOUT_EFFECT: Final = {
     "rebuildindexes": "indexes are always up to date",

@@ -17,7 +17,7 @@ from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.daemon import Daemon
 from dev.harness.paths import WORLD
 from dev.harness.waiting import until
-from quiesce import models
+from quiesce import Coordinator, models
 from quiesce.client import AsyncCoordinator
 from quiesce.errors import (
     DuplicateKeyInExport,
@@ -86,7 +86,7 @@ def test_import_and_export_without_shared_file_system(cluster: Cluster, tmp_path
     assert any(line.get("cluster") == "airport" for line in lines)
     out = tmp_path / "out.json.gz"
     report = asyncio.run(exported(cluster, "world", out))
-    assert report["records"] == survey_export(out).records
+    assert (report["records"], report["file"]) == (survey_export(out).records, None)
     # The import created the indexes that the file defines.
     with cluster.client() as client:
         [[airport]] = client.database("world").lookup("Airport.icao", [["EDDF"]])
@@ -137,6 +137,21 @@ def test_options_and_skip_report_are_forwarded(cluster: Cluster, tmp_path: Path)
     assert (line["record"], line["section"]) == ("#16:1", "records")
     with cluster.client() as client:
         client.drop_database("some")
+
+
+def test_python_receives_typed_events(cluster: Cluster, tmp_path: Path) -> None:
+    path = tmp_path / "duplicate.json.gz"
+    path.write_bytes(gzip.compress(gzip.decompress(WORLD.read_bytes()).replace(b'"iso":"AF"', b'"iso":"AD"'), 1))
+    events: list[models.ImportResponse] = []
+    with Coordinator(cluster.coordinator_address) as coordinator:
+        report = coordinator.orientdb_files.import_file(
+            path, "typed", include_classes=["Country"], on_error="skip", on_progress=events.append
+        )
+    steps = dict.fromkeys(event.progress.step for event in events if event.progress)
+    assert list(steps) == ["survey", "check", "write"]
+    assert [event.skipped.record for event in events if event.skipped] == ["#16:1"]
+    finished = {event.cluster_done.name: event.cluster_done.records for event in events if event.cluster_done}
+    assert finished["country"] == report["clusters"]["country"]
 
 
 def begun(cluster: Cluster, log: Path) -> Daemon:

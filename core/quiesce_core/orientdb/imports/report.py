@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
 
 from quiesce.errors import QuiesceError
 from quiesce.text import format_amount
@@ -83,6 +84,13 @@ class ImportReport:
     dates_kept: int = 0
     # Dry run only: the number of values that OrientDB's own importer alters or fails on, by description.
     fragile_values: dict[str, int] = field(default_factory=dict)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the form that `quiesce import --output json` prints, and that a coordinator sends."""
+        json_form = asdict(replace(self, error=None))
+        json_form["error"] = self.error.reason if self.error else None
+        json_form["dangling_listed"] = [str(link) for link in self.dangling_listed]
+        return json_form
 
 
 def build_import_report(database: str, converter: RecordConverter, faults: ImportFaults) -> ImportReport:

@@ -21,7 +21,7 @@ from quiesce.errors import ExportsDiffer, FileUnusable, MalformedExport, NoLeade
 from quiesce.v1.databases_pb2 import SchemaChange
 from quiesce_cli.terminal.commands.data import import_
 from quiesce_cli.terminal.commands.data.export import ExportProgressPrinter, format_progress_dots
-from quiesce_cli.terminal.commands.data.import_ import ImportProgressPrinter, import_report_to_json, print_import_report
+from quiesce_cli.terminal.commands.data.import_ import ImportProgressPrinter, print_import_report
 from quiesce_cli.terminal.main import run
 from quiesce_cli.terminal.output import Output
 from quiesce_core.orientdb import ExportOptions, export_database, import_database, parse_export_options
@@ -171,7 +171,7 @@ async def test_transfer_progress_as_json(tmp_path: Path) -> None:
         report = await import_database(
             cluster.async_client, path, "shop", progress=ImportProgressPrinter(output, stack, path)
         )
-    print_import_report(output, import_report_to_json(report))
+    print_import_report(output, report.to_json())
     lines = [json.loads(line) for line in out.getvalue().splitlines()]
     assert {line["type"] for line in lines} == {"message", "progress", "result"}
     assert {"cluster": "person", "records": 2}.items() <= next(

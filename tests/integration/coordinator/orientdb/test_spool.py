@@ -8,11 +8,11 @@ import pytest
 
 from quiesce.errors import DirectoryInUse, FileUnusable, InvalidRequest, SpoolFull
 from quiesce.v1.orientdb_files_pb2 import ImportHeader, ImportSettings
-from quiesce_cli.terminal.commands.data.import_ import import_options_from_message, import_options_to_message
 from quiesce_coordinator.api.orientdb import IMPORT, ImportTask
 from quiesce_coordinator.jobs.spool import Spool
 from quiesce_core.daemon.children import run_child
 from quiesce_core.orientdb import ImportOptions, OnError
+from quiesce_core.orientdb.messages import import_options_from_message, import_options_to_message
 from quiesce_core.orientdb.options import list_declared_options
 from quiesce_core.server.shares import AdmissionController
 
@@ -101,7 +101,11 @@ def test_leftovers_are_removed_unless_spool_is_locked(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("on_error", "error", "text"),
-    [("ignore", InvalidRequest, "on_error"), ("skip", FileUnusable, r"theirs\.json cannot be used")],
+    [
+        ("ignore", InvalidRequest, "on_error"),
+        # It waits until the cluster counts as unreachable.
+        pytest.param("skip", FileUnusable, r"theirs\.json cannot be used", marks=pytest.mark.extended),
+    ],
 )
 async def test_errors_of_an_import_keep_their_type(
     tmp_path: Path, on_error: str, error: type[Exception], text: str

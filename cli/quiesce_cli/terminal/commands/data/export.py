@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
@@ -145,12 +145,6 @@ class _ExportedDatabase:
             self.cluster, timeout=get_long_timeout_s(), follow_primary=False, **find_credentials(self.cluster)
         ) as client:
             return await export(client.raw)
-
-
-def export_with_defaults(output: Output, cluster: str, database: str, file: Path, *, gzip: bool) -> None:
-    """Export a database of the running cluster to a new file, and show the progress and the report."""
-    source = _ExportedDatabase(database, cluster)
-    _export_json(output, source, str(file), build_export_options(), gzip=gzip, overwrite=False)
 
 
 def _export_json(
@@ -332,7 +326,6 @@ class ExportProgressPrinter(ExportProgress):
 
 
 def _print_export_report(output: Output, report: ExportReport) -> None:
-    json_form = asdict(report) | {"file": str(report.file.absolute()) if report.file else None}
     summary = (
         f"{format_amount(report.records, 'records')} as of log index {report.index}, "
         f"{format_size(report.bytes_out)}, in {report.file or 'standard output'}"
@@ -342,4 +335,4 @@ def _print_export_report(output: Output, report: ExportReport) -> None:
         by_cluster = ", ".join(f"{records:,} of `{name}`" for name, records in report.left_out.items())
         lines.append(f"Not exported: {format_amount(sum(report.left_out.values()), 'records')}, {by_cluster}.")
     lines += [f"Note: {note}." for note in report.notes]
-    output.print_result(json_form, "\n".join(lines))
+    output.print_result(report.to_json(), "\n".join(lines))

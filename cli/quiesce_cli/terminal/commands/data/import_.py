@@ -24,9 +24,8 @@ import msgspec
 from quiesce import models
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.loop_thread import run_coroutine
-from quiesce.errors import DeadlineExceeded, FileUnusable, InvalidRequest, QuiesceError, Unavailable
+from quiesce.errors import DeadlineExceeded, FileUnusable, QuiesceError, Unavailable
 from quiesce.text import format_amount
-from quiesce.v1.orientdb_files_pb2 import ImportSettings
 from quiesce_cli.terminal.completion import complete_databases
 from quiesce_cli.terminal.options import (
     MutatingCommand,
@@ -51,7 +50,7 @@ from quiesce_core.orientdb import (
     import_database,
     parse_import_options,
 )
-from quiesce_core.orientdb.options import list_declared_options
+from quiesce_core.orientdb.messages import import_options_to_message, replay_import_response
 
 # The maximum number of items in each list of the text report.
 MAX_LISTED = 10
@@ -98,6 +97,10 @@ class ImportProgressPrinter(ImportProgress):
         self._importing = False
         self._progress = StagedProgress(output, stack)
 
+    def show_upload_progress(self, sent_bytes: int) -> None:
+        """Show how much of the file a coordinator has received."""
+        self._progress.show_stage("Send", sent_bytes, self._file.stat().st_size, "bytes")
+
     def on_survey_progress(self, fraction: float) -> None:
         """Show the progress of the first validation pass over the file."""
         self._show_read_progress("Check", fraction)
@@ -137,14 +140,6 @@ class ImportProgressPrinter(ImportProgress):
             self._importing = True
             self._progress.close()
             self._output.print_message("Importing records...")
-
-
-def import_report_to_json(report: ImportReport) -> dict[str, Any]:
-    """Return the report of an import in its JSON form."""
-    json_form = asdict(replace(report, error=None))
-    json_form["error"] = report.error.reason if report.error else None
-    json_form["dangling_listed"] = [str(link) for link in report.dangling_listed]
-    return json_form
 
 
 def print_import_report(output: Output, report: dict[str, Any]) -> None:
@@ -306,16 +301,16 @@ def run_import(
         if via_coordinator:
             run_cancellable(import_via_coordinator(coordinator, file, database, options, output, skipped_file))
         else:
-            import_in_process(cluster, file, database, options, output, skipped_file)
+            _import_in_process(cluster, file, database, options, output, skipped_file)
 
 
-def import_in_process(
+def _import_in_process(
     cluster: str,
     file: Path,
     database: str,
     options: ImportOptions,
     output: Output,
-    skipped_file: SkippedRecordsFile | None = None,
+    skipped_file: SkippedRecordsFile | None,
 ) -> None:
     """Import a file, and show the progress and the report."""
     with ExitStack() as bars:
@@ -325,7 +320,7 @@ def import_in_process(
         except KeyboardInterrupt:
             output.print_message(f"Interrupted. {_describe_interrupted_import(printer.published, database)}")
             raise
-    print_import_report(output, import_report_to_json(report))
+    print_import_report(output, report.to_json())
     if report.error:
         raise report.error
 
@@ -370,7 +365,7 @@ async def _import_locally(
 
     If the cluster is unreachable, a dry run without --merge still proceeds, and validates only the file.
     """
-    can_run_offline = options.dry_run and not options.merge
+    can_run_offline = not options.needs_cluster
     try:
         async with AsyncClient(
             cluster,
@@ -393,30 +388,6 @@ async def _import_locally(
         return await import_database(client, file, database, options, progress=progress)
 
 
-def import_options_to_message(options: ImportOptions) -> ImportSettings:
-    """Convert import options to a protobuf message with the same field names."""
-    values = {name: getattr(options, name) for name in ImportSettings.DESCRIPTOR.fields_by_name}
-    lists = {name: sorted(value) for name, value in values.items() if isinstance(value, frozenset)}
-    return ImportSettings(**values | lists)
-
-
-def import_options_from_message(settings: ImportSettings) -> ImportOptions:
-    """Decode a message from `import_options_to_message`. Unset fields get their default values.
-
-    Raises:
-        InvalidRequest: a string field has an invalid value.
-    """
-    parsers = {name: spec.parse for name, _, spec in list_declared_options(ImportOptions)}
-    values: dict[str, Any] = {}
-    for field, value in settings.ListFields():
-        try:
-            values[field.name] = parsers[field.name](value) if isinstance(value, str) else value
-        except ValueError as error:
-            raise InvalidRequest(detail=f"{field.name}: {error}") from None
-    lists = {name: frozenset(value) for name, value in values.items() if not isinstance(value, bool | str)}
-    return ImportOptions(**values | lists)
-
-
 async def import_via_coordinator(
     coordinator: str,
     file: Path,
@@ -428,7 +399,7 @@ async def import_via_coordinator(
     """Upload a file for the coordinator to import, and display the progress and report that it streams back.
 
     The report arrives as chunks of JSON. `import_file` returns it only on success, so the chunks are also collected
-    here, to print the report after a failure. Skipped records are written to `skipped_file` as they are reported.
+    here, to print the report after a failure.
     """
     received_report = bytearray()
 
@@ -436,25 +407,16 @@ async def import_via_coordinator(
         response = answer.proto
         match response.WhichOneof("event"):
             case "received":
-                progress.show_stage("Send", response.received, file.stat().st_size, "bytes")
-            case "progress":
-                stage = response.progress
-                progress.show_stage(stage.title, stage.done, stage.total or None, stage.unit)
-            case "message":
-                details = msgspec.json.decode(response.message.facts, type=dict[str, Any])
-                is_skipped_record = "skipped" in details
-                if is_skipped_record and skipped_file is not None:
-                    skipped_file.write_record(details["skipped"])
-                # Text output lists skipped records in the final report instead.
-                if not is_skipped_record or output.json:
-                    output.print_message(response.message.text, **details)
+                printer.show_upload_progress(response.received)
             case "report":
                 received_report.extend(response.report)
+            case _:
+                replay_import_response(response, printer)
 
     settings = {field.name: value for field, value in import_options_to_message(options).ListFields()}
     try:
         with ExitStack() as bars:
-            progress = StagedProgress(output, bars)
+            printer = ImportProgressPrinter(output, bars, file, skipped_file)
             async with AsyncCoordinator(
                 coordinator, timeout=get_timeout_s(), **find_credentials(coordinator)
             ) as client:
