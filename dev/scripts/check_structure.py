@@ -6,6 +6,7 @@
 * A test imports and patches no private name. ruff finds the other uses of private names.
 * In the daemons, except `raft/` and `store/`: no module starts a process, and only `THREAD_MODULES` create threads.
 * Only restore drills run a child process from `quiesce_cli`. The import linter cannot see this, as it is a string.
+* Below the command line, InvalidRequest names arguments, such as `since=`. Options appear only in whole commands.
 * A hook that guards something cannot be forgotten: it has no default, and no placeholder that is replaced later.
   A hook that only notifies is named `on_...`.
 """
@@ -39,6 +40,7 @@ _CREATES_THREAD = re.compile(r"\b(Thread|Timer|ThreadPoolExecutor)$")
 # `_native` is the module of the Rust part.
 _PRIVATE_NAME = re.compile(r"([\w.]+\.)?_(?!_|native\b)[\w.]*")
 _COMMAND_ENTRY = re.compile(r"quiesce_cli\.(?!children\.drill:)[\w.]+:\w+")
+_WHOLE_COMMAND = re.compile(r"(`--[a-z-]+` in )?`quiesce [^`]*`")
 _GUARD_NAME = re.compile(r"(accepts|admit|authorize|check|may|verify)(_\w+)?")
 
 Trees = dict[Path, ast.Module]
@@ -115,6 +117,15 @@ def find_children_from_commands(trees: Trees) -> Iterator[str]:
                 yield f"{path}:{node.lineno}: a daemon depends on the command line: move {node.value} into a library"
 
 
+def find_options_in_refusals(trees: Trees) -> Iterator[str]:
+    for path, tree in trees.items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "InvalidRequest":
+                text = _WHOLE_COMMAND.sub("", ast.unparse(node))
+                if option := re.search(r"(?<![\w-])--[a-z-]+", text):
+                    yield f"{path}:{node.lineno}: Python callers have no {option[0]}: name the argument, as in `since=`"
+
+
 def find_optional_guards(trees: Trees) -> Iterator[str]:
     for path, tree in trees.items():
         for node in ast.walk(tree):
@@ -156,6 +167,7 @@ def complaints(sources: dict[Path, str]) -> list[str]:
         *find_private_names(tests),
         *find_processes_and_threads(daemons),
         *find_children_from_commands(daemons),
+        *find_options_in_refusals({path: tree for path, tree in trees.items() if path.parts[0] != "cli"}),
         *find_optional_guards(trees),
     ]
 

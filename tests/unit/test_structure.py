@@ -53,6 +53,7 @@ def test_client_imports_only_its_dependencies_and_portable_modules() -> None:
         ({"coordinator/quiesce_coordinator/a.py": "threading.Thread()"}, "creates threads"),
         ({"dev/benchmarks/a.py": "import tests.support"}, "move the imported code"),
         ({"tests/unit/test_a.py": "monkeypatch.setattr(module, '_run', None)"}, "_run is private"),
+        ({"core/quiesce_core/a.py": "InvalidRequest(detail='--since is missing')"}, "Python callers have no --since"),
         ({"coordinator/quiesce_coordinator/a.py": "ChildProgram('quiesce_cli.b:run')"}, "depends on the command line"),
         ({"nodes/quiesce_node/a.py": "self.has_space = lambda: True"}, "the hook has_space is bound late"),
         ({"nodes/quiesce_node/a.py": "def run(admit: Callable[[], None] = print): ..."}, "guard admit has a default"),

@@ -22,6 +22,7 @@ from quiesce.v1.jobs_pb2 import JOB_KIND_DRILL, JOB_STATE_QUEUED, Job, JobEvent
 from quiesce.v1.node_pb2 import RepositoryWait, RestoreProgress, RestoreStep
 from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from quiesce_cli.json_forms import format_enum
+from quiesce_cli.option_names import translate_arguments
 from quiesce_cli.terminal.output import Output, StagedProgress
 from quiesce_core.base.client_impact import impact_to_json
 
@@ -136,7 +137,7 @@ def _format_latency(latencies: Mapping[str, Any] | None, kind: str) -> str:
 
 def format_job_problems(job: Job) -> str:
     """Return the problems of a job in one line; empty if there are none."""
-    parts = [job.error.message] if job.error.message else []
+    parts = [translate_arguments(job.error.message)] if job.error.message else []
     if job.backup.diverged_nodes:
         parts.append(f"diverged: node {format_diverged_nodes(job)}")
     return "; ".join(parts)

@@ -35,6 +35,7 @@ from quiesce.text import (
     format_progress_details,
     format_time,
 )
+from quiesce_cli.option_names import translate_arguments
 from quiesce_cli.terminal.encodings import accepts_utf8, escape_non_ascii
 from quiesce_core.base.rates import RateEstimator
 
@@ -297,10 +298,11 @@ class Output:
 
     def print_error(self, error: QuiesceError) -> None:
         """Print an error."""
+        message = translate_arguments(str(error))
         if self.json:
-            self.print_json_error(error.reason, str(error), error.exit_code, error.fields)
+            self.print_json_error(error.reason, message, error.exit_code, error.fields)
         else:
-            line = f"quiesce: {error.name}: {escape_to_single_line(str(error))}"
+            line = f"quiesce: {error.name}: {escape_to_single_line(message)}"
             click.echo(_wrap_for_terminal(line, self._err), file=self._err)
 
     def print_json_error(self, reason: str, text: str, exit_code: int, fields: Mapping[str, str] | None = None) -> None:

@@ -16,8 +16,8 @@ class OutsideRecoveryWindow(QuiesceError, status=Status.NOT_FOUND):
 class LaterChangesExist(QuiesceError, status=Status.FAILED_PRECONDITION):
     template = (
         "Nothing was restored, because the repository contains changes up to {time} that are newer than the latest "
-        "snapshot. To include these changes, use `--at end` instead of `latest`. To restore only the snapshot, specify "
-        "its id: {snapshot_id}."
+        'snapshot. To include these changes, use `at="end"`. To restore only the snapshot, specify its id: '
+        "{snapshot_id}."
     )
 
 
@@ -96,7 +96,7 @@ class NoArchive(QuiesceError, status=Status.FAILED_PRECONDITION):
     template = (
         "Repository {repository} contains no archived changes for this cluster. Enable continuous backup: see "
         "`--continuous` in `quiesce policies update --help`. If it is already enabled, specify the repository that it "
-        "uses with `--repository`."
+        "uses with `repository=`."
     )
 
 
@@ -130,8 +130,8 @@ class AmbiguousStatement(QuiesceError, status=Status.FAILED_PRECONDITION):
 
     template = (
         "Statement id {statement} is ambiguous, because clients used it for several statements: {choices}. To select "
-        "one, add `--database` and `--user` if you are running `undo`. With other commands, use `--at POSITION` "
-        "instead of `--before`."
+        "one, add `database=` and `user=` to an undo. Otherwise, select the position before the statement with "
+        '`at="POSITION"`.'
     )
 
 

@@ -40,7 +40,7 @@ class BackupRunning(NotApplied, status=Status.FAILED_PRECONDITION):
 
     template = (
         "Backup {job_id} has not finished, and this request has asked not to wait for its turn. To queue the backup, "
-        "leave out `--fail-if-busy`. To follow the other backup, run `quiesce jobs show --watch {job_id}`."
+        "leave out `fail_if_busy=True`. To follow the other backup, run `quiesce jobs show --watch {job_id}`."
     )
 
 

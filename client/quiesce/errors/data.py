@@ -63,7 +63,7 @@ class AtomicWriteContended(NotApplied, status=Status.ABORTED):
 
     template = (
         "Cannot write the records atomically, because other clients keep changing them: {detail}. Nothing was changed. "
-        "Add `--allow-steps` to write them in several transactions. Edges and vertices will stay consistent, but "
+        "Add `allow_steps=True` to write them in several transactions. Edges and vertices will stay consistent, but "
         "clients may see intermediate states."
     )
 

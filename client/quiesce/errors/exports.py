@@ -64,15 +64,15 @@ class OrientDbBackupFile(QuiesceError, status=Status.INVALID_ARGUMENT):
 class DuplicateKeyInExport(DuplicateKey):
     template = (
         "{file} cannot be imported: records {rid} and {other} (at byte {byte}) have the same key {key} in unique index "
-        "`{index}`. Duplicate keys: {count}. Nothing was imported. Use `--dry-run` to list the duplicates, or "
-        "`--on-error=skip` to keep only the first record for each key."
+        "`{index}`. Duplicate keys: {count}. Nothing was imported. Use `dry_run=True` to list the duplicates, or "
+        '`on_error="skip"` to keep only the first record for each key.'
     )
 
 
 class UnfitRecordInExport(InvalidDocument):
     template = (
         "{file} cannot be imported: record {rid} at byte {byte} is not valid: {detail}. Invalid records: {count}. "
-        "Nothing was imported. Use `--dry-run` to list the invalid records, or `--on-error=skip` to skip them."
+        'Nothing was imported. Use `dry_run=True` to list the invalid records, or `on_error="skip"` to skip them.'
     )
 
 
@@ -87,21 +87,21 @@ class ImportIncomplete(QuiesceError, status=Status.INTERNAL):
 class ImportLeftBehind(QuiesceError, status=Status.ABORTED):
     template = (
         "The import into `{database}` failed: {detail}. The partially imported data is not visible to clients, but "
-        "could not be removed: {cleanup}. To remove it, run the import again with `--discard-unfinished`."
+        "could not be removed: {cleanup}. To remove it, run the import again with `discard_unfinished=True`."
     )
 
 
 class UnfinishedImport(QuiesceError, status=Status.ALREADY_EXISTS):
     template = (
         "Another import into `{database}` is still running or was interrupted. If it was interrupted, retry with "
-        "`--discard-unfinished` to remove the partially imported data, which is not visible to clients."
+        "`discard_unfinished=True` to remove the partially imported data, which is not visible to clients."
     )
 
 
 class DatabaseNotEmpty(NotApplied, status=Status.FAILED_PRECONDITION):
     template = (
         "Cannot import into database `{database}`, because it already contains records. Import into a new database, or "
-        "add to the existing records with `--merge` (console: `-merge=true`)."
+        "add to the existing records with `merge=True` (console: `-merge=true`)."
     )
 
 

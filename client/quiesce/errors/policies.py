@@ -19,7 +19,7 @@ class PolicyExists(NotApplied, status=Status.ALREADY_EXISTS):
 class ContinuousPolicyExists(QuiesceError, status=Status.FAILED_PRECONDITION):
     template = (
         "Continuous backup is already enabled in policy `{policy}`, and only one policy per cluster can use it. To "
-        "back up to a second repository too, add `--copy-to` to that policy. To use a different policy, first run "
+        "back up to a second repository too, add `copy_to=` to that policy. To use a different policy, first run "
         "`quiesce policies update {policy} --no-continuous`."
     )
 
@@ -62,7 +62,8 @@ class LastSnapshot(NotApplied, status=Status.FAILED_PRECONDITION):
 
     template = (
         "Snapshot `{snapshot_id}` cannot be deleted, because {owner} would have too few complete backups left "
-        "(remaining: {left}, required: {wanted}). To delete it anyway, add `--force`, which requires the `purge` right."
+        "(remaining: {left}, required: {wanted}). To delete it anyway, add `force=True`, which requires the `purge` "
+        "right."
     )
 
 

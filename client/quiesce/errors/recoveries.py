@@ -35,7 +35,7 @@ class PartOfOtherDatabase(NotApplied, status=Status.FAILED_PRECONDITION):
     template = (
         "Cannot recover individual classes or records into database `{database}`, because the record ids in the backup "
         "may now refer to different records: {detail}. Nothing was changed. Recover the whole database under a new "
-        "name with `--as NAME`, omitting `--class` and `--record`. Then copy the records that you need."
+        'name with `target_database="NAME"`, omitting `classes=` and `records=`. Then copy the records that you need.'
     )
 
 
@@ -44,8 +44,8 @@ class RecordsConflict(NotApplied, status=Status.ABORTED):
 
     template = (
         "The recovery conflicts with the current data in {records}. The first conflict is at {rid}: {detail}. Nothing "
-        "was changed. Use `--dry-run` to list the conflicts, `--on-conflict skip` to recover everything else, or "
-        "`--on-conflict overwrite` to also replace modified records with their backed-up versions."
+        'was changed. Use `dry_run=True` to list the conflicts, `on_conflict="skip"` to recover everything else, or '
+        '`on_conflict="overwrite"` to also replace modified records with their backed-up versions.'
     )
 
 
@@ -54,8 +54,8 @@ class UndoConflict(NotApplied, status=Status.ABORTED):
 
     template = (
         "The undo conflicts with later changes in {records}. The first conflict is at {rid}: {detail}. Nothing was "
-        "changed. Use `--dry-run` to list the conflicts, and undo the later statements first. Alternatively, use "
-        "`--on-conflict skip` to revert everything else, or `--on-conflict overwrite` to also overwrite the newer "
+        "changed. Use `dry_run=True` to list the conflicts, and undo the later statements first. Alternatively, use "
+        '`on_conflict="skip"` to revert everything else, or `on_conflict="overwrite"` to also overwrite the newer '
         "values."
     )
 
@@ -73,8 +73,8 @@ class UndoInSelection(NotApplied, status=Status.FAILED_PRECONDITION):
     template = (
         "Cannot undo this time range, because it includes an earlier undo: statement {statement}, which reverted "
         "{undone}. Reverting that undo would reapply the original changes. Nothing was changed. To leave that undo in "
-        "place, set `--since` to a time after it. If it was interrupted, finish it by setting `--since` to a time "
-        "before the original statements. If you do want to revert it, specify its statement id."
+        "place, set `since=` to a time after it. If it was interrupted, finish it by setting `since=` to a time before "
+        "the original statements. If you do want to revert it, specify its statement id."
     )
 
 
@@ -129,8 +129,8 @@ class RecoveryTargetExists(DatabaseExists):
     """The database that the recovery would create already exists."""
 
     template = (
-        "Database `{database}` already exists. Nothing was changed. Use `--as NAME` to recover under a different name, "
-        "or `--replace` to replace the existing database, which is renamed, not deleted."
+        'Database `{database}` already exists. Nothing was changed. Use `target_database="NAME"` to recover under a '
+        "different name, or `replace=True` to replace the existing database, which is renamed, not deleted."
     )
 
 

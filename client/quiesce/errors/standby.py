@@ -37,8 +37,8 @@ class SwitchoverNotReady(NotApplied, status=Status.FAILED_PRECONDITION):
 
     template = (
         "The primary was not demoted and still accepts writes, because a standby may not be ready to take over. "
-        "{detail}. Fix the problem and try again, with a longer `--wait` if necessary. To demote the primary anyway, "
-        "use `--force`."
+        "{detail}. Fix the problem and try again, with a longer `wait=` if necessary. To demote the primary anyway, "
+        "use `force=True`."
     )
 
 
@@ -55,7 +55,7 @@ class StandbyObsolete(NotApplied, status=Status.FAILED_PRECONDITION):
     template = (
         "This standby is obsolete: {detail}. Promoting it could leave two clusters that accept writes. Use the cluster "
         "that took over as primary. If that cluster is lost, restore it from its backups. To promote this standby "
-        "anyway and lose that cluster's writes, use `--force --allow-obsolete`."
+        "anyway and lose that cluster's writes, use `force=True, allow_obsolete=True`."
     )
 
 
@@ -64,9 +64,9 @@ class StandbyNotReady(NotApplied, status=Status.FAILED_PRECONDITION):
 
     template = (
         "The standby was not promoted, because it has not caught up: {detail}. Wait for it to catch up, then try "
-        "again. To promote it now and lose any writes that it has not applied, use `--force --without-catch-up`. To "
-        "abandon a planned switchover and let the primary accept writes again, run `quiesce standby demote --cancel` "
-        "on the primary."
+        "again. To promote it now and lose any writes that it has not applied, use `force=True, "
+        "without_catch_up=True`. To abandon a planned switchover and let the primary accept writes again, run `quiesce "
+        "standby demote --cancel` on the primary."
     )
 
 
@@ -85,8 +85,8 @@ class StandbyWasPromoted(NotApplied, status=Status.FAILED_PRECONDITION):
     template = (
         "Cannot make this cluster writable, because cluster {cluster_id} has taken over as the primary. Use the new "
         "primary. If its promotion was interrupted, repeat the `quiesce standby promote` command there. If the new "
-        "primary is permanently shut down, override this check with `--force` (on a standby, also add "
-        "`--allow-obsolete`)."
+        "primary is permanently shut down, override this check with `force=True` (on a standby, also add "
+        "`allow_obsolete=True`)."
     )
 
 

@@ -194,7 +194,7 @@ class PoliciesService(PoliciesServicer):
     def _list_warnings(self, policy: BackupPolicy, lock_days: Mapping[str, int]) -> Iterator[str]:
         """Yield warnings about settings that are valid but probably unintended. `lock_days` is by repository name."""
         if policy.spec.assertions and not policy.spec.HasField("drill"):
-            yield "only restore drills check assertions, but this policy has no drill schedule. Add --drill-every"
+            yield "only restore drills check assertions, but this policy has no drill schedule. Add `drill_every=`"
 
         retention_ms = estimate_retention_ms(policy.spec, self._clock())
         for repository in policy.repositories:

@@ -170,11 +170,11 @@ def _validate_request(request: RecoverRequest) -> None:
         raise InvalidRequest(detail=f"unknown `on_conflict` value {request.on_conflict}")
     if request.HasField("selection") and request.replace:
         raise InvalidRequest(
-            detail="`replace` applies only to a whole database. To recover part of a database, use `on_conflict`"
+            detail="`replace=` applies only to a whole database. To recover part of a database, use `on_conflict=`"
         )
     if is_whole_database(request) and request.on_conflict != ON_CONFLICT_UNSPECIFIED:
         raise InvalidRequest(
-            detail="`on_conflict` applies only to part of a database. To recover a whole database, use `replace`"
+            detail="`on_conflict=` applies only to part of a database. To recover a whole database, use `replace=`"
         )
 
     # Ignoring a field from a newer client could recover the wrong data, for example from a different point in time.
@@ -189,14 +189,14 @@ def _validate_undo(request: RecoverRequest) -> None:
     undo = request.undo
     has_one_selector = bool(undo.statement_ids) != bool(undo.since_ms)
     if not has_one_selector or (undo.until_ms and not undo.since_ms):
-        raise InvalidRequest(detail="an undo needs either statement ids, or --since with an optional --until")
+        raise InvalidRequest(detail="an undo needs either statement ids, or `since=` with an optional `until=`")
     # Without an end time, repeating the command would also undo everything the application wrote in between.
     if undo.since_ms and not (undo.user or (request.database and undo.until_ms)):
         raise InvalidRequest(
-            detail="--since requires --user. To undo statements by all users, specify --database and --until instead"
+            detail="`since=` requires `user=`. To undo statements by all users, use `database=` and `until=` instead"
         )
     if 0 < undo.until_ms < undo.since_ms:
-        raise InvalidRequest(detail="--since is later than --until")
+        raise InvalidRequest(detail="`since=` is later than `until=`")
     if (count := len(undo.statement_ids)) > UNDO_STATEMENTS:
         raise InvalidRequest(
             detail=f"cannot undo {count:,} statements in one request; the limit is {UNDO_STATEMENTS:,}"

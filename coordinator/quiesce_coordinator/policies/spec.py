@@ -81,7 +81,7 @@ def check_new_spec(spec: PolicySpec) -> None:
     if spec.retention.minimum > 1 and keeps_all(spec.retention):
         raise InvalidRequest(
             detail=f"keeping at least {spec.retention.minimum} snapshots has no effect without another retention rule, "
-            "because all snapshots are kept. Add a rule such as --keep-last 7"
+            "because all snapshots are kept. Add a rule such as `keep_last=`"
         )
     # Refuse the values that a policy file cannot express, so that every listed policy can be applied again.
     for field, count in spec.retention.ListFields():

@@ -43,6 +43,7 @@ from quiesce_core.server.system_cache import share_validation
 from quiesce_core.snapshot.lineage import (
     Lineage,
     build_exact_selector,
+    format_selector,
     generate_timeline_id,
     is_timeline_of,
     select_cluster_snapshots,
@@ -331,7 +332,7 @@ class LineageChecker:
             raise UnknownSnapshot(snapshot_id=f"of another cluster {selector}", repository=repository.location)
         if len(cluster_ids) > 1:
             choices = ", or ".join(
-                f"--source-cluster {build_exact_selector(manifests, cluster_id)}" for cluster_id in cluster_ids
+                format_selector(build_exact_selector(manifests, cluster_id)) for cluster_id in cluster_ids
             )
             raise SeveralClusters(repository=repository.location, clusters=choices)
         return others, all(map(lineage.includes, others))

@@ -176,7 +176,7 @@ class Failover:
                 async with asyncio.timeout(timeout_s):
                     await self._follow_repository(name)
             except TimeoutError:
-                failures.append(f"Applying the changes from repository `{name}` timed out; raise --wait.")
+                failures.append(f"Applying the changes from repository `{name}` timed out; raise `wait=`.")
             except QuiesceError as error:
                 failures.append(f"Repository `{name}`: {error.message()}")
         return failures

@@ -50,7 +50,7 @@ class SwitchoverCheck:
         if not allow_undeclared:
             detail = (
                 "no standby is declared, so there may be no cluster that can take over the writes. Declare the "
-                "standby with `quiesce standby expect`. If it cannot write reports, use `--allow-undeclared`"
+                "standby with `quiesce standby expect`. If it cannot write reports, use `allow_undeclared=True`"
             )
             raise RoleChangeRefused(detail=detail)
         # An undeclared standby may follow any of the repositories.

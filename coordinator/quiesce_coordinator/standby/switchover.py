@@ -109,7 +109,7 @@ class StandbyService(StandbyServicer):
         if request.count > MAX_STANDBYS:
             raise InvalidRequest(detail=f"a cluster can expect at most {MAX_STANDBYS} standbys, not {request.count}")
         if request.count and find_continuous_policy(await self._policies.load_policies()) is None:
-            raise InvalidRequest(detail="a standby needs continuous backup. Enable `--continuous` on a policy first")
+            raise InvalidRequest(detail="a standby needs continuous backup. Set `continuous=` on a policy first")
         rosters = StandbyRosterStore(self._client)
         await rosters.update_roster(lambda roster: roster.with_expected(request.count, self._clock()))
         self._queue.request(WorkKind.WATCH_STANDBYS)

@@ -33,7 +33,7 @@ from quiesce_core.repository.archive.lineage_rule import LineageRule
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from quiesce_core.snapshot.lineage import Lineage, select_cluster_snapshots
+from quiesce_core.snapshot.lineage import Lineage, format_selector, select_cluster_snapshots
 from quiesce_core.snapshot.manifest import Manifest
 
 _DEFAULT_LIMIT = 20
@@ -84,7 +84,7 @@ def open_only_chain(repository: Repository, cluster: str) -> ArchiveChain:
     if not candidate_ids:
         raise NoArchive(repository=repository.location)
     if len(candidate_ids) > 1:
-        choices = ", or ".join(f"--source-cluster {timeline_id}" for timeline_id in sorted(candidate_ids))
+        choices = ", or ".join(map(format_selector, sorted(candidate_ids)))
         raise SeveralClusters(repository=repository.location, clusters=choices)
     [timeline_id] = candidate_ids
     return open_chain(Archive(repository, timeline_id), takeovers.get(timeline_id, ()), window)
@@ -154,9 +154,11 @@ def _check_request(request: GetHistoryRequest) -> None:
     if request.limit > HISTORY_ENTRIES:
         raise InvalidRequest(detail=f"the limit must be at most {HISTORY_ENTRIES:,}, but is {request.limit:,}")
     if 0 < request.until_ms < request.since_ms:
-        raise InvalidRequest(detail="--since is later than --until")
+        raise InvalidRequest(detail="`since=` is later than `until=`")
     if request.HasField("record") and (request.class_name or request.min_records):
-        raise InvalidRequest(detail="--class and --min-records filter statements, so they do not apply to --record")
+        raise InvalidRequest(
+            detail="`class_name=` and `min_records=` filter statements, so they do not apply to `record=`"
+        )
 
 
 def _is_after_until(request: GetHistoryRequest, time_ms: int) -> bool:

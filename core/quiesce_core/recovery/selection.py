@@ -35,9 +35,9 @@ Item = TypeVar("Item")
 def check_selection(selection: RecoverySelection) -> None:
     """Raise InvalidRequest if a selection is malformed."""
     if selection.where and not selection.classes:
-        raise InvalidRequest(detail="--where needs --class to specify which records the condition applies to")
+        raise InvalidRequest(detail="`where=` needs `classes=` to specify which records the condition applies to")
     if not selection.classes and not selection.records:
-        raise InvalidRequest(detail="a partial recovery needs --class or --record")
+        raise InvalidRequest(detail="a partial recovery needs `classes=` or `records=`")
     for rid in map(RID.from_proto, selection.records):
         if not is_record_id(rid):
             raise InvalidRequest(detail=f"{rid} is not a valid record id")

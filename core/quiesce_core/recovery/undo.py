@@ -211,7 +211,7 @@ class _StatementTracer:
                 remedy = f"To recover the old database under a new name, run `{recover} --as {copy_name}`"
 
         if len(self._ids) > len(self._undo.resolved.schema_ids):
-            remedy += ". To undo only the other statements, add `--on-conflict skip`"
+            remedy += '. To undo only the other statements, add `on_conflict="skip"`'
         return SchemaChangeNotUndone(statement=statement_id, database=name, remedy=remedy)
 
     def list_written_ids(self) -> dict[RID, bool]:

@@ -117,7 +117,7 @@ def _check_single_database(statements: list[ArchivedStatement]) -> None:
     if len(names_by_id) > 1:
         names = ", ".join(names_by_id.values())
         raise InvalidRequest(
-            detail=f"an undo applies to one database, but the statements are in {names}. Use --database to select one"
+            detail=f"an undo applies to one database, but the statements are in {names}. Use `database=` to select one"
         )
 
 
@@ -171,7 +171,7 @@ def _list_ids_by_time(chain: ArchiveChain, request: RecoverRequest, is_allowed: 
     location = chain.repository.location
     if gaps := describe_gaps(chain, GetHistoryRequest(since_ms=undo.since_ms)):
         detail = f"statements may be missing. {gaps[-1]} Choose a later time"
-        raise OutsideRecoveryWindow(repository=location, target="the state at --since", detail=detail)
+        raise OutsideRecoveryWindow(repository=location, target="the state at `since=`", detail=detail)
 
     selection = StatementFilter(request.database, undo.user, since_ms=undo.since_ms, until_ms=undo.until_ms or None)
     statements = list_statements(chain, selection, UNDO_STATEMENTS + 1)

@@ -132,6 +132,11 @@ def select_cluster_snapshots(manifests: Sequence[Manifest], selector: str) -> li
     return [manifest for manifest in manifests if manifest.cluster_id in ids]
 
 
+def format_selector(selector: str) -> str:
+    """Return the argument that selects a cluster, for use in an error."""
+    return f'`source_cluster="{selector}"`'
+
+
 def build_id_selector(cluster_id: str) -> str:
     """Return a selector that matches a cluster only by id, in any repository."""
     return _ID_PREFIX + cluster_id
@@ -220,7 +225,7 @@ def _format_lineage_choices(
             choices.append(f"snapshot {newest.snapshot_id} (the most recent; several clusters had the id {name})")
         else:
             selector = build_exact_selector(manifests, cluster_id)
-            choices.append(f"--source-cluster {selector} (cluster {name}, newest snapshot {last.snapshot_id})")
+            choices.append(f"{format_selector(selector)} (cluster {name}, newest snapshot {last.snapshot_id})")
     if abandoned_manifests := [manifest for manifest in manifests if manifest.snapshot_id in abandoned_ids]:
         last_abandoned = max(abandoned_manifests, key=_get_log_order_key)
         choices.append(f"snapshot {last_abandoned.snapshot_id} (taken before its cluster was rolled back)")

@@ -146,7 +146,7 @@ def check_voter_removal(
         remedy = f"Start or remove node {unreachable_ids}" if unreachable else "Add another node"
         need = (
             f"the cluster needs it. Without it, a failure of node {active_ids} would stop all writes. "
-            f"{remedy} first, or pass --force"
+            f"{remedy} first, or pass `force=True`"
         )
         if is_active(node_id, progress):
             raise MembershipChangeRefused(detail=f"node {node_id} is running, and {need}")

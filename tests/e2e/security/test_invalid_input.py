@@ -7,6 +7,7 @@ import os
 import socket
 import subprocess
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 
 import grpc
@@ -15,7 +16,7 @@ import pytest
 from dev.harness.cli import quiesce, refused
 from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
 from dev.harness.paths import WORLD
-from quiesce import Client, errors
+from quiesce import Client, Coordinator, errors
 from quiesce.errors import AddressInUse, MalformedExport, QuiesceError, RecordTooLarge, TruncatedExport, UnknownNode
 from quiesce.limits import RECORD_BYTES
 from quiesce.records import create, update
@@ -61,6 +62,16 @@ def test_unknown_class_is_rejected(client: Client) -> None:
 def test_unknown_node_is_rejected(cluster: Cluster) -> None:
     refused(quiesce("backup", "--node", "9", "--coordinator", cluster.coordinator_address), UnknownNode, "9")
     refused(quiesce("nodes", "drain", "9", "--for", "10s", "--cluster", cluster.addresses), UnknownNode, "9")
+
+
+def test_refusal_names_the_arguments_of_its_caller(cluster: Cluster) -> None:
+    with (
+        Coordinator(cluster.coordinator_address) as coordinator,
+        pytest.raises(errors.InvalidRequest, match="`since=` requires `user=`"),
+    ):
+        coordinator.recoveries.undo(since=datetime.now(UTC))
+    answer = quiesce("undo", "--since", "now", "--yes", "--coordinator", cluster.coordinator_address)
+    refused(answer, errors.InvalidRequest, "`--since` requires `--user`")
 
 
 def test_unknown_snapshot_is_rejected(cluster: Cluster, tmp_path: Path) -> None:

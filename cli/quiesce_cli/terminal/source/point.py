@@ -12,6 +12,7 @@ from quiesce.records.recovery_target import format_point
 from quiesce.text import format_rfc3339, format_time
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_cli.json_forms import to_json_form
+from quiesce_cli.option_names import translate_arguments
 from quiesce_cli.terminal.output import Output
 from quiesce_cli.terminal.source.files import is_snapshot_file
 from quiesce_core.base.paths import is_repository_name
@@ -110,5 +111,5 @@ def print_point(output: Output, point: ResolvedTarget | None) -> None:
     """Print the recovery point that a target resolved to, and its warnings. Do nothing if `point` is None."""
     if point is not None:
         lines = [f"Recovery point: {format_point(point)}, from snapshot {point.snapshot_id}."]
-        lines += (f"Warning: {warning}." for warning in point.warnings)
+        lines += (f"Warning: {translate_arguments(warning)}." for warning in point.warnings)
         output.print_message("\n".join(lines), point=point)

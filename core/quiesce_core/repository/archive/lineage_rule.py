@@ -31,6 +31,7 @@ from quiesce_core.snapshot.lineage import (
     Lineage,
     build_exact_selector,
     build_id_selector,
+    format_selector,
     is_timeline_of,
     select_cluster_snapshots,
 )
@@ -331,7 +332,7 @@ class LineageRule:
                     yield (
                         f"this is the history of cluster {lineage.cluster_id}, which was restored from cluster "
                         f"{ancestor.cluster_id} while that cluster may still have been running. If that restore was "
-                        f"only a test, use `--source-cluster {build_id_selector(ancestor.cluster_id)}`"
+                        f"only a test, use {format_selector(build_id_selector(ancestor.cluster_id))}"
                     )
 
     def build_choice_error(
@@ -368,8 +369,8 @@ class LineageRule:
         The result has one of three forms, with facts in parentheses that help the user to choose:
 
         * "a copy of the repository for ...", if the timeline cannot be restored from this repository.
-        * "--source-cluster X (...)", if it is the cluster's only history.
-        * "snapshot S with the same `--at` (...)" otherwise. S is `base_id`, or the newest snapshot if that is empty.
+        * "`source_cluster="X"` (...)", if it is the cluster's only history.
+        * "snapshot S with the same `at=` (...)" otherwise. S is `base_id`, or the newest snapshot if that is empty.
         """
         window = self.window
         timeline = window.timelines.get(timeline_id)
@@ -391,14 +392,14 @@ class LineageRule:
         if not foreign_snapshots and len(window.list_timelines(lineage.cluster_id)) == 1:
             if lineage.ancestors:
                 facts += f", {describe_origin(lineage.ancestors[0])}"
-            return f"--source-cluster {selector} ({facts}, newest snapshot {newest_range.snapshot.snapshot_id})"
+            return f"{format_selector(selector)} ({facts}, newest snapshot {newest_range.snapshot.snapshot_id})"
 
         # The cluster has several histories, so only a snapshot id can select one.
         if window.is_abandoned(timeline):
             facts += ", before it was rolled back"
-        options = "the same `--at`"
+        options = "the same `at=`"
         if lineage.cluster_id in self._ids_with_promotion_markers:
-            options += f" and --source-cluster {selector}"
+            options += f" and {format_selector(selector)}"
         choice = f"snapshot {base_id or newest_range.snapshot.snapshot_id} with {options} ({facts})"
         if foreign_snapshots:
             choice += f", or snapshot {foreign_snapshots[-1].snapshot_id} alone (it does not match the archive)"

@@ -71,6 +71,6 @@ def read_restored_accounts(point: RecoveryPoint, exclusions: RestoreExclusions) 
     except DamagedObject as damage:
         detail = (
             f"{damage.fields['detail']}. As a result, the users cannot be restored. "
-            "Add `--without-users` to restore only the databases"
+            "Add `exclude_users=True` to restore only the databases"
         )
         raise DamagedObject(**{**damage.fields, "detail": detail}) from damage

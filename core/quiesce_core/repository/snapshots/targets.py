@@ -43,6 +43,7 @@ from quiesce_core.snapshot.lineage import (
     Lineage,
     build_id_selector,
     find_latest_snapshot,
+    format_selector,
     is_timeline_of,
     select_cluster_snapshots,
 )
@@ -332,7 +333,7 @@ def _check_ancestor_overlap(
     if target.time_ms and descendant_ids and was_written_after_restore:
         detail = (
             f"it is outside the recovery window of cluster {min(descendant_ids)}. Its ancestor kept running after the "
-            f"restore. To read the ancestor's data, use `--source-cluster {build_id_selector(ancestor.cluster_id)}`"
+            f"restore. To read the ancestor's data, use {format_selector(build_id_selector(ancestor.cluster_id))}"
         )
         raise _build_window_error(rule.window.repository, target, detail)
 
@@ -396,7 +397,7 @@ def _resolve_end(rule: LineageRule, timeline: Timeline, target: RecoveryTarget, 
         if timeline.ranges:
             last = timeline.ranges[-1]
             reason += (
-                f". The last good position is from {format_time(last.end_ms)} (`--at {last.end}`). To restore it, run "
+                f'. The last good position is from {format_time(last.end_ms)} (`at="{last.end}"`). To restore it, run '
                 f"`{format_restore_command(repository, last.snapshot, last.end)}`"
             )
         raise _build_window_error(repository, target, reason)
@@ -669,14 +670,14 @@ def _list_clock_gaps_at(timeline: Timeline, time_ms: int) -> list[Period]:
 
 
 def _format_boundary(boundary: _Boundary) -> str:
-    return f"{format_exact_time(boundary.time_ms)} (`--at {boundary.position}`)"
+    return f'{format_exact_time(boundary.time_ms)} (`at="{boundary.position}"`)'
 
 
 def _describe_takeover(timeline: Timeline, takeover: Takeover) -> str:
     return (
         f"Cluster {timeline.successor_id} took over from cluster {takeover.cluster_id} at "
         f"{format_time(takeover.time_ms)} (position {takeover.position}). For a later state of the old primary, "
-        f"without its successor's writes, use `--source-cluster {build_id_selector(takeover.cluster_id)}`"
+        f"without its successor's writes, use {format_selector(build_id_selector(takeover.cluster_id))}"
     )
 
 

@@ -125,7 +125,7 @@ async def test_invalid_name_is_rejected_before_file_is_read(cluster: InProcessCl
 async def test_unfinished_import_is_discarded_on_request(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="x"))
     await cluster.async_client.raw.create_database("x", importing=True)
-    with pytest.raises(UnfinishedImport, match="--discard-unfinished"):
+    with pytest.raises(UnfinishedImport, match="discard_unfinished=True"):
         await import_database(cluster.async_client, path, "x")
     assert (await import_database(cluster.async_client, path, "x", ImportOptions(discard_unfinished=True))).records == 1
 
@@ -262,7 +262,7 @@ async def test_import_reports_that_its_database_was_dropped(cluster: InProcessCl
 
 async def test_failed_cleanup_is_reported(cluster: InProcessCluster, tmp_path: Path) -> None:
     cluster.fail = {"write": [NoLeader()], "drop_database": [NoLeader()]}
-    with pytest.raises(ImportLeftBehind, match="--discard-unfinished"):
+    with pytest.raises(ImportLeftBehind, match="discard_unfinished=True"):
         await import_database(cluster.async_client, write_export(tmp_path / "x.json", build_record_json(14, 0)), "x")
     assert cluster.databases["x"].definition.state == IMPORTING
 

@@ -128,7 +128,7 @@ def test_contended_undo_is_split_into_steps_only_on_request(site: ArchivedSite) 
     assert site.undo(site.run("UPDATE Person SET age = 1"), allow_steps=True).part.atomic
     wrong = site.run("UPDATE Person SET age = 0")
     site.cluster.hooks["write"] = lose_each_large_write
-    with pytest.raises(AtomicWriteContended, match="--allow-steps"):
+    with pytest.raises(AtomicWriteContended, match="allow_steps=True"):
         site.undo(wrong)
     assert read_ages(site) == [0, 0, 0]
     result = Job(recovery=Recovery(report=site.undo(wrong, allow_steps=True), request=site.last_request))
@@ -256,7 +256,7 @@ def test_undo_of_a_graph_reload_restores_unique_keys_in_steps(
 
 def test_schema_change_in_a_script_is_refused_or_listed_as_skipped(site: ArchivedSite) -> None:
     ids = [site.run("UPDATE Person SET age = 0"), site.run("CREATE CLASS Note"), site.run("INSERT INTO Note SET n = 1")]
-    with pytest.raises(SchemaChangeNotUndone, match=f"{format_statement_id(ids[1])}.*--on-conflict skip"):
+    with pytest.raises(SchemaChangeNotUndone, match=f'{format_statement_id(ids[1])}.*on_conflict="skip"'):
         site.undo(ids)
     result = Job(recovery=Recovery(report=site.undo(ids, "skip"), request=site.last_request))
     assert f"Skipped schema changes: {format_statement_id(ids[1])}" in describe_result(result)

@@ -448,7 +448,7 @@ def test_partial_recovery_requires_a_snapshot_of_the_same_database(site: Site) -
     with pytest.raises(PartOfOtherDatabase, match="has no database `people`"):
         site.recover(point, ADA)
     site.replica.apply_ok(entries.new_database())
-    with pytest.raises(PartOfOtherDatabase, match=r"created or replaced after the snapshot.*--as"):
+    with pytest.raises(PartOfOtherDatabase, match=r"created or replaced after the snapshot.*target_database="):
         site.recover(point, ADA)
 
 

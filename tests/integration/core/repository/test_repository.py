@@ -125,9 +125,7 @@ def test_latest_is_the_newest_complete_snapshot_of_one_cluster(address: str) -> 
     repository.publish_manifest(late)
     assert find_snapshot(repository, "latest") == late
     other, _ = take_snapshot(store, repository, "other", cluster_id="abc2")
-    with pytest.raises(
-        SeveralClusters, match=r"--source-cluster abc1 .*, or --source-cluster abc2 .* snapshot other\)"
-    ):
+    with pytest.raises(SeveralClusters, match=r'source_cluster="abc1".*, or `source_cluster="abc2".* snapshot other\)'):
         find_snapshot(repository, "latest")
     with pytest.raises(SeveralClusters):
         find_snapshot(repository, "latest", "abc")

@@ -57,7 +57,7 @@ def check_history_ends_at_takeover(repository: Repository) -> None:
     assert choose(repository, EARLY) == "old"
     assert choose(repository, END) == find_snapshot(repository, "latest").cluster_id == "new"
     for options in ({}, {"source_cluster": "shop"}, {"snapshot_id": "old-1"}):
-        with pytest.raises(OutsideRecoveryWindow, match=r"new took over.*--source-cluster id:old"):
+        with pytest.raises(OutsideRecoveryWindow, match=r"new took over.*source_cluster=.id:old"):
             choose(repository, LATE, **options)
     assert choose(repository, LATE, source_cluster="old") == "old"
 
@@ -101,7 +101,7 @@ def test_invalid_marker_requires_an_explicit_source_cluster(
         add_descendant(repository, None)
     repository.objects.put_if_absent(MARKER_NAME, data)
     for target in (LATE, END):
-        with pytest.raises(SeveralClusters, match=f"--source-cluster old.*{MARKER_NAME}"):
+        with pytest.raises(SeveralClusters, match=f"source_cluster=.old.*{MARKER_NAME}"):
             choose(repository, target)
         assert choose(repository, target, source_cluster="old") == "old"
         assert choose(repository, target, lineage=Lineage("old", "shop")) == "old"
@@ -110,9 +110,9 @@ def test_invalid_marker_requires_an_explicit_source_cluster(
 @pytest.mark.parametrize("takeover", [TAKEOVER, None])
 def test_descendant_without_a_marker_is_another_history(repository: Repository, takeover: Takeover | None) -> None:
     lineage = add_descendant(repository, takeover)
-    with pytest.raises(SeveralClusters, match=r"--source-cluster old.*--source-cluster new"):
+    with pytest.raises(SeveralClusters, match=r"source_cluster=.old.*source_cluster=.new"):
         choose(repository, END)
-    with pytest.raises(OutsideRecoveryWindow, match="--source-cluster id:old"):
+    with pytest.raises(OutsideRecoveryWindow, match=r"source_cluster=.id:old"):
         choose(repository, LATE, lineage=lineage)
     assert choose(repository, EARLY, lineage=lineage) == "old"
 

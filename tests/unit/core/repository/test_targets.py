@@ -160,7 +160,7 @@ def test_error_offers_the_nearest_points_and_they_work(source: ArchivedReplica) 
         with pytest.raises(OutsideRecoveryWindow, match=reason) as raised:
             resolve(source, target)
         return [
-            resolve(source, parse_target(text)).snapshot_id for text in re.findall("`--at (.*?)`", str(raised.value))
+            resolve(source, parse_target(text)).snapshot_id for text in re.findall('`at="(.*?)"`', str(raised.value))
         ]
 
     assert (
@@ -223,7 +223,7 @@ def test_two_timelines_require_an_explicit_source_cluster(source: ArchivedReplic
     """pgbackrest/pgbackrest#2064: a stray time line broke restores."""
     lineage = add_successor(source, name, 6, end_s)
     for target in (7, END):
-        with pytest.raises(SeveralClusters, match="--source-cluster c2"):
+        with pytest.raises(SeveralClusters, match='source_cluster="c2"'):
             resolve(source, target)
         assert resolve(source, target, source_cluster="c2").cluster_id == "c2"
         assert resolve(source, target, lineage=lineage).cluster_id == "c2"

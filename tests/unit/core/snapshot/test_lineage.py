@@ -66,7 +66,7 @@ def test_ancestors_belong_to_same_history() -> None:
 def test_ambiguous_latest_is_refused_and_suggested_choices_work(snapshots: list[Manifest], selector: str) -> None:
     with pytest.raises(SeveralClusters) as caught:
         latest(*snapshots, selector=selector)
-    choices = re.findall(r"--source-cluster (\S+)", caught.value.message())
+    choices = re.findall(r'source_cluster="(\S+)"', caught.value.message())
     assert {latest(*snapshots, selector=choice) for choice in choices} == {m.snapshot_id for m in snapshots}
 
 
@@ -78,7 +78,7 @@ def test_reused_legacy_cluster_id_is_detected() -> None:
 
 def test_an_abandoned_snapshot_is_never_the_latest() -> None:
     snapshots = build_manifest(FIRST_LINEAGE, 60), build_manifest(FIRST_LINEAGE, 20, abandoned_snapshots=["a1-60"])
-    with pytest.raises(SeveralClusters, match=r"--source-cluster a1 .* snapshot a1-60"):
+    with pytest.raises(SeveralClusters, match=r'source_cluster="a1".* snapshot a1-60'):
         latest(*snapshots)
     assert latest(*snapshots, selector="a1") == "a1-20"
 

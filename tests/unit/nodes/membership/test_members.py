@@ -133,7 +133,7 @@ async def test_a_refusal_names_the_remedy() -> None:
 async def test_node_that_is_only_silent_is_not_taken_for_dead() -> None:
     leader = FakeLeader(3)
     leader.heard = lambda: {3}
-    with pytest.raises(MembershipChangeRefused, match=r"node 3 may still be running.*--force"):
+    with pytest.raises(MembershipChangeRefused, match=r"node 3 may still be running.*force=True"):
         await leader.remove(3)
     with pytest.raises(MembershipChangeRefused, match="node 3 may still be running"):
         await leader.members.replace_node(ReplaceNodeRequest(node_id=3), 2)

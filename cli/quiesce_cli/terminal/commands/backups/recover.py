@@ -25,6 +25,7 @@ from quiesce.v1.recoveries_pb2 import UploadResponse
 from quiesce.v1.recovery_job_pb2 import PlannedRecord, RecoveryReport
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.json_forms import format_enum, to_json_form
+from quiesce_cli.option_names import translate_arguments
 from quiesce_cli.terminal.clients import create_coordinator, wait_for_coordinator
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
@@ -338,6 +339,6 @@ def format_recovery(job: Job) -> str:
             "Attempts": job.attempts if job.attempts > 1 else "",
             "Started": format_time(job.started_ms),
             "Ended": format_time(job.ended_ms) if job.ended_ms else "",
-            "Error": job.error.message,
+            "Error": translate_arguments(job.error.message),
         }
     )

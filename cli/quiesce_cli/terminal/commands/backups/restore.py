@@ -57,6 +57,7 @@ from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce_cli.terminal.clients import DaemonStartWait, connect_cluster, connect_coordinator
 from quiesce_cli.terminal.commands.access.restore_admin import log_in_after_restore
 from quiesce_cli.terminal.completion import complete_snapshots
+from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.formatting import RepositoryWaitPrinter, show_restore_progress
 from quiesce_cli.terminal.options import (
     DIRECTORY,
@@ -116,7 +117,7 @@ class _LocalCluster:
 
 
 @click.command("restore")
-@click.argument("snapshot", required=False, shell_complete=complete_snapshots)
+@click.argument("snapshot", type=NAME_OR_FILE, required=False, shell_complete=complete_snapshots)
 @add_point_options
 @click.option(
     "--repository",
@@ -270,7 +271,8 @@ def restore_snapshot(
         )
 
     request = RestoreSnapshotRequest(
-        snapshot_id=source.snapshot,
+        # The name of a file need not be valid UTF-8.
+        snapshot_id="" if file else source.snapshot,
         source_cluster=source.source_cluster,
         at=source.target,
         exclusions=RestoreExclusions(databases=excluded_databases, indexes=excluded_indexes, users=without_users),
