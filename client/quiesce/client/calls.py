@@ -70,10 +70,10 @@ class CallDispatcher:
         *,
         timeout_s: float,
         follow_primary: bool,
+        limit_timeout: Callable[[float], float] = lambda timeout_s: timeout_s,
     ) -> None:
         self.timeout_s = timeout_s
-        # Returns the timeout for a new call. A daemon replaces this, to pass on the deadline of its own caller.
-        self.limit_timeout: Callable[[float], float] = lambda timeout_s: timeout_s
+        self._limit_timeout = limit_timeout
         self._random = Random()  # noqa: S311  for load balancing, not for security
         self.connections = ConnectionPool(credentials, on_forwarded=self._follow_leader)
         self.router = Router(seeds, self._random)
@@ -104,7 +104,7 @@ class CallDispatcher:
         """Create the retry state for a call that starts now. `operation` describes the call in error messages."""
         self.connections.check_usable()
         total_s = self.timeout_s if timeout_s is None else arguments.to_seconds("timeout_s", timeout_s)
-        total_s = self.limit_timeout(total_s)
+        total_s = self._limit_timeout(total_s)
         return RetryState(operation, idempotency, time.monotonic(), total_s, self._random)
 
     async def call_any_node(self, call: RpcCall[ResponseT]) -> ResponseT:

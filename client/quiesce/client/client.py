@@ -96,6 +96,7 @@ class AsyncClient:
             credentials,
             timeout_s=arguments.to_seconds("timeout", timeout),
             follow_primary=parsed.follow_primary if follow_primary is None else follow_primary,
+            limit_timeout=self._limit_timeout,
         )
         name = arguments.check_text("name", name or f"{socket.gethostname()}:{os.getpid()}", "a name for this client")
         self._writes = SessionWriter(self._calls, name)
@@ -103,6 +104,11 @@ class AsyncClient:
         self.admin = AsyncAdmin(self._calls)
         self.users = AsyncUsers(self._calls)
         self.audit = AsyncAuditLog(self._calls)
+
+    @staticmethod
+    def _limit_timeout(timeout_s: float) -> float:
+        """Return the timeout for a new call. A daemon overrides this, to pass on the deadline of its own caller."""
+        return timeout_s
 
     async def __aenter__(self) -> Self:
         return self

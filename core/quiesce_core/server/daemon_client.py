@@ -56,10 +56,10 @@ class DaemonClient(AsyncClient):
     """
 
     admin: DaemonAdmin
+    _limit_timeout = staticmethod(_limit_to_callers_deadline)
 
     def __init__(self, addresses: str | Sequence[str], credentials: Credentials | None = None, **options: Any) -> None:
         super().__init__(addresses, follow_primary=False, **(credentials or get_daemon_credentials()), **options)
-        self._calls.limit_timeout = _limit_to_callers_deadline
         self.admin = DaemonAdmin(self._calls)
         self.system = SystemCache(self, self.admin.get_system_state)
 
