@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from quiesce.errors import NodeRepairing, QuiesceError
+from quiesce.errors import NodeRepairing, NoRouteToNode, QuiesceError
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, SERVING_STATE_SERVING, Member, NodeStatus
 from quiesce_cli.json_forms import format_enum
 
@@ -58,6 +58,8 @@ def build_node_reports(statuses: Sequence[tuple[Member, NodeStatus | QuiesceErro
         if isinstance(status, QuiesceError) and member.node_id in receiver_ids:
             role = "learner" if member.learner else "follower"
             return NodeReport(member.node_id, member.address, role, "catching up", error=status.message())
+        if isinstance(status, NoRouteToNode):
+            return NodeReport(member.node_id, member.address, serving="no route", error=status.message())
         if isinstance(status, QuiesceError):
             return NodeReport(member.node_id, member.address, error=status.message())
         role = "learner" if member.learner else format_enum(status, "role")

@@ -635,6 +635,7 @@ class RunningNode:
             get_daemon_credentials(),
             node_id=self._identity.node_id,
             find_leader=self._consensus.find_leader_address,
+            get_addresses=lambda: self._consensus.peers.addresses,
             election_timeout_s=self._config.election_timeout / 1000,
         )
         reads = ViewProvider(self._consensus, self._state)

@@ -13,10 +13,10 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from quiesce import models
 from quiesce.audit import check_chain, check_copies
-from quiesce.client.admin import AsyncAdmin
+from quiesce.client.admin import AsyncAdmin, NodeCall
 from quiesce.client.calls import CallDispatcher, fetch_pages
 from quiesce.client.connections import build_selector
-from quiesce.errors import AuditLogChanged, NotLeader, QuiesceError
+from quiesce.errors import AuditLogChanged, QuiesceError
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
 from quiesce.records.arguments import Duration
@@ -61,7 +61,7 @@ class AsyncUsers:
         require_tls(self._calls.connections.credentials, "password")
         call = rpc.Users.LogIn(name=name, password=password)
         # Normal routing needs the member list, which only authenticated users may read. Instead, try the known
-        # addresses in turn and follow redirects to the leader.
+        # routes in turn. A redirect is ignored, because nodes forward the call, and its address is not confirmed.
         addresses = deque(self._calls.router.addresses)
         attempts = self._calls.new_retry_state(call.method.operation, call.idempotency)
         while True:
@@ -73,12 +73,8 @@ class AsyncUsers:
             except QuiesceError as error:
                 if not attempts.record_failure(address, error):
                     raise
-                leader = error.fields.get("leader_address") if isinstance(error, NotLeader) else None
-            if leader is not None and leader != address:
-                addresses.appendleft(leader)
-            else:
-                addresses.rotate(-1)
-                await attempts.back_off()
+            addresses.rotate(-1)
+            await attempts.back_off()
 
     async def who_am_i(self, token: str = "", *, confirmed: bool = False) -> models.User:
         """Return the user who owns a token. By default, this is the caller.
@@ -331,7 +327,7 @@ class AsyncAuditLog:
         failure = None
         for member in (await AsyncAdmin(self._calls).members()).members:
             try:
-                copies[member.node_id] = await self._read_verified_entries(member.address)
+                copies[member.node_id] = await self._read_verified_entries(member.node_id)
             except QuiesceError as error:
                 if isinstance(error, AuditLogChanged):
                     raise AuditLogChanged(detail=f"on node {member.node_id}, {error.fields['detail']}") from None
@@ -344,29 +340,29 @@ class AsyncAuditLog:
         longest_copy = max(copies.values(), key=len)
         return [models.AuditEntry.from_proto(entry) for entry in longest_copy], unreachable_ids
 
-    async def _read_verified_entries(self, address: str) -> list[AuditEntry]:
+    async def _read_verified_entries(self, node_id: int) -> list[AuditEntry]:
         """Read all entries from one node and verify their hash chains."""
         verified_entries = list[AuditEntry]()
         for chain in _CHAINS:
-            entries, state = await self._read_audit_chain(chain, since_ms=0, address=address)
+            entries, state = await self._read_audit_chain(chain, since_ms=0, node_id=node_id)
             check_chain(entries, state)
             verified_entries += entries
         return verified_entries
 
     async def _read_audit_chain(
-        self, chain: AuditChain.ValueType, since_ms: int, address: str = ""
+        self, chain: AuditChain.ValueType, since_ms: int, node_id: int = 0
     ) -> tuple[list[AuditEntry], AuditChainState]:
         """Page backwards through one chain until an entry older than `since_ms` is reached.
 
         Return the entries, oldest first, and the state that records where the chain starts and ends. The entries
-        come from the node at `address`, or from any node if it is empty.
+        come from the node `node_id`, or from any node if it is 0.
         """
         pages = list[list[AuditEntry]]()
         call = rpc.Audit.List(chain=chain)
         state = None
         while True:
-            if address:
-                response = await self._calls.connections.call(address, call, self._calls.timeout_s)
+            if node_id:
+                response = await NodeCall(self._calls, node_id, call).send()
             else:
                 response = await self._calls.call_any_node(call)
             # The log may change while it is read. Take the end of the chain from the first response, which contains

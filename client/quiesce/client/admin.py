@@ -4,17 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Generic, TypeVar, cast
+
+from google.protobuf.message import Message
 
 from quiesce import models
 from quiesce.addresses import to_client_address
 from quiesce.client.calls import CallDispatcher
-from quiesce.errors import QuiesceError, UnknownNode
+from quiesce.client.connections import NODE_ID_KEY, build_selector, cancel_tasks
+from quiesce.client.discovery import HEAD_START_S
+from quiesce.client.retries import describe_failure, is_unanswered
+from quiesce.errors import NodeUnreachable, NoRouteToNode, QuiesceError, Unavailable, UnknownNode
 from quiesce.records import arguments
 from quiesce.records.arguments import Duration
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_duration_ms
 from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
 from quiesce.v1.node_pb2 import Member, MemberList, NodeStatus
+
+_SentT = TypeVar("_SentT", bound=Message)
 
 
 class AsyncAdmin:
@@ -184,7 +196,8 @@ class AsyncAdmin:
         """Return the status of one node.
 
         Args:
-            node: the node id, or the node's `host:port`. An address may also refer to a node of another cluster.
+            node: the node id, or a `host:port`. If the client has no route to the node with this id, another node
+                relays the call. An address is called directly, and may also refer to a node of another cluster.
             timeout: the time limit, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
@@ -192,6 +205,8 @@ class AsyncAdmin:
 
         Raises:
             UnknownNode: the cluster has no node with this id.
+            NodeUnreachable: the other nodes cannot reach the node either.
+            NoRouteToNode: the client reached neither the node nor a node that could relay the call.
 
         Example:
             >>> client.admin.status(1).serving
@@ -203,7 +218,7 @@ class AsyncAdmin:
                 to_client_address(node), rpc.Node.GetStatus(), timeout_s, any_cluster=True
             )
             return models.NodeStatus.from_proto(response)
-        return models.NodeStatus.from_proto(await self._call_node(node, rpc.Node.GetStatus(), timeout_s))
+        return models.NodeStatus.from_proto(await NodeCall(self._calls, node, rpc.Node.GetStatus(), timeout_s).send())
 
     async def statuses(
         self, *, timeout: Duration = 2.0
@@ -228,7 +243,7 @@ class AsyncAdmin:
 
         async def fetch_status(member: models.Member) -> models.NodeStatus | QuiesceError:
             try:
-                return await self.status(member.address, timeout=timeout_s)
+                return await self.status(member.node_id, timeout=timeout_s)
             except QuiesceError as error:
                 return error
 
@@ -259,7 +274,9 @@ class AsyncAdmin:
             [...]
         """
         call = rpc.Node.GetRequestRate(seconds=math.ceil(to_duration_ms("period", period) / 1000))
-        return models.RequestRate.from_proto(await self._call_node(node_id, call, self._to_timeout_s(timeout)))
+        return models.RequestRate.from_proto(
+            await NodeCall(self._calls, node_id, call, self._to_timeout_s(timeout)).send()
+        )
 
     async def acquire_lease(self, node_id: int, owner: str, reason: str, ttl: Duration) -> models.ReplicaLease:
         """Drain a node for maintenance for at most `ttl`, by acquiring the cluster's maintenance lease.
@@ -346,7 +363,8 @@ class AsyncAdmin:
             >>> client.admin.resolve_tie(2)  # doctest: +SKIP
             [1]
         """
-        return list((await self._call_node(node_id, rpc.Node.ResolveTie(node_id=node_id))).overruled_nodes)
+        response = await NodeCall(self._calls, node_id, rpc.Node.ResolveTie(node_id=node_id)).send()
+        return list(response.overruled_nodes)
 
     async def release_space(self, node_id: int) -> models.ReleaseSpaceResponse:
         """Free disk space on a node by closing its views and removing its checkpoints.
@@ -364,7 +382,8 @@ class AsyncAdmin:
             >>> client.admin.release_space(1).checkpoints
             0
         """
-        return models.ReleaseSpaceResponse.from_proto(await self._call_node(node_id, rpc.Node.ReleaseSpace()))
+        response = await NodeCall(self._calls, node_id, rpc.Node.ReleaseSpace()).send()
+        return models.ReleaseSpaceResponse.from_proto(response)
 
     async def transfer_leadership(self, to_node_id: int = 0) -> int:
         """Transfer leadership to another node.
@@ -391,18 +410,116 @@ class AsyncAdmin:
     def _to_timeout_s(self, timeout: Duration | None) -> float:
         return self._calls.timeout_s if timeout is None else arguments.to_seconds("timeout", timeout)
 
-    async def _call_node(self, node_id: int, call: RpcCall[ResponseT], timeout_s: float | None = None) -> ResponseT:
-        address = await self._resolve_node_address(node_id)
-        return await self._calls.connections.call(address, call, timeout_s or self._calls.timeout_s)
 
-    async def _resolve_node_address(self, node_id: int) -> str:
+class NodeCall(Generic[ResponseT]):
+    """A call that only one particular node may answer.
+
+    The call names that node in its metadata. Any other node relays it, so the client needs no direct route, and it does
+    not matter which node a load balancer chooses.
+    """
+
+    def __init__(
+        self, calls: CallDispatcher, node_id: int, call: RpcCall[ResponseT], timeout_s: float | None = None
+    ) -> None:
+        self._calls = calls
+        self._node_id = node_id
+        self._call = call
+        self._attempts = calls.new_retry_state(call.method.operation, Idempotency.READ_ONLY, timeout_s)
+        self._errors: list[QuiesceError] = []
+
+    async def send(self) -> ResponseT:
+        """Send the call once, and return the node's response.
+
+        Raises:
+            UnknownNode: the cluster has no such node.
+            NodeUnreachable: other nodes cannot reach the node either.
+            NoRouteToNode: the client reached neither the node nor a node that could relay the call.
+            QuiesceError: the node's own error.
+        """
+        await self._check_is_member()
+        router = self._calls.router
+        routes = router.list_routes(self._node_id, time.monotonic())
+        if self._call.method is rpc.Node.GetStatus:
+            _, status = await self._race_routes(routes)
+            return cast("ResponseT", status)
+
+        # Other calls are sent only once, so first find a route that works.
+        route = router.members[self._node_id]
+        if route != routes[0] or route in router.list_blocked_nodes(time.monotonic()):
+            route, _ = await self._race_routes(routes)
+        try:
+            return await self._send_through(route, self._call)
+        except Unavailable as error:
+            if isinstance(error, NodeUnreachable) or not error.never_sent:
+                raise
+            self._errors.append(error)
+        route, _ = await self._race_routes(routes)
+        return await self._send_through(route, self._call)
+
+    async def _check_is_member(self) -> None:
+        discovery = self._calls.discovery
+        await discovery.wait_for_members(self._attempts)
+        if self._node_id not in self._calls.router.members:
+            call = rpc.Node.ListMembers()
+            discovery.update_members(
+                await self._calls.call_with_retries(build_selector(call), call.request, self._attempts)
+            )
         members = self._calls.router.members
-        if node_id not in members:
-            member_list = await self.members()
-            members = {member.node_id: member.address for member in member_list.members}
-        if node_id not in members:
-            raise UnknownNode(node_id=node_id, known=", ".join(map(str, sorted(members))))
-        return members[node_id]
+        if self._node_id not in members:
+            raise UnknownNode(node_id=self._node_id, known=", ".join(map(str, sorted(members))))
+
+    async def _send_through(self, route: str, call: RpcCall[_SentT]) -> _SentT:
+        addressed_call = replace(call, metadata=((NODE_ID_KEY, str(self._node_id)),))
+        timeout_s = self._attempts.check_remaining_s(time.monotonic())
+        return await self._calls.connections.call(route, addressed_call, timeout_s)
+
+    async def _race_routes(self, routes: Sequence[str]) -> tuple[str, NodeStatus]:
+        """Ask for the node's status on one route after another, and return the first route that delivers it.
+
+        Each route gets a head start, but none is given up for being slow.
+        """
+        untried = deque(routes)
+        running: dict[asyncio.Task[NodeStatus | None], str] = {}
+        try:
+            while untried or running:
+                if untried:
+                    route = untried.popleft()
+                    running[asyncio.create_task(self._fetch_status(route))] = route
+                finished, _ = await asyncio.wait(
+                    running, timeout=HEAD_START_S if untried else None, return_when=asyncio.FIRST_COMPLETED
+                )
+                for task in finished:
+                    if (status := task.result()) is not None:
+                        return running[task], status
+                    del running[task]
+        finally:
+            await cancel_tasks(*running)
+        raise self._explain_failure()
+
+    async def _fetch_status(self, route: str) -> NodeStatus | None:
+        """Return the node's status, or None if this route fails. Raises the node's own refusal."""
+        try:
+            status = await self._send_through(route, rpc.Node.GetStatus())
+        except QuiesceError as error:
+            refusing_id = error.fields.get("node_id")
+            # A relay that lags may not know a new member yet.
+            if is_unanswered(error) or isinstance(error, UnknownNode) or refusing_id is None:
+                self._errors.append(error)
+            elif refusing_id == str(self._node_id):
+                raise
+            return None
+        # A node that is waiting for a restore cannot relay, and answers for itself.
+        return status if status.node_id == self._node_id else None
+
+    def _explain_failure(self) -> QuiesceError:
+        """Return the most informative error after every route has failed."""
+        refusals = [error for error in self._errors if not is_unanswered(error)]
+        relay_failures = [error for error in self._errors if isinstance(error, NodeUnreachable)]
+        if refusals or relay_failures:
+            return (refusals or relay_failures)[0]
+        detail = describe_failure(self._errors[0]) if self._errors else "another node answered"
+        address = self._calls.router.members.get(self._node_id, "its address")
+        return NoRouteToNode(node_id=self._node_id, addresses=address, detail=detail)
 
 
 def to_status_protos(

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from quiesce.client.connections import Connection, ConnectionPool, Request, Response, build_selector
 from quiesce.client.discovery import Discovery
-from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_unanswered, to_routing_event
+from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_server_lost, is_unanswered, to_routing_event
 from quiesce.client.routing import NodeNotLeading, NodeResponded, Router, RoutingTarget
 from quiesce.client.sites import PrimaryTracker
 from quiesce.client.watchdog import Watchdog
@@ -29,9 +29,11 @@ from quiesce.errors import (
     AwaitingRestore,
     ClusterAwaitsRestore,
     ClusterReplaced,
+    LeaderUnreachable,
     NoAnswer,
     NoLeader,
     NotApplied,
+    OutOfService,
     QuiesceError,
     ReadOnlyCluster,
     WrongCluster,
@@ -235,6 +237,9 @@ class CallDispatcher:
         self, attempts: RetryState, address: str, error: QuiesceError, *, final: bool = False
     ) -> None:
         """Record a failed attempt. Return if it can be retried on another node or a new primary, otherwise raise."""
+        needs_other_node = is_server_lost(error) or isinstance(error, OutOfService | LeaderUnreachable)
+        if needs_other_node and self.router.may_be_load_balancer(address):
+            await self.connections.reconnect(address)
         try:
             self.handle_failed_attempt(attempts, address, error, final=final)
         except NotApplied as refusal:
@@ -310,13 +315,13 @@ class CallDispatcher:
             self.discovery.start_probing()
         if self.router.members_stale:
             self.discovery.refresh_members_if_stale()
+        if error.retryable:
+            self.discovery.probe_unknown_routes()
 
         # Search for a new primary if this cluster is no longer the primary or no longer at this address. Also search
         # if it seems to be down and some configured addresses are not its members, because they may be a standby's.
         is_down = is_unanswered(error) or isinstance(error, NoLeader)
-        if isinstance(error, (*_ROLE_REFUSALS, *_ADDRESS_REFUSALS)) or (
-            is_down and self.tracker.list_foreign_addresses()
-        ):
+        if isinstance(error, (*_ROLE_REFUSALS, *_ADDRESS_REFUSALS)) or (is_down and self.router.list_tunnels()):
             self.tracker.start_search()
 
         if final or not can_retry:

@@ -49,6 +49,8 @@ Request = TypeVar("Request")
 Response = TypeVar("Response")
 
 CLUSTER_ID_KEY = "quiesce-cluster-id"
+# Names the node that a call is about. Any other node relays the call to it, and never answers in its place.
+NODE_ID_KEY = "quiesce-node-id"
 # A healthy server answers a probe within this time, plus a few round trips for connecting or for a lost packet.
 PROBE_TIMEOUT_S = 1.0
 _PROBE_ROUND_TRIPS = 4
@@ -67,6 +69,10 @@ class Connection:
         # When the latest response to a unary call arrived, on the monotonic clock.
         self.responded_s = -math.inf
         self._on_leader = on_leader
+        self.running_calls = 0
+        self.opened_s = time.monotonic()
+        # How many connections to this address in a row were retired before they had been established.
+        self.stalled_predecessors = 0
         self.records: RecordsAsyncStub = records_pb2_grpc.RecordsStub(channel)
         # Batching versions of the methods that handle many small requests.
         self.get: UnaryUnaryMultiCallable[GetRequest, GetResponse] = cast(
@@ -132,8 +138,8 @@ class ConnectionPool(ProcessLocal):
         self._authorities = TrustedAuthorities(Path(credentials["ca"])) if credentials["ca"] else None
         self._trusted_certificates = b""
         self._by_address: dict[str, Connection] = {}
-        # Includes channels that were opened before the trusted CAs changed, because calls may still be using them.
-        self._channels: list[grpc.aio.Channel] = []
+        # Connections that get no new calls, but may still have running ones.
+        self._retired: list[Connection] = []
         self._streams: set[grpc.aio.UnaryStreamCall[Any, Any]] = set()
         # The event loop that owns the channels, and the generator that detects its shutdown.
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -172,15 +178,39 @@ class ConnectionPool(ProcessLocal):
                 # A channel keeps the CAs that it was opened with, so it could not reconnect to a node whose
                 # certificate comes from a new CA.
                 self._trusted_certificates = certificates
+                self._retired += self._by_address.values()
                 self._by_address = {}
 
         connection = self._by_address.get(address)
         if connection is None:
-            self._channels.append(open_channel(address, self.credentials, self._authorities))
+            channel = open_channel(address, self.credentials, self._authorities)
             on_leader = partial(self._on_forwarded, address) if self._on_forwarded else None
-            connection = Connection(self._channels[-1], self.read_batcher, self._write_batcher, on_leader)
+            connection = Connection(channel, self.read_batcher, self._write_batcher, on_leader)
             self._by_address[address] = connection
         return connection
+
+    async def reconnect(self, address: str) -> None:
+        """Give later calls a new connection to an address, for which a TCP load balancer may choose another server.
+
+        Running calls and open views keep the old connection. A connection that is younger than a probe is not replaced,
+        so that calls which fail together cause only one new connection. That minimum age doubles while connections are
+        still being set up when they are replaced, because the cause may be slow name resolution.
+        """
+        if self.is_closed or address not in self._by_address:
+            return
+        old = self._by_address[address]
+        if time.monotonic() - old.opened_s < self.compute_probe_timeout_s(address) * 2**old.stalled_predecessors:
+            return
+        is_stalled = old.channel.get_state() is grpc.ChannelConnectivity.CONNECTING
+        self._retired.append(self._by_address.pop(address))
+        new = self.get_connection(address)
+        new.round_trip_s = old.round_trip_s
+        new.stalled_predecessors = old.stalled_predecessors + 1 if is_stalled else 0
+
+        unused = [retired for retired in self._retired if not retired.running_calls]
+        self._retired = [retired for retired in self._retired if retired.running_calls]
+        for retired in unused:
+            await retired.channel.close()
 
     def is_connected(self, address: str) -> bool:
         """Return whether a call to an address would be sent, or fail, without waiting for a connection."""
@@ -198,6 +228,7 @@ class ConnectionPool(ProcessLocal):
         started_s = time.monotonic()
         first_state = state = connection.channel.get_state(try_to_connect=True)
         error: BaseException | None = None
+        connection.running_calls += 1
         try:
             async with asyncio.timeout(timeout_s):
                 while state in _CONNECTING_STATES:
@@ -208,6 +239,7 @@ class ConnectionPool(ProcessLocal):
             error.never_sent = True
         except (grpc.aio.UsageError, asyncio.CancelledError) as failure:
             error = self._translate_failure(failure, address, "connecting", timeout_s)
+        connection.running_calls -= 1
         if first_state is grpc.ChannelConnectivity.IDLE and state is grpc.ChannelConnectivity.READY:
             connection.round_trip_s = min(connection.round_trip_s, time.monotonic() - started_s)
         del connection
@@ -274,6 +306,7 @@ class ConnectionPool(ProcessLocal):
         metadata += self._build_metadata(any_cluster=any_cluster)
         connection = self.get_connection(address)
         started_s = time.monotonic()
+        connection.running_calls += 1
         try:
             response = await connection.send(select_method, request, timeout_s, metadata)
         except (grpc.aio.AioRpcError, grpc.aio.UsageError, QuiesceError, asyncio.CancelledError) as failure:
@@ -283,7 +316,9 @@ class ConnectionPool(ProcessLocal):
             connection.responded_s = time.monotonic()
             connection.round_trip_s = min(connection.round_trip_s, connection.responded_s - started_s)
             return response
-        del connection
+        finally:
+            connection.running_calls -= 1
+            del connection
         raise error
 
     async def read_stream(
@@ -306,8 +341,10 @@ class ConnectionPool(ProcessLocal):
         """
         metadata += self._build_metadata(any_cluster=any_cluster)
         # There is no overall deadline, because a stream may run as long as responses arrive and the caller may be slow.
-        stream = select_method(self.get_connection(address))(request, metadata=metadata)
+        connection = self.get_connection(address)
+        stream = select_method(connection)(request, metadata=metadata)
         self._streams.add(stream)
+        connection.running_calls += 1
         timeout_s = first_timeout_s
         try:
             while True:
@@ -329,11 +366,12 @@ class ConnectionPool(ProcessLocal):
                 yield cast("Response", response)
                 timeout_s = idle_timeout_s
         finally:
+            connection.running_calls -= 1
             # A forked child must not touch the gRPC objects of its parent.
             if not process.is_grpc_inherited():
                 stream.cancel()
                 self._streams.discard(stream)
-            del stream
+            del stream, connection
         raise error
 
     def _translate_failure(self, failure: BaseException, address: str, operation: str, seconds: float) -> BaseException:
@@ -411,11 +449,12 @@ class ConnectionPool(ProcessLocal):
         for callback in self._disconnect_callbacks:
             await callback()
 
+        self._retired += self._by_address.values()
         self._by_address = {}
-        await asyncio.gather(*(channel.close() for channel in self._channels))
-        if self._channels:
+        await asyncio.gather(*(connection.channel.close() for connection in self._retired))
+        if self._retired:
             await wait_for_pending_results()
-        self._channels = []
+        self._retired = []
         self._streams.clear()
         self.read_batcher = Batcher()
         self._write_batcher = Batcher()

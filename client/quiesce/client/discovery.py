@@ -42,6 +42,9 @@ REFRESH_S = 5.0
 DRAIN_WAIT_S = 4.0
 # A client that has been idle for this long stops watching for drains, so that it puts no load on the nodes.
 IDLE_S = 30.0
+# How long the client waits for the best route before it uses another one. An address that drops packets causes no
+# longer delay than this. It is the "connection attempt delay" of Happy Eyeballs (RFC 8305).
+HEAD_START_S = 0.25
 
 
 class Discovery:
@@ -63,6 +66,8 @@ class Discovery:
         self._probe_task: asyncio.Task[None] | None = None
         self._slow_node_task: asyncio.Task[None] | None = None
         self._drain_watch_task: asyncio.Task[None] | None = None
+        # The running probes of routes that are not confirmed yet, by address.
+        self._route_tasks: dict[str, asyncio.Task[None]] = {}
         # Set while `_drain_watch_task` is running, once its initial request for the member list has finished.
         self._drain_known = asyncio.Event()
         self._refreshed_s = 0.0
@@ -189,6 +194,16 @@ class Discovery:
         if self._probe_task is None or self._probe_task.done():
             self._probe_task = asyncio.create_task(self._probe_blocked_nodes())
 
+    def probe_unknown_routes(self) -> None:
+        """Find out in the background which of the addresses without a known node lead to a member."""
+        if self._connections.is_closed:
+            return
+        self._route_tasks = {address: task for address, task in self._route_tasks.items() if not task.done()}
+        for address in self._router.list_unknown_routes():
+            is_other_site = self._tracker.get_cluster_id(address) not in (None, self.cluster_id)
+            if address not in self._route_tasks and not (is_other_site and address in self._router.list_tunnels()):
+                self._route_tasks[address] = asyncio.create_task(self._probe_node(address))
+
     def check_slow_node(self, address: str) -> None:
         """After a slow read, ask its node in the background whether it lags. The read may simply have been large."""
         if not self._connections.is_closed and (self._slow_node_task is None or self._slow_node_task.done()):
@@ -208,6 +223,8 @@ class Discovery:
     async def stop(self) -> None:
         """Cancel the background tasks. The next call starts them again, possibly in another event loop."""
         await cancel_tasks(self._discover_task, self._probe_task, self._slow_node_task, self._drain_watch_task)
+        await cancel_tasks(*self._route_tasks.values())
+        self._route_tasks = {}
         self._slow_node_task = None
         self._discover_task = None
         self._probe_task = None
@@ -222,6 +239,9 @@ class Discovery:
         if not survey.clusters:
             return self._merge_discovery_errors(survey.errors)
         self.update_members(choose_first_cluster(survey.clusters))
+        if self._route_tasks:
+            # On the cluster's own network, this lets even the first call go to the best node.
+            await asyncio.wait(self._route_tasks.values(), timeout=min(HEAD_START_S, timeout_s / 4))
         return None
 
     async def _discover_members(self, addresses: Iterable[str]) -> QuiesceError | None:
@@ -256,7 +276,10 @@ class Discovery:
 
     async def _fetch_members(self, address: str) -> node_pb2.MemberList:
         timeout_s = self._connections.compute_probe_timeout_s(address)
-        return await self._connections.call(address, rpc.Node.ListMembers(), timeout_s)
+        member_list = await self._connections.call(address, rpc.Node.ListMembers(), timeout_s)
+        if address in self._seeds and member_list.cluster_id == self.cluster_id:
+            self._router.confirm_route(address)
+        return member_list
 
     def update_members(self, member_list: node_pb2.MemberList) -> None:
         """Update the router with the member list that a node reported.
@@ -278,8 +301,13 @@ class Discovery:
         self._router.handle_event(
             DrainReported(member_list.drained_node_id, member_list.applied_index), self._refreshed_s
         )
+        for address in self._seeds:
+            if self._tracker.get_cluster_id(address) == member_list.cluster_id:
+                self._router.confirm_route(address)
+        self.probe_unknown_routes()
         # No error would reveal such a node to a client that sends only stale reads.
         unready = {member.address for member in member_list.members if member.not_ready}
+        unready.intersection_update(self._router.addresses)
         for address in unready.difference(self._router.list_blocked_nodes(self._refreshed_s)):
             self._router.handle_event(NodeNotServing(address), self._refreshed_s)
             self.start_probing()
@@ -306,16 +334,31 @@ class Discovery:
         return [address] if address else []
 
     def _list_known_addresses(self) -> list[str]:
-        return [*self._router.addresses, *self._seeds]
+        return [*self._router.members.values(), *self._seeds]
 
     async def _probe_node(self, address: str) -> None:
-        timeout_s = self._connections.compute_probe_timeout_s(address)
-        try:
+        """Ask who answers at an address and whether that node is serving, and tell the router."""
+        status = None
+        with contextlib.suppress(QuiesceError):
+            timeout_s = self._connections.compute_probe_timeout_s(address)
             status = await self._connections.call(address, rpc.Node.GetStatus(), timeout_s)
-        except QuiesceError:
+
+        if status is None or not self._is_expected_node(address, status):
             self._router.handle_event(NodeFailed(address), time.monotonic())
-            return
-        if self.is_usable(status):
-            self._router.mark_serving(address)
         else:
+            self._router.confirm_route(address, status.node_id)
+            if self.is_usable(status):
+                self._router.mark_serving(address)
+                return
             self._router.handle_event(NodeNotServing(address), time.monotonic())
+            self.start_probing()
+
+        if self._router.may_be_load_balancer(address):
+            await self._connections.reconnect(address)
+
+    def _is_expected_node(self, address: str, status: node_pb2.NodeStatus) -> bool:
+        """Return whether a status comes from a node that the client should use at this address."""
+        # Other nodes reject a call for another cluster, but an empty node belongs to no cluster yet.
+        if status.serving == node_pb2.SERVING_STATE_AWAITING_RESTORE:
+            return False
+        return address in self._seeds or self._router.members.get(status.node_id) == address

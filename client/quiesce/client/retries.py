@@ -45,6 +45,11 @@ def is_unanswered(error: QuiesceError) -> bool:
     return isinstance(error, Unavailable | DeadlineExceeded | OutcomeUnknown)
 
 
+def is_server_lost(error: QuiesceError) -> bool:
+    """Whether the server at the other end of an established connection has stopped responding."""
+    return isinstance(error, Unavailable) and not (error.never_sent or error.is_remote)
+
+
 def is_outcome_ambiguous(error: QuiesceError) -> bool:
     """Whether the call may have taken effect although it failed."""
     if isinstance(error, NotApplied) or (isinstance(error, Unavailable) and error.never_sent):

@@ -3,6 +3,11 @@
 `Router` is a state machine without I/O. `calls.py` feeds it events through `handle_event`, and asks `choose_node` where
 to send the next attempt. It tracks the members, the last reported leader, and the nodes that are "blocked" because they
 failed or are not serving. The caller passes in all times, in seconds on a monotonic clock.
+
+A route is an address at which the client can call a node. It is either the address that a member advertises, or a
+configured address that matches no member, which is called a tunnel here: a forwarded port, a load balancer or a DNS
+alias. A route gets calls only after it is confirmed, which means that a node of this cluster has answered there. From
+another network, an advertised address may lead nowhere, or to an unrelated server.
 """
 
 from __future__ import annotations
@@ -99,7 +104,10 @@ _NO_DRAIN = DrainReported(node_id=0, log_index=0)
 
 
 @dataclass(slots=True)
-class _NodeHealth:
+class _Route:
+    is_confirmed: bool = False
+    # The node that answered last, or 0 if unknown. It is only a hint, because a load balancer can choose another node.
+    node_id: int = 0
     failed_until: float = 0.0
     not_serving_until: float = 0.0
 
@@ -126,17 +134,24 @@ class _ReadLoad:
 
 @dataclass(slots=True)
 class Router:
-    """Chooses nodes for calls. `seeds` are the configured addresses, which are used until the members are known."""
+    """Chooses nodes for calls. `seeds` are the configured addresses."""
 
     seeds: Sequence[str]
     random: Random
+    # The route to the leader. Empty if the leader is unknown or has no route, in which case other nodes forward to it.
     leader: str = ""
     # Set when a node reports a leader that is not a known member, which means that the member list needs a refresh.
     members_stale: bool = False
+    _leader_id: int = 0
     # Ids are never reused, so this set only grows. A report that is missing any of these ids is outdated.
     _removed_ids: frozenset[int] = frozenset()
-    _peers: dict[str, _NodeHealth] = field(default_factory=dict)
     _addresses: dict[int, str] = field(default_factory=dict)
+    # Every seed and every advertised address.
+    _routes: dict[str, _Route] = field(default_factory=dict)
+    # The confirmed routes that normally get calls, each with the id of its node, or 0 if that is unknown.
+    _preferred: dict[str, int] = field(default_factory=dict)
+    # The confirmed tunnels that get calls only while all preferred routes are blocked.
+    _spare: list[str] = field(default_factory=list)
     _round_robin_index: int = 0
     # The latest drain report. Like a failure, it expires after BLOCK_S seconds unless it is repeated.
     _drain: DrainReported = _NO_DRAIN
@@ -144,25 +159,59 @@ class Router:
     _read_load: _ReadLoad = field(default_factory=_ReadLoad)
 
     def __post_init__(self) -> None:
-        self._peers = {address: _NodeHealth() for address in self.seeds}
+        self.forget_members()
         # Clients that start together should not all begin with the same node.
         self._round_robin_index = self.random.randrange(len(self.seeds))
 
     @property
     def members(self) -> dict[int, str]:
-        """The addresses of the members by node id; empty until the members are known."""
+        """The advertised addresses of the members by node id; empty until the members are known."""
         return dict(self._addresses)
 
     @property
     def addresses(self) -> list[str]:
-        """All addresses that can be called: the members, or the seeds until the members are known."""
-        return list(self._peers)
+        """The routes that normally get calls. These are the seeds until a route is confirmed."""
+        return list(self._preferred)
+
+    def list_routes(self, node_id: int, now_s: float) -> list[str]:
+        """Return the confirmed routes for a call about one node: its own first, then those of nodes that can relay."""
+
+        def rank_route(address: str) -> tuple[bool, bool]:
+            return self._preferred.get(address) != node_id, self._routes[address].failed_until > now_s
+
+        return sorted([*self._preferred, *self._spare], key=rank_route)
+
+    def list_unknown_routes(self) -> list[str]:
+        """Return the addresses to probe in order to find a route to every member."""
+        unconfirmed = [address for address in self._addresses.values() if not self._routes[address].is_confirmed]
+        if not unconfirmed:
+            return []
+        return [*unconfirmed, *(address for address in self.list_tunnels() if not self._routes[address].node_id)]
+
+    def list_tunnels(self) -> list[str]:
+        """Return the seeds that match no member. They lead to a member by another address, or to another cluster."""
+        return [address for address in self.seeds if self._addresses and address not in self._addresses.values()]
+
+    def may_be_load_balancer(self, address: str) -> bool:
+        """Return whether a new connection to an address might reach another node."""
+        # A load balancer on the client's 127.0.0.1 can have the very address that a node advertises.
+        return address in self.list_tunnels() or (address in self.seeds and len(self._preferred) < len(self._addresses))
 
     def list_blocked_nodes(self, now_s: float) -> list[str]:
-        """Return the addresses of the nodes that are currently avoided."""
-        return [
-            address for address, peer in self._peers.items() if peer.get_blocked_until(RoutingTarget.SERVING) > now_s
-        ]
+        """Return the routes that would get calls, but are currently avoided."""
+        usable = self._list_unblocked(self._preferred, RoutingTarget.SERVING, now_s)
+        needed = list(self._preferred) if usable else [*self._preferred, *self._spare]
+        return [address for address in needed if self._routes[address].get_blocked_until(RoutingTarget.SERVING) > now_s]
+
+    def _list_unblocked(self, addresses: Iterable[str], target: RoutingTarget, now_s: float) -> list[str]:
+        return [address for address in addresses if self._routes[address].get_blocked_until(target) <= now_s]
+
+    def confirm_route(self, address: str, node_id: int = 0) -> None:
+        """Record that a node of this cluster has answered at an address. `node_id` is 0 if it did not name itself."""
+        if route := self._routes.get(address):
+            route.is_confirmed = True
+            route.node_id = node_id or route.node_id
+            self._select_routes()
 
     def handle_event(self, event: RoutingEvent, now_s: float) -> None:
         """Update the members, the leader or a node's health from an event. Outdated reports are ignored.
@@ -181,13 +230,13 @@ class Router:
                 self._drain_until = now_s + BLOCK_S
             case NodeResponded(address, read_s):
                 self._read_load.add_read(read_s, now_s)
-                if peer := self._peers.get(address):
-                    peer.failed_until = 0.0
+                if route := self._routes.get(address):
+                    route.failed_until = 0.0
             case NodeFailed(address):
-                if peer := self._peers.get(address):
-                    peer.failed_until = now_s + BLOCK_S
+                if route := self._routes.get(address):
+                    route.failed_until = now_s + BLOCK_S
                 if self.leader == address:
-                    self.leader = ""
+                    self._set_leader(0)
             case NodeNotLeading(address, leader):
                 self._follow_leader_hint(address, leader)
             case NodeNotServing(address):
@@ -197,22 +246,24 @@ class Router:
                 self._block_reads(address, now_s)
 
     def _block_reads(self, address: str, now_s: float) -> None:
-        if peer := self._peers.get(address):
-            peer.failed_until = 0.0
-            peer.not_serving_until = now_s + BLOCK_S
+        if route := self._routes.get(address):
+            route.failed_until = 0.0
+            route.not_serving_until = now_s + BLOCK_S
 
     def forget_members(self) -> None:
         """Reset to the seeds when switching clusters, because node ids and log indexes are specific to one cluster."""
-        self.leader = ""
-        self._peers = {address: _NodeHealth() for address in self.seeds}
+        self._leader_id = 0
+        self._routes = {address: _Route() for address in self.seeds}
         self._addresses = {}
         self._removed_ids = frozenset()
         self._drain = _NO_DRAIN
+        self._select_routes()
 
     def mark_serving(self, address: str) -> None:
         """Unblock a node after a probe found that it is serving."""
-        if address in self._peers:
-            self._peers[address] = _NodeHealth()
+        if route := self._routes.get(address):
+            route.failed_until = 0.0
+            route.not_serving_until = 0.0
 
     def choose_node(
         self, target: RoutingTarget, now_s: float, tried: Collection[str] = (), *, is_short_read: bool = False
@@ -226,18 +277,20 @@ class Router:
         A drain would raise the leader's share of the reads, and so slow down all writes. With `is_short_read`, a
         follower is therefore chosen during a drain, as long as the followers keep up.
         """
-        leader = self._peers.get(self.leader)
+        leader = self._routes.get(self.leader)
         if target is RoutingTarget.LEADER and leader is not None and leader.failed_until <= now_s:
             return self.leader if self.leader not in tried else None
 
-        candidates = [address for address, peer in self._peers.items() if peer.get_blocked_until(target) <= now_s]
+        candidates = self._list_unblocked(self._preferred, target, now_s)
         if now_s < self._drain_until and len(candidates) > 1:
             # Skip the drained node unless it is the only candidate. It still serves calls during a backup.
-            drained = self._addresses.get(self._drain.node_id)
+            drained = self._find_route(self._drain.node_id)
             candidates = [address for address in candidates if address != drained]
             spares_leader = drained and is_short_read and now_s >= self._read_load.busy_until
             if spares_leader and len(candidates) > 1:
                 candidates = [address for address in candidates if address != self.leader]
+        if not candidates:
+            candidates = self._list_unblocked(self._spare, target, now_s)
         if not candidates:
             candidates = [self._choose_blocked_node(target, now_s, tried)]
 
@@ -255,25 +308,63 @@ class Router:
         """
 
         def rank_node(address: str) -> tuple[bool, bool, float]:
-            peer = self._peers[address]
-            return address in tried, peer.failed_until > now_s, peer.get_blocked_until(target)
+            route = self._routes[address]
+            return address in tried, route.failed_until > now_s, route.get_blocked_until(target)
 
-        return min(self._peers, key=rank_node)
+        return min([*self._preferred, *self._spare], key=rank_node)
 
     def _update_members(self, members: Iterable[tuple[int, str]], leader_id: int) -> None:
         addresses = {node_id: address for node_id, address in members if address}
         if addresses:
             self._addresses = addresses
-            self._peers = {address: self._peers.get(address) or _NodeHealth() for address in addresses.values()}
+            known_addresses = [*addresses.values(), *self.seeds]
+            self._routes = {address: self._routes.get(address) or _Route() for address in known_addresses}
+            for route in self._routes.values():
+                # The successor of a replaced node takes over its address.
+                if route.node_id not in addresses:
+                    route.node_id = 0
             self.members_stale = False
-        self.leader = self._addresses.get(leader_id, "")
+        self._leader_id = leader_id
+        self._select_routes()
+
+    def _select_routes(self) -> None:
+        """Prefer the advertised addresses, and add the tunnels that may lead to a member without a direct route."""
+        self._preferred = {
+            address: self._routes[address].node_id or node_id
+            for node_id, address in self._addresses.items()
+            if self._routes[address].is_confirmed
+        }
+        direct_ids = set(self._preferred.values())
+        self._spare = []
+        for address in self.list_tunnels():
+            route = self._routes[address]
+            if not route.is_confirmed:
+                continue
+            if route.node_id in direct_ids or direct_ids.issuperset(self._addresses):
+                self._spare.append(address)
+            else:
+                self._preferred[address] = route.node_id
+        if not self._preferred:
+            self._preferred = dict.fromkeys(self.seeds, 0)
+        self._set_leader(self._leader_id)
+
+    def _find_route(self, node_id: int) -> str:
+        """Return the preferred route to a node, or an empty string if there is none."""
+        if not node_id:
+            return ""
+        return next((address for address, route_id in self._preferred.items() if route_id == node_id), "")
+
+    def _set_leader(self, node_id: int) -> None:
+        self._leader_id = node_id
+        self.leader = self._find_route(node_id)
 
     def _follow_leader_hint(self, address: str, leader_hint: str) -> None:
-        if leader_hint != address and leader_hint in self._peers:
-            self.leader = leader_hint
+        leader_id = next((node_id for node_id, known in self._addresses.items() if known == leader_hint), 0)
+        if leader_id and self._find_route(leader_id) != address:
+            self._set_leader(leader_id)
             return
-        if leader_hint:
+        if leader_hint and not leader_id:
             # The reported leader may be a new member, which only a fresh member list can confirm.
             self.members_stale = True
         if self.leader == address:
-            self.leader = ""
+            self._set_leader(0)

@@ -127,13 +127,13 @@ class PrimaryTracker:
         if self._timer is not None:
             self._timer.cancel()
 
-    def list_foreign_addresses(self) -> list[str]:
-        """Return the configured addresses that match no member. They belong to another site, or are DNS aliases."""
-        return [address for address in self._router.seeds if address not in self._router.addresses]
+    def get_cluster_id(self, address: str) -> str | None:
+        """Return the id of the cluster that last responded to a survey at an address, or None if none has."""
+        return self._cluster_ids.get(address)
 
     def _has_other_site(self) -> bool:
         own_id = self._connections.cluster_id
-        return any(self._cluster_ids.get(address) != own_id for address in self.list_foreign_addresses())
+        return any(self._cluster_ids.get(address) != own_id for address in self._router.list_tunnels())
 
     async def survey_addresses(self, timeout_s: float) -> AddressSurvey:
         """Ask all configured addresses concurrently for their member list, and return one response per cluster.

@@ -3,13 +3,30 @@
 import errno
 
 from quiesce.errors.base import ExitCode, QuiesceError, Scope, Status
-from quiesce.errors.common import DiskFailed, NotApplied, OutOfService
+from quiesce.errors.common import DiskFailed, NoAnswer, NotApplied, OutOfService
 
 
 class UnknownNode(QuiesceError, status=Status.NOT_FOUND):
     """The cluster has no node with this id."""
 
     template = "There is no node {node_id} in this cluster. Its nodes are {known}. Specify one of these node ids."
+
+
+class NodeUnreachable(NoAnswer):
+    """A call was about a particular node, and another node could not relay it there."""
+
+    template = (
+        "Node {relay_id} cannot reach node {node_id} at {addresses}: {detail}. Check that node {node_id} is running."
+    )
+
+
+class NoRouteToNode(NoAnswer):
+    """A call was about a particular node, and the client could not deliver it. The node may well be running."""
+
+    template = (
+        "This client cannot reach node {node_id} at {addresses}, either directly or through another node: {detail}. "
+        "Check that the node is running, and that this machine can reach the cluster."
+    )
 
 
 class NodeAbstains(OutOfService):

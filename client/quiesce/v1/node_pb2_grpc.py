@@ -29,6 +29,10 @@ class NodeStub(object):
     """Node status and cluster membership. Offered by every node, even while it is drained. The methods marked
     "Leader only" are forwarded to the leader. Responses are limited to 4 MiB.
 
+    GetStatus, GetRequestRate, ReleaseSpace and ResolveTie concern the node that receives them. Behind a load balancer,
+    put the id of the intended node in the metadata `quiesce-node-id`. Any other node then relays the call to that node,
+    or fails with NODE_UNREACHABLE. Audit.List accepts the same metadata.
+
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.
     """
@@ -124,6 +128,10 @@ class NodeStub(object):
 class NodeServicer(object):
     """Node status and cluster membership. Offered by every node, even while it is drained. The methods marked
     "Leader only" are forwarded to the leader. Responses are limited to 4 MiB.
+
+    GetStatus, GetRequestRate, ReleaseSpace and ResolveTie concern the node that receives them. Behind a load balancer,
+    put the id of the intended node in the metadata `quiesce-node-id`. Any other node then relays the call to that node,
+    or fails with NODE_UNREACHABLE. Audit.List accepts the same metadata.
 
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.
@@ -346,6 +354,10 @@ def add_NodeServicer_to_server(servicer, server):
 class Node(object):
     """Node status and cluster membership. Offered by every node, even while it is drained. The methods marked
     "Leader only" are forwarded to the leader. Responses are limited to 4 MiB.
+
+    GetStatus, GetRequestRate, ReleaseSpace and ResolveTie concern the node that receives them. Behind a load balancer,
+    put the id of the intended node in the metadata `quiesce-node-id`. Any other node then relays the call to that node,
+    or fails with NODE_UNREACHABLE. Audit.List accepts the same metadata.
 
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.

@@ -30,6 +30,10 @@ class NodeStub:
     """Node status and cluster membership. Offered by every node, even while it is drained. The methods marked
     "Leader only" are forwarded to the leader. Responses are limited to 4 MiB.
 
+    GetStatus, GetRequestRate, ReleaseSpace and ResolveTie concern the node that receives them. Behind a load balancer,
+    put the id of the intended node in the metadata `quiesce-node-id`. Any other node then relays the call to that node,
+    or fails with NODE_UNREACHABLE. Audit.List accepts the same metadata.
+
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.
     """
@@ -95,6 +99,10 @@ class NodeAsyncStub(NodeStub):
     """Node status and cluster membership. Offered by every node, even while it is drained. The methods marked
     "Leader only" are forwarded to the leader. Responses are limited to 4 MiB.
 
+    GetStatus, GetRequestRate, ReleaseSpace and ResolveTie concern the node that receives them. Behind a load balancer,
+    put the id of the intended node in the metadata `quiesce-node-id`. Any other node then relays the call to that node,
+    or fails with NODE_UNREACHABLE. Audit.List accepts the same metadata.
+
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.
     """
@@ -155,6 +163,10 @@ class NodeAsyncStub(NodeStub):
 class NodeServicer(metaclass=_abc_1.ABCMeta):
     """Node status and cluster membership. Offered by every node, even while it is drained. The methods marked
     "Leader only" are forwarded to the leader. Responses are limited to 4 MiB.
+
+    GetStatus, GetRequestRate, ReleaseSpace and ResolveTie concern the node that receives them. Behind a load balancer,
+    put the id of the intended node in the metadata `quiesce-node-id`. Any other node then relays the call to that node,
+    or fails with NODE_UNREACHABLE. Audit.List accepts the same metadata.
 
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.

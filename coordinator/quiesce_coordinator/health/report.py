@@ -55,6 +55,7 @@ async def fetch_health(
     *,
     refresh: bool,
     timeout_s: float = CLIENT_TIMEOUT_S,
+    may_relay: bool = True,
 ) -> tuple[HealthReport, HealthState]:
     """Fetch the health report, preferably from the leading coordinator.
 
@@ -68,12 +69,13 @@ async def fetch_health(
         credentials: used to connect to the coordinators.
         refresh: whether the coordinator should read the state again instead of using its cache.
         timeout_s: how long to wait for the coordinators. One whose refresh is slower sends its previous report.
+        may_relay: whether a node that this machine cannot reach is asked through another node.
 
     Returns:
         The report, and the state that this process read directly from the nodes.
     """
     state, answer = await asyncio.gather(
-        fetch_node_state(client.admin, split_addresses(cluster), client.cluster_id),
+        fetch_node_state(client.admin, split_addresses(cluster), client.cluster_id, may_relay=may_relay),
         ask_coordinators(coordinator, credentials, GetHealthRequest(refresh=refresh), timeout_s),
     )
     cluster_id = build_report(state, ()).cluster_id

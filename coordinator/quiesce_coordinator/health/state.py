@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from quiesce.client.admin import AsyncAdmin
+from quiesce.client.discovery import HEAD_START_S
 from quiesce.errors import (
     AwaitingRestore,
     ClusterAwaitsRestore,
@@ -223,47 +224,26 @@ def build_standby_statuses(state: HealthState) -> list[StandbyStatus]:
     return statuses
 
 
-async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_id: str | None) -> HealthState:
+async def fetch_node_state(
+    admin: AsyncAdmin, addresses: Sequence[str], cluster_id: str | None, *, may_relay: bool = False
+) -> HealthState:
     """Query all nodes, and return a HealthState with only their statuses, their clock offsets and the cluster role.
 
     All `addresses` are queried concurrently, each with a timeout, so that a hung node does not hide the others.
     Additional members listed in a response are queried too. Only nodes of `cluster_id` are accepted. If it is None,
     the first response determines the cluster. If no member responds, the result has `cluster_error` set.
+
+    With `may_relay`, a member that does not answer at its own address is asked through another node. A command may be
+    behind a tunnel, whereas a daemon needs a direct route to every node.
     """
-    answers: dict[str, NodeStatus | QuiesceError] = {}
-    clocks: dict[int, ClockOffset] = {}
-    statuses: dict[int, NodeStatus] = {}
-    asked_addresses: set[str] = set()
-
-    def start_asking(new_addresses: Iterable[str]) -> None:
-        for address in {*new_addresses} - asked_addresses:
-            asked_addresses.add(address)
-            tasks.create_task(ask_node(address))
-
-    async def ask_node(address: str) -> None:
-        nonlocal cluster_id
-        began_ms = clock_ms()
-        status = await await_result_or_error(_fetch_status(admin, address), address, NODE_STATUS_TIMEOUT_S)
-        ended_ms = clock_ms()
-        answers[address] = status
-        if not isinstance(status, NodeStatus):
-            return
-        cluster_id = cluster_id or status.cluster_id
-        if not status.cluster_id or status.cluster_id != cluster_id:
-            return
-
-        statuses[status.node_id] = status
-        start_asking(member.address for member in status.members if member.node_id not in statuses)
-        if status.clock_ms:
-            # Assume that the node read its clock halfway through the round trip.
-            offset_ms = status.clock_ms - (began_ms + ended_ms) / 2
-            clocks[status.node_id] = ClockOffset(offset_ms, error_ms=(ended_ms - began_ms) / 2)
+    async with asyncio.TaskGroup() as tasks:
+        survey = _NodeSurvey(admin, tasks, cluster_id, may_relay=may_relay)
+        for address in addresses:
+            survey.start_asking(address)
+    statuses = survey.statuses
 
     def explain_absence(address: str) -> QuiesceError:
-        return _explain_absence(address, answers[address], cluster_id, has_members=bool(statuses))
-
-    async with asyncio.TaskGroup() as tasks:
-        start_asking(addresses)
+        return _explain_absence(address, survey.answers[address], survey.cluster_id, has_members=bool(statuses))
 
     if not statuses:
         errors = [explain_absence(address) for address in addresses]
@@ -271,13 +251,78 @@ async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_
         return HealthState(
             now_ms=clock_ms(),
             cluster_error=max(errors, key=lambda error: isinstance(error, NotAuthenticated | WrongCluster)),
-            awaits_restore=any(map(_awaits_restore, answers.values())),
+            awaits_restore=any(map(_awaits_restore, survey.answers.values())),
         )
 
     newest_status = max(statuses.values(), key=lambda status: status.applied_index)
     members = sorted(newest_status.members, key=lambda member: member.node_id)
     nodes = [(member, statuses.get(member.node_id) or explain_absence(member.address)) for member in members]
-    return HealthState(now_ms=clock_ms(), nodes=nodes, clocks=clocks, replication=newest_status.replication)
+    return HealthState(now_ms=clock_ms(), nodes=nodes, clocks=survey.clocks, replication=newest_status.replication)
+
+
+class _NodeSurvey:
+    """Collects the status of nodes, and of the members that they list. It is complete when `tasks` has finished."""
+
+    def __init__(self, admin: AsyncAdmin, tasks: asyncio.TaskGroup, cluster_id: str | None, *, may_relay: bool) -> None:
+        self.cluster_id = cluster_id
+        # By address. An answer may come from another cluster.
+        self.answers: dict[str, NodeStatus | QuiesceError] = {}
+        # By node id, for the nodes of this cluster.
+        self.statuses: dict[int, NodeStatus] = {}
+        self.clocks: dict[int, ClockOffset] = {}
+        self._admin = admin
+        self._tasks = tasks
+        self._may_relay = may_relay
+        self._direct_tasks: dict[str, asyncio.Task[None]] = {}
+        self._relayed_ids: set[int] = set()
+
+    def start_asking(self, address: str) -> asyncio.Task[None]:
+        """Ask an address directly, unless it was already asked."""
+        if address not in self._direct_tasks:
+            self._direct_tasks[address] = self._tasks.create_task(self._ask_directly(address))
+        return self._direct_tasks[address]
+
+    async def _ask_directly(self, address: str) -> None:
+        self.answers[address] = await self._record_status(_fetch_status(self._admin, address), address)
+
+    async def _ask_through_relay(self, member: Member) -> None:
+        """Ask for a member's status by its id, unless its own address answers promptly."""
+        direct_task = self.start_asking(member.address)
+        await asyncio.wait([direct_task], timeout=HEAD_START_S)
+        if member.node_id in self.statuses:
+            return
+        relayed = await self._record_status(_fetch_member_status(self._admin, member.node_id), member.address)
+        if isinstance(relayed, Unavailable):
+            await asyncio.wait([direct_task])
+            # Whatever answers at the member's address explains more than silence does.
+            if not isinstance(self.answers[member.address], Unavailable):
+                return
+        direct_task.cancel()
+        self.answers[member.address] = relayed
+
+    async def _record_status(self, request: Awaitable[NodeStatus], address: str) -> NodeStatus | QuiesceError:
+        began_ms = clock_ms()
+        status = await await_result_or_error(request, address, NODE_STATUS_TIMEOUT_S)
+        ended_ms = clock_ms()
+        if not isinstance(status, NodeStatus):
+            return status
+        self.cluster_id = self.cluster_id or status.cluster_id
+        if not status.cluster_id or status.cluster_id != self.cluster_id:
+            return status
+
+        self.statuses[status.node_id] = status
+        if status.clock_ms:
+            # Assume that the node read its clock halfway through the round trip.
+            offset_ms = status.clock_ms - (began_ms + ended_ms) / 2
+            self.clocks[status.node_id] = ClockOffset(offset_ms, error_ms=(ended_ms - began_ms) / 2)
+        for member in status.members:
+            if member.node_id in self.statuses:
+                continue
+            self.start_asking(member.address)
+            if self._may_relay and member.node_id not in self._relayed_ids:
+                self._relayed_ids.add(member.node_id)
+                self._tasks.create_task(self._ask_through_relay(member))
+        return status
 
 
 def _explain_absence(
@@ -312,6 +357,10 @@ async def _fetch_status(admin: AsyncAdmin, address: str) -> NodeStatus:
             if time.monotonic() - began_s < _MAX_REFUSAL_S:
                 raise
         await asyncio.sleep(_RECONNECT_PAUSE_S)
+
+
+async def _fetch_member_status(admin: AsyncAdmin, node_id: int) -> NodeStatus:
+    return (await admin.status(node_id, timeout=NODE_STATUS_TIMEOUT_S)).proto
 
 
 def _awaits_restore(answer: NodeStatus | QuiesceError) -> bool:

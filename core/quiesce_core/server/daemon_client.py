@@ -11,6 +11,7 @@ from quiesce.client import AsyncClient
 from quiesce.client.admin import AsyncAdmin
 from quiesce.client.calls import CallDispatcher
 from quiesce.client.watchdog import PROBE_INTERVAL_S
+from quiesce.errors import UnknownNode
 from quiesce.internal import methods_pb2 as internal_rpc
 from quiesce.internal.v1.audit_log_pb2 import AppendAuditEntriesRequest
 from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest, ChangeRoleRequest, GetChangeLogResponse, SystemState
@@ -275,6 +276,18 @@ class DaemonAdmin(AsyncAdmin):
     async def append_audit_entries(self, request: AppendAuditEntriesRequest) -> None:
         """Add entries to the audit log."""
         await self._calls.call_leader(internal_rpc.AuditLog.Append.with_request(request))
+
+    async def _call_node(self, node_id: int, call: RpcCall[ResponseT], timeout_s: float) -> ResponseT:
+        return await self._calls.connections.call(await self._resolve_node_address(node_id), call, timeout_s)
+
+    async def _resolve_node_address(self, node_id: int) -> str:
+        """Return a member's own address. Daemons need a direct route, because internal calls are never relayed."""
+        members = self._calls.router.members
+        if node_id not in members:
+            members = {member.node_id: member.address for member in (await self.members()).members}
+        if node_id not in members:
+            raise UnknownNode(node_id=node_id, known=", ".join(map(str, sorted(members))))
+        return members[node_id]
 
     async def _stream_from_node(
         self, node_id: int, call: RpcCall[ResponseT], idle_s: float

@@ -5,30 +5,40 @@ which both guarantee that it has changed nothing. It must do so before it modifi
 rejects the request because of state that only the leader is sure to have.
 
 The only stream that needs the leader is `Combine`. Its writes are forwarded by batching.py, and its reads stay here.
+
+A call about a particular node names that node in its metadata, and is relayed to it by the same rules.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
-from quiesce.client.connections import Connection, cancel_tasks
-from quiesce.client.retries import LOST_ATTEMPT
+from quiesce.client.connections import NODE_ID_KEY, Connection, cancel_tasks
+from quiesce.client.retries import LOST_ATTEMPT, describe_failure, is_outcome_ambiguous
 from quiesce.errors import (
+    DeadlineExceeded,
+    InvalidRequest,
     LeaderUnreachable,
+    NodeUnreachable,
     NoLeader,
     NotLeader,
     OutcomeUnknown,
     QuiesceError,
     Unavailable,
+    UnknownNode,
     WrongCluster,
+    WrongNode,
     wrap_errors_after_change,
 )
 from quiesce.limits import CONNECTION_CALLS
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials, Metadata
 from quiesce.rpc.leader_hints import LEADER_KEY, REQUIRE_LEADER_KEY
-from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
+from quiesce.rpc.method import Idempotency, ResponseT, RpcCall, RpcMethod
 from quiesce.v1.records_pb2 import CombineRequest, CombineResponse, WriteRequest
 from quiesce_core.server.calls import Context, get_header, get_remaining_timeout_s
 from quiesce_core.server.forwarding import LeaderConnections, build_forwarded_call, find_public_method, is_forwarded
@@ -40,6 +50,14 @@ Handler = Callable[[Any, Context], Any]
 
 # How often a waiting call checks who leads.
 _POLL_S = 0.05
+# The methods whose effect or response depends on the node that receives them.
+_NODE_METHODS = (
+    rpc.Node.GetStatus,
+    rpc.Node.GetRequestRate,
+    rpc.Node.ReleaseSpace,
+    rpc.Node.ResolveTie,
+    rpc.Audit.List,
+)
 
 
 class NodeForwarder:
@@ -50,6 +68,7 @@ class NodeForwarder:
         credentials: the daemon's credentials. Only the certificate authority is used, never the token.
         node_id: identifies this node in errors.
         find_leader: returns the client address of the leader, which may be this node, or "" if none is known.
+        get_addresses: returns the client address of each member, by node id.
         election_timeout_s: a leader that is silent for this long is considered dead, as it is by Raft.
     """
 
@@ -60,11 +79,13 @@ class NodeForwarder:
         *,
         node_id: int,
         find_leader: Callable[[], str],
+        get_addresses: Callable[[], Mapping[int, str]],
         election_timeout_s: float,
     ) -> None:
         self._calls = calls
         self._node_id = node_id
         self._find_leader = find_leader
+        self._get_addresses = get_addresses
         self._election_timeout_s = election_timeout_s
         self._connections = LeaderConnections(credentials, cluster_id=calls.cluster_id)
         # All callers share one connection to the leader. If one of them could fill it, gRPC would queue the others.
@@ -82,6 +103,8 @@ class NodeForwarder:
         method = find_public_method(path)
         if method is None or method.is_stream:
             return handler
+        if method in _NODE_METHODS:
+            return self._wrap_with_relay(method, handler)
         # A read that raises NoLeader has already waited for one, or has reached a node that is cut off.
         refusals = (NotLeader,) if method.idempotency is Idempotency.READ_ONLY else (NotLeader, NoLeader)
 
@@ -96,6 +119,53 @@ class NodeForwarder:
             return await self.forward(method.with_request(request), context)
 
         return answer_or_forward
+
+    def _wrap_with_relay(self, method: RpcMethod[..., Any, Any], handler: Handler) -> Handler:
+        async def answer_or_relay(request: Any, context: Context) -> Any:
+            named_id = get_header(context, NODE_ID_KEY)
+            if named_id is None or named_id == str(self._node_id):
+                return await handler(request, context)
+            self._calls.check_cluster_id(context)
+            if not re.fullmatch(r"[1-9][0-9]{0,19}", named_id):
+                raise InvalidRequest(detail=f"the metadata `{NODE_ID_KEY}` must be a node id, such as 2")
+            if is_forwarded(context):
+                own_address = self._get_addresses().get(self._node_id, "this address")
+                raise WrongNode(expected=named_id, actual=self._node_id, address=own_address)
+            return await self._relay(method.with_request(request), context, int(named_id))
+
+        return answer_or_relay
+
+    async def _relay(self, call: RpcCall[ResponseT], context: Context, node_id: int) -> ResponseT:
+        """Send a call once to another node on behalf of the current caller, and return the response.
+
+        Raises:
+            UnknownNode: this node knows no such member.
+            NodeUnreachable: the node did not answer, and the call has changed nothing.
+            OutcomeUnknown: the node did not answer, but may have received the call.
+            QuiesceError: the node's own error, or the caller has used up its share.
+        """
+        addresses = self._get_addresses()
+        if node_id not in addresses:
+            raise UnknownNode(node_id=node_id, known=", ".join(map(str, sorted(addresses))))
+        address = addresses[node_id]
+        call = build_forwarded_call(call, context, self._connections.credentials)
+        call = replace(call, metadata=(*call.metadata, (NODE_ID_KEY, str(node_id))))
+
+        with await self._slots.wait_and_acquire(PRINCIPAL.get(), get_remaining_timeout_s(context)):
+            timeout_s = get_remaining_timeout_s(context)
+            try:
+                return await self._connections.call(address, call, timeout_s)
+            except WrongCluster:
+                detail = "a node of another cluster has this address"
+            except WrongNode as error:
+                detail = f"node {error.fields['actual']} has this address"
+            except (Unavailable, DeadlineExceeded) as error:
+                detail = describe_failure(error)
+                if call.idempotency is not Idempotency.READ_ONLY and is_outcome_ambiguous(error):
+                    raise OutcomeUnknown(detail=f"node {node_id} at {address} did not answer: {detail}") from None
+        raise NodeUnreachable(
+            node_id=node_id, addresses=address, relay_id=self._node_id, detail=detail, seconds=f"{timeout_s:g}"
+        )
 
     async def forward(self, call: RpcCall[ResponseT], context: Context) -> ResponseT:
         """Send a call to the leader on behalf of the current caller, and return the response.

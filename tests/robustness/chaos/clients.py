@@ -13,6 +13,7 @@ from quiesce.client import WriteResult
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Record, encode_key
 from quiesce.v1.records_pb2 import Operation, WriteRequest, WriteResponse
+from tests.robustness.chaos.balanced_client import open_balanced_client
 from tests.robustness.chaos.outcomes import DefiniteFailure, Indeterminate, by_client, by_hand
 from tests.robustness.chaos.raw_client import LINEARIZABLE, RawClient
 from tests.robustness.chaos.workload_context import WorkloadContext
@@ -140,7 +141,11 @@ def _by_rid(records: Any) -> dict[RID, Record]:
 
 @asynccontextmanager
 async def open_way(kind: str, name: str, world: WorkloadContext) -> AsyncIterator[WorkloadClient]:
-    """Open a way of the given kind: "session", "hand" or "twice"."""
+    """Open a way of the given kind: "session", "balanced", "hand" or "twice"."""
+    if kind == "balanced":
+        async with open_balanced_client(name, world) as balanced:
+            yield balanced
+        return
     if kind == "session":
         async with world.client(name) as client:
             yield SessionClient(client)

@@ -27,6 +27,7 @@ _MIN_PER_MINUTE = {
     ("sql audit", "ok"): 4,
     ("stale read", "ok"): 30,
     ("write sent twice", "ok"): 15,
+    ("write through a load balancer", "ok"): 10,
     ("burst", "ok"): 15,
 }
 

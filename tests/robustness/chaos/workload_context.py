@@ -38,10 +38,12 @@ class WorkloadContext:
     def random(self, name: str) -> Random:
         return Random(f"{self.seed} {name}")
 
+    def choose_timeout_s(self, name: str) -> float:
+        return self.random(f"timeout of {name}").choice(_TIMEOUTS_S)
+
     @asynccontextmanager
     async def client(self, name: str) -> AsyncIterator[AsyncClient]:
-        timeout_s = self.random(f"timeout of {name}").choice(_TIMEOUTS_S)
-        async with AsyncClient(self.addresses, timeout=timeout_s, name=name) as client:
+        async with AsyncClient(self.addresses, timeout=self.choose_timeout_s(name), name=name) as client:
             yield client
 
     @asynccontextmanager

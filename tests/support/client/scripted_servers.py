@@ -122,6 +122,8 @@ class ScriptedNode:
         self.max_views = 1_000
         self._server: RpcServer | None = None
         self.address = "127.0.0.1:0"
+        # Replaces `address` in the member list.
+        self.advertised_address = ""
 
     async def start(self) -> None:
         server = RpcServer(self.address)
@@ -160,6 +162,18 @@ class ScriptedNode:
         if self.cluster.leader_id != self.node_id:
             leader = next((n.address for n in self.cluster.nodes if n.node_id == self.cluster.leader_id), "")
             raise NotLeader(node_id=self.node_id, leader_address=leader)
+
+
+async def discover_routes(cluster: ScriptedServers, client: AsyncClient) -> None:
+    """Wait until the client has found that it can reach every node, and forget the calls that this took."""
+
+    async def has_read_everywhere() -> bool:
+        await client.database("d").get([])
+        return all("Get" in node.calls for node in cluster.nodes)
+
+    await async_until(has_read_everywhere)
+    for node in cluster.nodes:
+        node.calls.clear()
 
 
 def refuse(error: QuiesceError) -> Fault:
@@ -311,7 +325,10 @@ class _Databases(_Services, databases_pb2_grpc.DatabasesServicer):
 class NodeService(_Services, node_pb2_grpc.NodeServicer):
     async def ListMembers(self, request: Any, context: Any) -> node_pb2.MemberList:  # noqa: N802
         cluster = self._node.cluster
-        members = [node_pb2.Member(node_id=node.node_id, address=node.address) for node in cluster.nodes]
+        members = [
+            node_pb2.Member(node_id=node.node_id, address=node.advertised_address or node.address)
+            for node in cluster.nodes
+        ]
         answer = node_pb2.MemberList(members=members, leader_id=cluster.leader_id, cluster_id=cluster.cluster_id)
         return await self._unary("ListMembers", context, lambda: answer)
 

@@ -99,7 +99,8 @@ def run_all_checks(config_files: Sequence[Path], cluster: str, coordinator: str)
         coordinator = next((to_local_address(daemon.listen) for daemon in daemons if not daemon.node_id), coordinator)
 
     # `report` lists the cluster's problems. `state` contains the node statuses as fetched from this machine.
-    report, state = asyncio.run(read_health(cluster, coordinator))
+    # A machine that runs daemons needs its own route to every node, which a relayed status would not prove.
+    report, state = asyncio.run(read_health(cluster, coordinator, may_relay=not daemons))
     if state.cluster_error is not None and daemons and not any(daemon.has_started() for daemon in daemons):
         remedy = "This is normal before the first start. Start the nodes."
         findings.append(Diagnosis("members", Severity.WARNING, "No cluster node is reachable", remedy))

@@ -101,14 +101,20 @@ def _show_recovery_window(output: Output, repository: str) -> int:
     return ExitCode.ATTENTION if has_loss else ExitCode.SUCCESS
 
 
-async def read_health(cluster: str, coordinator: str) -> tuple[HealthReport, HealthState]:
+async def read_health(cluster: str, coordinator: str, *, may_relay: bool = True) -> tuple[HealthReport, HealthState]:
     """Call `fetch_health` with the credentials of the running command."""
     timeout_s = get_timeout_s() or CLIENT_TIMEOUT_S
     async with AsyncClient(
         cluster, timeout=timeout_s, name="quiesce status", follow_primary=False, **find_credentials(cluster)
     ) as client:
         return await fetch_health(
-            client, cluster, coordinator, find_credentials(coordinator), refresh=True, timeout_s=timeout_s
+            client,
+            cluster,
+            coordinator,
+            find_credentials(coordinator),
+            refresh=True,
+            timeout_s=timeout_s,
+            may_relay=may_relay,
         )
 
 

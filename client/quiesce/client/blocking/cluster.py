@@ -867,7 +867,8 @@ class Admin(base.Blocking[AsyncAdmin]):
         """Return the status of one node.
 
         Args:
-            node: the node id, or the node's `host:port`. An address may also refer to a node of another cluster.
+            node: the node id, or a `host:port`. If the client has no route to the node with this id, another node
+                relays the call. An address is called directly, and may also refer to a node of another cluster.
             timeout: the time limit, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
@@ -875,6 +876,8 @@ class Admin(base.Blocking[AsyncAdmin]):
 
         Raises:
             UnknownNode: the cluster has no node with this id.
+            NodeUnreachable: the other nodes cannot reach the node either.
+            NoRouteToNode: the client reached neither the node nor a node that could relay the call.
 
         Example:
             >>> client.admin.status(1).serving

@@ -1,6 +1,6 @@
 """Sends each call to the leading coordinator, and fails over to another coordinator when that is safe.
 
-A cluster may have several coordinators, one of which is the leader. `CoordinatorDispatcher` follows redirects to it and
+A cluster may have several coordinators, one of which is the leader. `CoordinatorDispatcher` chooses an address, and
 handles retries. `ServiceClient` adds the file uploads that the individual services share.
 """
 
@@ -18,7 +18,7 @@ from random import Random
 from typing import Any, BinaryIO, TypeVar
 
 from quiesce.client.connections import ConnectionPool, build_selector
-from quiesce.client.retries import LOST_ATTEMPT, RetryState
+from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_server_lost
 from quiesce.client.watchdog import Watchdog
 from quiesce.errors import (
     CoordinatorNotLeader,
@@ -112,6 +112,9 @@ class CoordinatorDispatcher:
                 # Switch even if this call is not retried, so that the next call avoids the unresponsive coordinator.
                 if isinstance(error, COORDINATOR_LOST):
                     self._switch_from(address, error)
+                if is_server_lost(error):
+                    # The address may be a load balancer.
+                    await self.connections.reconnect(address)
                 if has_response:
                     raise
 
@@ -125,7 +128,7 @@ class CoordinatorDispatcher:
                 awaits_leader = awaits_leader or isinstance(error, CoordinatorNotLeader)
                 abandoned = attempts.abandoned_count > 0
                 is_safe = attempts.record_failure(address, error)
-                if not is_safe or not self._may_retry_help(address, call, error, awaits_leader or abandoned):
+                if not is_safe or not self._may_retry_help(call, error, awaits_leader or abandoned):
                     # If an attempt may have taken effect, the error must not claim that nothing was changed.
                     with wrap_errors_after_change(LOST_ATTEMPT, has_changed=attempts.maybe_changed):
                         raise attempts.choose_final_error(error, time.monotonic()) from None
@@ -151,8 +154,8 @@ class CoordinatorDispatcher:
             if isinstance(call.request, FileUpload):
                 call.request.end_call()
 
-    def _may_retry_help(self, address: str, call: RpcCall[Any], error: QuiesceError, may_recover: bool) -> bool:
-        """Return whether a retry is likely to help after the attempt at `address` failed.
+    def _may_retry_help(self, call: RpcCall[Any], error: QuiesceError, may_recover: bool) -> bool:
+        """Return whether a retry is likely to help after an attempt failed.
 
         If the only coordinator refuses connections, the call fails at once. `may_recover` is set if that coordinator
         is running, but is slow or waiting for a takeover.
@@ -162,17 +165,20 @@ class CoordinatorDispatcher:
             return not call.method.is_stream
         if not isinstance(error, Unavailable | DeadlineExceeded):
             return isinstance(error, CoordinatorNotLeader)
-        # A redirect may be stale, for example after all coordinators have restarted with new addresses.
-        was_redirected = address not in self.addresses
-        return may_recover or was_redirected or len(self.addresses) > 1
+        return may_recover or len(self.addresses) > 1
 
     def _switch_from(self, address: str, error: QuiesceError) -> None:
         """Switch to the leader that `error` reports, or else to the coordinator that follows `address` in the list.
 
         The choice is relative to the failed address, so that concurrent calls that fail there all make the same choice.
+        Only configured addresses are used. From another network, the leader's own address may lead nowhere or to an
+        unrelated server, and every coordinator forwards calls anyway.
         """
-        index = self.addresses.index(address) if address in self.addresses else -1
-        self._address = error.fields.get("leader_address") or self.addresses[(index + 1) % len(self.addresses)]
+        leader_address = error.fields.get("leader_address")
+        if leader_address in self.addresses and leader_address != address:
+            self._address = leader_address
+        else:
+            self._address = self.addresses[(self.addresses.index(address) + 1) % len(self.addresses)]
 
 
 async def check_health(connections: ConnectionPool, address: str, timeout_s: float) -> None:

@@ -13,6 +13,7 @@ import contextvars
 import ctypes
 import threading
 import time
+import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import contextmanager
@@ -543,15 +544,23 @@ class NodeView:
         options: StatementOptions,
     ) -> NodeView:
         """Open a view on any serving node. The view stays open for as long as its OpenView stream does."""
-        open_stream = calls.stream_with_retries(lambda node: node.records.OpenView, request, attempts)
+        # Weak references, because a traceback must not keep gRPC objects alive (see `ConnectionPool`).
+        tried_connections: list[weakref.ref[Connection]] = []
+
+        def select_open_view(connection: Connection) -> Any:
+            tried_connections.append(weakref.ref(connection))
+            return connection.records.OpenView
+
+        open_stream = calls.stream_with_retries(select_open_view, request, attempts)
         response = await anext(open_stream)
-        return cls(calls, attempts.cluster_id, attempts.address, open_stream, response, options)
+        return cls(calls, attempts.cluster_id, attempts.address, tried_connections[-1], open_stream, response, options)
 
     def __init__(
         self,
         calls: CallDispatcher,
         cluster_id: str,
         address: str,
+        connection: weakref.ref[Connection],
         open_stream: AsyncGenerator[records_pb2.OpenViewResponse, None],
         response: records_pb2.OpenViewResponse,
         options: StatementOptions,
@@ -563,6 +572,7 @@ class NodeView:
         self.end_error: QuiesceError | None = None
         self._calls = calls
         self._address = address
+        self._connection = connection
         self._open_stream = open_stream
         self._id = response.view
 
@@ -579,7 +589,7 @@ class NodeView:
             timeout_s = attempts.check_remaining_s(time.monotonic())
             try:
                 return await self._calls.connections.call_unary(
-                    self._address, select_method, request, _OPERATION, timeout_s, any_cluster=True
+                    self._address, self._pin(select_method), request, _OPERATION, timeout_s, any_cluster=True
                 )
             except ServerOverloaded as error:
                 attempts.last_error = error
@@ -598,7 +608,7 @@ class NodeView:
         timeout_s = attempts.timeout_s
         responses = self._calls.connections.read_stream(
             self._address,
-            select_method,
+            self._pin(select_method),
             request,
             _OPERATION,
             first_timeout_s=timeout_s,
@@ -619,6 +629,10 @@ class NodeView:
             raise await self._handle_read_error(attempts, error) from None
         finally:
             await responses.aclose()
+
+    def _pin(self, select_method: Callable[[Connection], Any]) -> Callable[[Connection], Any]:
+        """Make a read use the connection that opened the view. Behind a load balancer, a newer one has another node."""
+        return lambda newest: select_method(self._connection() or newest)
 
     def _bind_request_to_view(self, request: Any) -> RetryState:
         request.database = self.database.name

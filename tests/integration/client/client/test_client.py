@@ -58,6 +58,7 @@ from tests.support.client.scripted_servers import (
     Fault,
     NodeService,
     ScriptedServers,
+    discover_routes,
     drop_response,
     freeze,
     hang,
@@ -99,6 +100,7 @@ async def test_writes_go_to_the_leader_and_follow_it(cluster: ScriptedServers, c
 
 
 async def test_reads_avoid_drained_node_until_it_serves_again(cluster: ScriptedServers, client: AsyncClient) -> None:
+    await discover_routes(cluster, client)
     drained = cluster.nodes[1]
     error = OutOfService(node_id=2, detail="backup", others="1, 3")
     drained.before["Get"] = [refuse(error) for _ in range(100)]
@@ -154,6 +156,7 @@ async def test_write_with_lost_response_is_retried_and_applied_once(
 
 @pytest.mark.extended
 async def test_hung_node_does_not_use_up_call_timeout(cluster: ScriptedServers, client: AsyncClient) -> None:
+    await discover_routes(cluster, client)
     for node in cluster.nodes[:2]:
         node.before["Get"] = [hang() for _ in range(20)]
         node.before["GetStatus"] = [hang() for _ in range(20)]
@@ -807,8 +810,9 @@ async def test_leader_whose_probes_fail_still_gets_writes(
 ) -> None:
     monkeypatch.setattr(calls_module, "ELECTION_WAIT_S", 0.1)
     leader = cluster.nodes[0]
-    leader.before["Write"] = [drop_response()]
-    leader.before["GetStatus"] = [drop_response()] * 1_000
     async with AsyncClient(cluster.addresses, timeout=10) as client:
+        await discover_routes(cluster, client)
+        leader.before["Write"] = [drop_response()]
+        leader.before["GetStatus"] = [drop_response()] * 1_000
         await client.database("d").write([create({}, class_name="P")])
     assert len(cluster.applied) == 1

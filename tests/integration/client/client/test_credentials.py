@@ -192,8 +192,9 @@ async def test_a_secret_in_a_request_needs_tls() -> None:
 async def test_reported_address_of_another_machine_is_refused(cluster: ScriptedServers) -> None:
     async with AsyncClient(cluster.addresses[1], timeout=30) as client:
         cluster.nodes[0].address = "192.0.2.1:7101"
+        member_list = await client.admin.members()
         with pytest.raises(PlainTextRefused, match=r"192\.0\.2\.1:7101"):
-            await client.create_database("shop")
+            await client.admin.status(member_list.members[0].address)
 
 
 def test_context_without_tls_permits_plain_text_only_for_its_addresses() -> None:

@@ -70,6 +70,7 @@ class WatchedNode(node_pb2_grpc.NodeServicer):
 
     def __init__(self, replica: LoggingReplica, threads: ThreadPoolExecutor) -> None:
         self.replica = replica
+        self.node_id = 0
         self.is_cut_off = False
         self.state_transfers: list[node_pb2.StateTransferStatus] = []
         self.gate = ServingGate(clock_ms=lambda: 0, monotonic=lambda: 0.0, grace_s=0.0)
@@ -106,6 +107,9 @@ class WatchedNode(node_pb2_grpc.NodeServicer):
     async def ListMembers(self, _request: Any, _context: Any) -> node_pb2.MemberList:  # noqa: N802
         return self.members
 
+    async def GetStatus(self, _request: Any, _context: Any) -> node_pb2.NodeStatus:  # noqa: N802
+        return node_pb2.NodeStatus(node_id=self.node_id, serving=node_pb2.SERVING_STATE_SERVING)
+
     def list_state_transfers(self) -> list[node_pb2.StateTransferStatus]:
         return self.state_transfers
 
@@ -139,6 +143,7 @@ async def nodes(
         members = nodes[0].members
         for node_id, node in enumerate(nodes, 1):
             members.members.add(node_id=node_id, address=f"127.0.0.1:{await node.server.start([])}")
+            node.node_id = node_id
             node.members = members
             node.leader = replica
             node.is_cut_off = node_id == 2

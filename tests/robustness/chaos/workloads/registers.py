@@ -19,7 +19,7 @@ from tests.robustness.chaos.raw_client import STALE
 from tests.robustness.chaos.workload_context import Contents, HistoryCut, WorkloadContext
 from tests.robustness.chaos.workloads.key_pool import CLASS, DATABASE, KeyPool, RegisterKey, value_of
 
-_CLIENTS = {"session": 4, "hand": 2, "twice": 2}
+_CLIENTS = {"session": 3, "balanced": 1, "hand": 2, "twice": 2}
 # Clients that make several requests at the same moment. These share calls and log entries.
 _BURST_CLIENTS = 2
 _BURST = 6

@@ -18,7 +18,7 @@ from tests.robustness.chaos.raw_client import LINEARIZABLE, STALE
 from tests.robustness.chaos.workload_context import Contents, HistoryCut, WorkloadContext
 from tests.robustness.chaos.workloads.bank import Bank, Transfer
 
-_CLIENTS = {"session": 2, "hand": 1, "twice": 1}
+_CLIENTS = {"session": 2, "balanced": 1, "hand": 1, "twice": 1}
 # After this many transfers, another bank is opened, because an audit reads all records of a bank.
 _MAX_TRANSFERS = 400
 _PAUSE_S = 0.02

@@ -43,10 +43,16 @@ C = "c:1"
 MEMBERS = ((1, A), (2, B), (3, C))
 
 
+def report_reachable_members(router: Router, report: MembersReported) -> None:
+    router.handle_event(report, 0.0)
+    for node_id, address in report.members:
+        router.confirm_route(address, node_id)
+
+
 @pytest.fixture
 def routing() -> Router:
     routing = Router([A], Random(1))
-    routing.handle_event(MembersReported(MEMBERS, 1), 0.0)
+    report_reachable_members(routing, MembersReported(MEMBERS, 1))
     return routing
 
 
@@ -57,14 +63,14 @@ def collect_choices(routing: Router, to: RoutingTarget, now_s: float = 0.0, roun
 def test_seeds_are_used_until_members_are_known() -> None:
     routing = Router([A, B], Random(1))
     assert collect_choices(routing, RoutingTarget.SERVING) == {A, B}
-    routing.handle_event(MembersReported(((3, C),), 0), 0.0)
+    report_reachable_members(routing, MembersReported(((3, C),), 0))
     assert collect_choices(routing, RoutingTarget.SERVING) == {C}
     assert routing.members == {3: C}
 
 
 def test_empty_member_list_is_ignored() -> None:
     routing = Router([A, B], Random(1))
-    routing.handle_event(MembersReported(((1, ""),), 1), 0.0)
+    report_reachable_members(routing, MembersReported(((1, ""),), 1))
     assert routing.addresses == [A, B]
 
 
@@ -102,7 +108,7 @@ def test_leader_hint_to_non_member_is_ignored(routing: Router) -> None:
     assert collect_choices(routing, RoutingTarget.LEADER) == {A, B, C}
     # The node may have joined recently, so the member list must be refreshed.
     assert routing.members_stale
-    routing.handle_event(MembersReported((*MEMBERS, (4, "elsewhere:1")), 4), 0.0)
+    report_reachable_members(routing, MembersReported((*MEMBERS, (4, "elsewhere:1")), 4))
     assert not routing.members_stale
     assert collect_choices(routing, RoutingTarget.LEADER) == {"elsewhere:1"}
 
@@ -115,9 +121,9 @@ def test_refusal_without_leader_hint_does_not_mark_members_stale(routing: Router
 
 def test_member_list_with_fewer_removed_nodes_is_ignored(routing: Router) -> None:
     now = ((2, B), (4, "d:1"))
-    routing.handle_event(MembersReported(now, 4, frozenset({1, 3})), 0.0)
+    report_reachable_members(routing, MembersReported(now, 4, frozenset({1, 3})))
     for behind in (frozenset({1}), frozenset[int]()):
-        routing.handle_event(MembersReported(MEMBERS, 1, behind), 0.0)
+        report_reachable_members(routing, MembersReported(MEMBERS, 1, behind))
         assert routing.members == dict(now)
         assert collect_choices(routing, RoutingTarget.LEADER) == {"d:1"}
 
@@ -167,7 +173,7 @@ def test_oldest_failure_is_retried_if_all_nodes_failed(routing: Router) -> None:
 
 def test_node_health_survives_member_update(routing: Router) -> None:
     routing.handle_event(NodeFailed(B), 0.0)
-    routing.handle_event(MembersReported(((2, B), (3, C)), 3), 0.0)
+    report_reachable_members(routing, MembersReported(((2, B), (3, C)), 3))
     assert collect_choices(routing, RoutingTarget.SERVING) == {C}
     assert collect_choices(routing, RoutingTarget.LEADER) == {C}
     routing.handle_event(NodeFailed(A), 0.0)
@@ -265,6 +271,7 @@ def test_a_leader_that_cannot_be_reached_is_named() -> None:
 
 def test_errors_update_router() -> None:
     routing = Router(["a:1", "b:1"], Random(1))
+    report_reachable_members(routing, MembersReported(((1, A), (2, B)), leader_id=0))
     routing.handle_event(to_routing_event("a:1", OutOfService(node_id=1, detail="", others="")), 100.0)
     assert routing.choose_node(RoutingTarget.SERVING, 100.0) == "b:1"
     routing.handle_event(to_routing_event("a:1", NotLeader(node_id=1, leader_address="b:1")), 100.0)
@@ -346,7 +353,7 @@ def test_session_window_invariants(seed: int, window: int) -> None:
 
 def test_drained_node_is_avoided_until_a_newer_report_or_until_no_other_node_is_left() -> None:
     routing = Router([A], Random(1))
-    routing.handle_event(MembersReported(MEMBERS, 1), 0.0)
+    report_reachable_members(routing, MembersReported(MEMBERS, 1))
 
     def readers(now_s: float = 0.0) -> set[str | None]:
         return {routing.choose_node(RoutingTarget.SERVING, now_s) for _ in range(6)}
@@ -365,7 +372,7 @@ def test_drained_node_is_avoided_until_a_newer_report_or_until_no_other_node_is_
 def build_drained_router() -> Router:
     """Return a router whose leader is A, and whose drained node is C."""
     router = Router([A], Random(0))
-    router.handle_event(MembersReported(((1, A), (2, B), (3, C)), leader_id=1), 0)
+    report_reachable_members(router, MembersReported(((1, A), (2, B), (3, C)), leader_id=1))
     router.handle_event(DrainReported(3, log_index=1), 0)
     return router
 
@@ -412,3 +419,57 @@ def test_reachable_node_is_preferred_when_no_node_is_ready() -> None:
     router.handle_event(NodeNotServing(C), 2)
     assert router.choose_node(RoutingTarget.SERVING, 3) == B
     assert router.choose_node(RoutingTarget.SERVING, 3, tried=[B, C]) == A
+
+
+TUNNEL = "localhost:1"
+OTHER_TUNNEL = "localhost:2"
+
+
+def build_tunnel_router(node_ids: dict[str, int]) -> Router:
+    """Return a router whose leader is A, and that has only confirmed which nodes are behind its seeds."""
+    router = Router(list(node_ids), Random(0))
+    router.handle_event(MembersReported(MEMBERS, leader_id=1), 0)
+    for address, node_id in node_ids.items():
+        router.confirm_route(address, node_id)
+    return router
+
+
+def test_advertised_address_gets_no_call_until_it_is_confirmed() -> None:
+    router = build_tunnel_router({TUNNEL: 2})
+    router.handle_event(NodeNotLeading(TUNNEL, A), 0)
+    router.handle_event(NodeFailed(TUNNEL), 0)
+    assert collect_choices(router, RoutingTarget.LEADER) == {TUNNEL}
+    assert collect_choices(router, RoutingTarget.SERVING) == {TUNNEL}
+    assert router.list_unknown_routes() == [A, B, C]
+    assert not router.members_stale
+
+    router.mark_serving(TUNNEL)
+    router.confirm_route(A, 1)
+    assert collect_choices(router, RoutingTarget.LEADER) == {A}
+    assert collect_choices(router, RoutingTarget.SERVING) == {A, TUNNEL}
+
+
+def test_tunnels_to_several_nodes_are_used_like_their_own_addresses() -> None:
+    router = build_tunnel_router({TUNNEL: 2, OTHER_TUNNEL: 1})
+    assert collect_choices(router, RoutingTarget.LEADER) == {OTHER_TUNNEL}
+    assert collect_choices(router, RoutingTarget.SERVING) == {TUNNEL, OTHER_TUNNEL}
+    router.handle_event(DrainReported(2, log_index=1), 0)
+    assert collect_choices(router, RoutingTarget.SERVING) == {OTHER_TUNNEL}
+
+
+def test_tunnel_is_used_again_when_the_direct_routes_fail() -> None:
+    router = build_tunnel_router({TUNNEL: 2})
+    report_reachable_members(router, MembersReported(MEMBERS, leader_id=1))
+    assert collect_choices(router, RoutingTarget.SERVING) == {A, B, C}
+    for address in (A, B, C):
+        router.handle_event(NodeFailed(address), 0)
+    assert collect_choices(router, RoutingTarget.SERVING) == {TUNNEL}
+    assert collect_choices(router, RoutingTarget.LEADER) == {TUNNEL}
+
+
+def test_address_of_another_site_gets_no_call() -> None:
+    router = Router([TUNNEL, OTHER_TUNNEL], Random(0))
+    router.handle_event(MembersReported(MEMBERS, leader_id=1), 0)
+    router.confirm_route(TUNNEL)
+    router.handle_event(NodeFailed(TUNNEL), 0)
+    assert router.choose_node(RoutingTarget.LEADER, 0, tried={TUNNEL}) is None

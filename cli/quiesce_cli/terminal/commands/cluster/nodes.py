@@ -21,6 +21,7 @@ from quiesce.errors import (
     MembershipChangeRefused,
     NodeRepairing,
     NoLeader,
+    NoRouteToNode,
     QuiesceError,
     UnknownNode,
 )
@@ -137,6 +138,8 @@ def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) ->
             yield f"Node {member.node_id} is receiving a copy of the store. To see its progress: quiesce status"
         elif isinstance(status, QuiesceError) and isinstance(status, AwaitingReplacement):
             yield _describe_stopped_node(member.node_id, status, has_tie=has_tie)
+        elif isinstance(status, NoRouteToNode):
+            yield status.message()
         elif isinstance(status, QuiesceError):
             yield f"Node {member.node_id} at {member.address} is unreachable: {status}"
         elif problem := _describe_store_problem(status):
@@ -555,9 +558,13 @@ def _find_successor(node_id: int, member_list: MemberList) -> Member:
 
 def _is_node_running(client: Client, node_id: int) -> bool:
     try:
-        return client.admin.status(node_id).node_id == node_id
+        client.admin.status(node_id)
+    except NoRouteToNode:
+        # This says nothing about the node, so it must not lead to the advice to replace it.
+        raise
     except QuiesceError:
         return False
+    return True
 
 
 @nodes_group.command("promote", cls=MutatingCommand)
@@ -653,9 +660,10 @@ def _check_node_at_address(client: Client, node_id: int, address: str) -> None:
     try:
         status = client.admin.status(address)
     except QuiesceError:
-        detail = f"node {node_id} is unreachable at {address}"
-    else:
-        if (status.node_id, status.cluster_id) == (node_id, client.cluster_id):
-            return
+        raise MembershipChangeRefused(
+            detail=f"node {node_id} is unreachable at {address} from this machine. Start node {node_id} there first. "
+            "If it is running, and only this machine has no route to it, pass --force"
+        ) from None
+    if (status.node_id, status.cluster_id) != (node_id, client.cluster_id):
         detail = f"{address} is the address of node {status.node_id} of cluster {status.cluster_id}"
-    raise MembershipChangeRefused(detail=f"{detail}. Start node {node_id} there first, or pass --force")
+        raise MembershipChangeRefused(detail=f"{detail}. Start node {node_id} there first, or pass --force")
