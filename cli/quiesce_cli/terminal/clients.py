@@ -12,13 +12,15 @@ from typing import TypeVar
 import click
 
 from quiesce.client import Client, Coordinator
-from quiesce.errors import Unavailable
+from quiesce.errors import RestoreNodeUnreachable, Unavailable
 from quiesce_cli.terminal.options import find_credentials, get_timeout_s
 from quiesce_cli.terminal.output import Output
 from quiesce_core.base.store_timeouts import get_store_timeouts
 
 Result = TypeVar("Result")
 _CONNECT_PAUSE_S = 0.5
+# Longer, because the coordinator records each refused restore in the audit log.
+_REFUSAL_PAUSE_S = 2.0
 _RESTART_WAIT_MS = 20_000
 
 
@@ -52,6 +54,7 @@ def create_coordinator(addresses: str) -> Coordinator:
 class DaemonStartWait:
     """Retries calls to daemons that are not listening yet. All calls share one deadline.
 
+    A restore also waits while the coordinator cannot reach a node, because this machine may have no route to that node.
     `hint` is printed once, when the first wait begins.
     """
 
@@ -62,20 +65,23 @@ class DaemonStartWait:
 
     def call(self, request: Callable[[], Result]) -> Result:
         """Call `request`, retrying connection failures until the deadline. Other errors are raised immediately."""
-        is_reported = False
+        reported_address = ""
         while True:
             try:
                 return request()
-            except Unavailable as error:
-                if not error.never_sent or time.monotonic() >= self._deadline_s:
+            except (Unavailable, RestoreNodeUnreachable) as error:
+                was_sent = isinstance(error, Unavailable) and not error.never_sent
+                if was_sent or time.monotonic() >= self._deadline_s:
                     raise
-                if not is_reported:
-                    self._output.print_message(f"Waiting for {error.fields['addresses']}: {error.fields['detail']}.")
+                address = error.fields.get("addresses") or error.fields["address"]
+                if address != reported_address:
+                    self._output.print_message(f"Waiting for {address}: {error.fields['detail']}.")
                 if self._hint:
                     self._output.print_message(self._hint)
                     self._hint = ""
-                is_reported = True
-            time.sleep(_CONNECT_PAUSE_S)
+                reported_address = address
+                pause_s = _CONNECT_PAUSE_S if isinstance(error, Unavailable) else _REFUSAL_PAUSE_S
+            time.sleep(pause_s)
 
 
 def wait_for_coordinator(output: Output, request: Callable[[], Result]) -> Result:

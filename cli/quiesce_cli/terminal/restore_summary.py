@@ -41,7 +41,7 @@ def describe_cluster_after_failure(statuses: list[NodeStatus], member_count: int
     # Unreachable nodes may have finished too.
     may_have_quorum = 2 * (member_count - waiting_count) > member_count
     if may_have_quorum and not has_confirmed_quorum:
-        state = "Some nodes are unreachable, but the new cluster may be running. Check it with `quiesce status`"
+        state = "This machine cannot reach every node, but the new cluster may be running. Check with `quiesce status`"
     elif finished_ids:
         state = describe_partial_cluster(finished_ids, member_count)
     else:

@@ -38,7 +38,6 @@ from quiesce.errors import (
     RepositoryUnusable,
     RestoreDiffers,
     RestoreIncomplete,
-    RestoreNodeUnreachable,
     RestoreRunning,
     Unavailable,
     UnknownSnapshot,
@@ -296,11 +295,13 @@ def restore_snapshot(
         prefer_ca_key()
         wait = DaemonStartWait(output, wait_ms, _LOCAL_RESTORE_HINT)
         nodes = _parse_member_options(members) if members else _fetch_waiting_members(cluster, wait)
+        # With --member, `cluster` may still refer to the old cluster.
+        given_addresses = ",".join(map(to_client_address, nodes.values())) if members else split_addresses(cluster)[0]
         if source.repository:
             ctx = click.get_current_context()
             resolve = partial(resolve_repository, ctx, source.repository, RepositoryOpener.COORDINATOR)
             request.repository = wait.call(resolve)
-        _restore_into_waiting_nodes(output, source.coordinator, request, nodes, wait, dry_run=dry_run)
+        _restore_into_waiting_nodes(output, source.coordinator, request, nodes, given_addresses, wait, dry_run=dry_run)
 
 
 def _plan_from_file(file: Path, source: Source, request: RestoreSnapshotRequest) -> PlannedRestore:
@@ -465,16 +466,17 @@ def _restore_into_waiting_nodes(
     coordinator: str,
     request: RestoreSnapshotRequest,
     members: dict[int, str],
+    given_addresses: str,
     wait: DaemonStartWait,
     *,
     dry_run: bool,
 ) -> None:
-    """Have the coordinator restore into the empty nodes `members`, and print a summary. A dry run only plans."""
+    """Have the coordinator restore into the empty nodes `members`, and print a summary. A dry run only plans.
+
+    `given_addresses` is where this machine reaches the new cluster, which may be a tunnel to one of its nodes.
+    """
     snapshots = connect_coordinator(coordinator).snapshots
     addresses = list(map(to_client_address, members.values()))
-    connect_nodes = partial(
-        Client, addresses, timeout=get_timeout_s(), follow_primary=False, **find_credentials(coordinator)
-    )
     arguments: dict[str, Any] = {
         "repository": request.repository,
         "source_cluster": request.source_cluster,
@@ -493,15 +495,7 @@ def _restore_into_waiting_nodes(
         print_plan(output, plan, len(members))
 
     def call_when_ready(method: Callable[..., models.RestorePlan], **options: Any) -> RestorePlan:
-        """Call the coordinator. If it cannot reach a node, wait for the nodes to start, and call it once more."""
-        call = partial(method, request.snapshot_id, members, **arguments, **options)
-        with suppress(RestoreNodeUnreachable):
-            return wait.call(call).proto
-        # Errors are ignored, because only the coordinator has to reach the nodes.
-        with suppress(QuiesceError), connect_nodes() as client:
-            for address in addresses:
-                wait.call(partial(client.admin.status, address))
-        return wait.call(call).proto
+        return wait.call(partial(method, request.snapshot_id, members, **arguments, **options)).proto
 
     try:
         if dry_run:
@@ -514,8 +508,17 @@ def _restore_into_waiting_nodes(
             _explain_planning_failure(output, error, coordinator, request.repository)
         elif not isinstance(error, _ERRORS_WITH_STATE):
             # Nodes may have finished regardless.
-            with connect_nodes() as client:
-                output.print_message(describe_cluster_after_failure(_fetch_statuses(client, addresses), len(members)))
+            with Client(
+                addresses, timeout=get_timeout_s(), follow_primary=False, **find_credentials(coordinator)
+            ) as client:
+                statuses = _fetch_statuses(client, addresses)
+            # From this machine, a member's address may lead to an unrelated cluster.
+            own_statuses = [
+                status
+                for status in statuses
+                if not status.cluster_id or status.restored_by.snapshot_id == plan.snapshot_id
+            ]
+            output.print_message(describe_cluster_after_failure(own_statuses, len(members)))
         raise
 
     restored = decode_manifest(plan.point_manifest) if plan.point_manifest else None
@@ -529,7 +532,7 @@ def _restore_into_waiting_nodes(
     lines.append(summary.format_protection())
     # A standby that replicates the primary's users cannot have a user of its own.
     if not dry_run and not (request.standby and plan.with_users):
-        lines += log_in_after_restore(output, ",".join(addresses))
+        lines += log_in_after_restore(output, given_addresses)
     output.print_result(summary.to_json(), "\n".join(lines), members=members)
 
 
