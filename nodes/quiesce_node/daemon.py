@@ -710,8 +710,7 @@ class RunningNode:
         Raises:
             DamagedLog, DamagedStore, DiskFailed: the disk is damaged or reports errors, at startup or later.
                 A failed disk write terminates the process instead.
-            WrongUser, FileAccessDenied: this user must not, or cannot, use the data directory.
-        PeersUnreachable: there was no leader within the configured time.
+            PeersUnreachable: there was no leader within the configured time.
             NodeRemoved: the node was removed from its cluster.
         """
         await self._set_health(False)

@@ -468,7 +468,7 @@ class DirectoryStore:
         except OSError as error:
             if error.errno in _DAMAGE_BY_ERRNO:
                 raise self._build_damage_error(name, _DAMAGE_BY_ERRNO[error.errno]) from error
-            raise self._translate_os_error(error, f"reading {name}", name) from error
+            raise self._translate_os_error(error, f"reading {name or 'it'}", name) from error
 
     def _build_damage_error(self, name: str, detail: str) -> DamagedObject:
         return DamagedObject(object=name, repository=self.location, detail=detail)
