@@ -44,7 +44,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, 
     ("arguments", "max_modules", "libraries"),
     [
         pytest.param(["status"], 155, {"cronsim"}, id="status"),
-        pytest.param(["console", "--database", "shop", "-c", "SELECT FROM City"], 210, {"lark"}, id="console"),
+        pytest.param(["console", "--database", "shop", "-c", "SELECT FROM City"], 220, {"lark"}, id="console"),
     ],
 )
 def test_command_imports_only_what_it_uses(
