@@ -250,6 +250,9 @@ IN_FLIGHT_RESPONSES_BYTES = 96 * MEBIBYTE
 
 # --- the internal port of a node
 
+# Seconds that are added to a timeout which includes a DNS lookup. glibc waits 5 s for the first name server, and 3 s
+# for the second of three. Where possible, a lookup is not limited at all.
+NAME_LOOKUP_S = 9
 # Peer connections, including those that have not completed the TLS handshake.
 PEER_CONNECTIONS = 128
 # Size of the first message on a connection, and the timeout in seconds for receiving it, including the TLS handshake.

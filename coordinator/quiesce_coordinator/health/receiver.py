@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 from quiesce import __version__
 from quiesce.errors import RepositoryBusy
+from quiesce.limits import NAME_LOOKUP_S
 from quiesce_coordinator.repositories.threads import BackgroundThreads
 
 RESPONSE_TIMEOUT_S = 10.0
@@ -39,7 +40,7 @@ class AlarmReceiver:
             OSError: the request failed or timed out. The message does not contain the URL path.
         """
         try:
-            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+            async with asyncio.timeout(NAME_LOOKUP_S + RESPONSE_TIMEOUT_S):
                 await self._threads.run("receiver", lambda: self._send_request(body))
         except (TimeoutError, RepositoryBusy):
             raise TimeoutError(f"no answer within {RESPONSE_TIMEOUT_S:g} s") from None

@@ -19,6 +19,7 @@ from quiesce.addresses import format_members
 from quiesce.client.connections import ConnectionPool
 from quiesce.errors import DeadlineExceeded, InvalidConfiguration, NodeRemoved, OutcomeUnknown, QuiesceError
 from quiesce.internal.v1.peer_pb2 import Membership
+from quiesce.limits import NAME_LOOKUP_S
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_node.data_directory import NodeIdentity, write_identity
@@ -162,7 +163,7 @@ class AddressReconciler:
         async with ConnectionPool(get_daemon_credentials(), cluster_id=self._identity.cluster_id) as connections:
             for node, address in self.new_addresses.items():
                 call = rpc.Node.ChangeNodeAddress(node_id=node, address=address)
-                await connections.call(leader_address, call, _PROPOSAL_TIMEOUT_S)
+                await connections.call(leader_address, call, NAME_LOOKUP_S + _PROPOSAL_TIMEOUT_S)
 
     def _persist_configured_members(self, members: Addresses) -> None:
         if self._configured and members != self._identity.configured:

@@ -23,6 +23,7 @@ from quiesce.errors import (
     QuiesceError,
     WrongCluster,
 )
+from quiesce.limits import NAME_LOOKUP_S
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1 import node_pb2
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
@@ -189,13 +190,17 @@ async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) 
 
 
 async def fetch_member_lists(
-    connections: ConnectionPool, addresses: Iterable[str]
+    connections: ConnectionPool, addresses: Iterable[str], *, is_polling: bool = True
 ) -> tuple[list[node_pb2.MemberList], list[QuiesceError]]:
-    """Request the member list from all addresses concurrently. Return the responses and the errors."""
+    """Request the member list from all addresses concurrently. Return the responses and the errors.
+
+    A caller that polls need not wait for a slow DNS lookup, because the lookup continues until the next round.
+    """
+    timeout_s = _REQUEST_TIMEOUT_S if is_polling else NAME_LOOKUP_S + _REQUEST_TIMEOUT_S
 
     async def fetch_member_list(address: str) -> node_pb2.MemberList | QuiesceError:
         try:
-            return await connections.call(address, rpc.Node.ListMembers(), _REQUEST_TIMEOUT_S)
+            return await connections.call(address, rpc.Node.ListMembers(), timeout_s)
         except QuiesceError as error:
             return error
 

@@ -72,7 +72,7 @@ def can_await_replacement(config: NodeConfig, error: BaseException) -> bool:
 async def is_replaced(config: NodeConfig) -> bool:
     """Return whether a node that was removed has a successor at its address."""
     async with ConnectionPool(get_daemon_credentials()) as connections:
-        member_lists, _ = await fetch_member_lists(connections, _list_peer_addresses(config))
+        member_lists, _ = await fetch_member_lists(connections, _list_peer_addresses(config), is_polling=False)
     return any(_find_successor_id(config, member_list) for member_list in member_lists)
 
 

@@ -45,6 +45,7 @@ from quiesce.limits import (
 )
 from quiesce.rpc import tls
 from quiesce.text import clock_ms
+from quiesce_core.daemon.host_names import resolve_host
 from quiesce_core.server.daemon_certificate import CERTIFICATE, get_process_certificate
 from quiesce_core.server.server import open_listening_socket
 from quiesce_core.server.shares import AdmissionController, CallerClass, Principal, Slot
@@ -64,7 +65,9 @@ _NODE_NAME = re.compile(r"node-(\d{1,19})")
 _HEADER = struct.Struct(">IB")
 _READ_BYTES = 256 << 10
 _LARGE_FRAME_BYTES = MEBIBYTE + (64 << 10)
-_CONNECT_TIMEOUT_S = 5.0
+# Limits only the TCP handshake with one IP address, which takes one round trip. A longer wait would delay the recovery
+# from a partition, because TCP retransmits less and less often.
+_TCP_HANDSHAKE_TIMEOUT_S = 5.0
 _STARTING = "the node is still starting"
 _ACCEPT_RETRY_S = 0.1
 # After responding, the server keeps reading for up to this long. If it closed the connection immediately, the caller
@@ -159,17 +162,12 @@ async def open_peer_call(
     Raises:
         Unavailable: the connection could not be established. Its `__cause__` is the OSError.
     """
-    host, port = split_address(address)
-    context = create_internal_client_context()
+    started_at = asyncio.get_running_loop().time()
     try:
-        async with asyncio.timeout(_CONNECT_TIMEOUT_S):
-            reader, writer = await asyncio.open_connection(
-                host, port, ssl=context, server_hostname=tls.DNS_NAME if context else None
-            )
+        reader, writer = await _connect_to_peer(address)
     except TimeoutError as error:
-        raise Unavailable(
-            addresses=address, seconds=f"{_CONNECT_TIMEOUT_S:g}", detail="the connection attempt timed out"
-        ) from error
+        waited_s = round(asyncio.get_running_loop().time() - started_at)
+        raise Unavailable(addresses=address, seconds=waited_s, detail="the connection attempt timed out") from error
     except OSError as error:
         raise Unavailable(addresses=address, seconds=0, detail=_describe_connection_error(error)) from error
 
@@ -183,6 +181,44 @@ async def open_peer_call(
     finally:
         call.ended.cancel()
         writer.transport.abort()
+
+
+async def _connect_to_peer(address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Resolve the host name, connect, and complete the TLS handshake. No step uses up the time of another.
+
+    Raises:
+        OSError: a step failed or timed out.
+    """
+    host, port = split_address(address)
+    context = create_internal_client_context()
+    failures: list[OSError] = []
+    for ip_address in await resolve_host(host):
+        try:
+            connection = await _open_tcp_connection(ip_address, port)
+        except OSError as error:
+            failures.append(error)
+            continue
+        # The peer allows the same time for the handshake.
+        async with asyncio.timeout(PEER_HELLO_S):
+            return await asyncio.open_connection(
+                sock=connection, ssl=context, server_hostname=tls.DNS_NAME if context else None
+            )
+    # A rejected connection shows that the node is down, so report it only if all addresses have rejected it.
+    raise next((failure for failure in failures if not isinstance(failure, ConnectionError)), failures[0])
+
+
+async def _open_tcp_connection(ip_address: str, port: int) -> socket.socket:
+    family = socket.AF_INET6 if ":" in ip_address else socket.AF_INET
+    # asyncio disables Nagle's algorithm only if the protocol is given.
+    connection = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    try:
+        connection.setblocking(False)
+        async with asyncio.timeout(_TCP_HANDSHAKE_TIMEOUT_S):
+            await asyncio.get_running_loop().sock_connect(connection, (ip_address, port))
+    except BaseException:
+        connection.close()
+        raise
+    return connection
 
 
 async def call_peer(
@@ -345,7 +381,7 @@ def _describe_connection_error(error: OSError) -> str:
         return f"TLS failed: {reason}. Both nodes need `certificates` from the same authority"
     if isinstance(error, socket.gaierror):
         # Resolver error codes are not errno values, so `os.strerror` does not apply.
-        return f"the host name cannot be resolved: {error.strerror}"
+        return f"the host name cannot be resolved in DNS: {error.strerror}"
     if error.errno:
         return os.strerror(error.errno)
     return str(error) or _CLOSED_DETAIL

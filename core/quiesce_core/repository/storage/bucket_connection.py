@@ -24,6 +24,7 @@ from obstore.exceptions import BaseError, PermissionDeniedError, Unauthenticated
 from obstore.store import AzureStore, GCSStore, S3Store
 
 from quiesce.errors import InvalidConfiguration, QuiesceError, RepositoryFull, RepositoryUnusable
+from quiesce.limits import NAME_LOOKUP_S
 from quiesce.text import clock_ms, format_duration, format_time
 from quiesce_core.base.paths import Bucket, Provider, strip_profile
 from quiesce_core.base.store_timeouts import RetryLimit, get_store_timeouts
@@ -388,7 +389,8 @@ def _find_connection_problem(error: Exception) -> str:
 def _create_store(bucket: Bucket, settings: BucketSettings, timeout_s: float) -> StoreClient:
     """Create the obstore client for a bucket's provider. Clients are cached, so that their connections are reused."""
     client_options: ClientConfig = {
-        "connect_timeout": timedelta(seconds=_CONNECT_TIMEOUT_S),
+        # Unlike in botocore, this includes the DNS lookup.
+        "connect_timeout": timedelta(seconds=NAME_LOOKUP_S + _CONNECT_TIMEOUT_S),
         # This timer restarts whenever response data arrives, but not when request data is sent.
         "read_timeout": timedelta(seconds=timeout_s),
         "timeout": _NO_TIMEOUT,

@@ -7,7 +7,6 @@ import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from pathlib import Path
-from unittest.mock import AsyncMock
 
 import pytest
 import uvloop
@@ -304,7 +303,12 @@ def test_a_message_after_the_connection_was_closed_fails_with_a_typed_error(monk
         server = PeerServer(2, to_internal_address(free_address(2)))
         await server.start()
         reader, writer = await connect(server)
-        monkeypatch.setattr(asyncio, "open_connection", AsyncMock(return_value=(reader, writer)))
+
+        async def return_own_connection(*, sock: socket.socket, **_: object) -> object:
+            sock.close()
+            return reader, writer
+
+        monkeypatch.setattr(asyncio, "open_connection", return_own_connection)
         async with open_peer_call(2, server.address, PeerHello.METHOD_SEND_MESSAGES, CALLER) as call:
             writer.transport.abort()
             await asyncio.sleep(0)
@@ -318,9 +322,9 @@ def test_a_message_after_the_connection_was_closed_fails_with_a_typed_error(monk
 
 
 async def test_unresolved_name_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def fail_to_resolve(*_: object, **__: object) -> None:
+    def fail_to_resolve(*_: object, **__: object) -> None:
         raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 
-    monkeypatch.setattr(asyncio, "open_connection", fail_to_resolve)
-    with pytest.raises(Unavailable, match="the host name cannot be resolved: Temporary failure"):
+    monkeypatch.setattr(socket, "getaddrinfo", fail_to_resolve)
+    with pytest.raises(Unavailable, match="the host name cannot be resolved in DNS: Temporary failure"):
         await call_peer(2, "db2.test:17101", PeerHello.METHOD_MEET, CALLER, MeetRequest(), MeetResponse, timeout_s=1)

@@ -1,0 +1,30 @@
+"""Daemons that have host names keep working if one of two name servers is dead."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from dev.harness.paths import ROOT
+
+# All daemons end with the first process of the PID namespace, however the test ends.
+UNSHARE = ["unshare", "--user", "--map-root-user", "--net", "--mount", "--pid", "--kill-child", "--mount-proc"]
+
+
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        "restart_daemons",
+        pytest.param("create_and_grow_cluster", marks=pytest.mark.long),
+        pytest.param("reach_bucket", marks=pytest.mark.long),
+    ],
+)
+def test_cluster_works_with_a_dead_name_server(scenario: str, tmp_path: Path) -> None:
+    if subprocess.run([*UNSHARE, "true"], check=False).returncode:
+        pytest.skip("creating namespaces is not allowed here")
+    program = [sys.executable, "-m", "tests.support.e2e.dead_name_server", scenario, str(tmp_path)]
+    subprocess.run([*UNSHARE, *program], cwd=ROOT, check=True, timeout=200)
