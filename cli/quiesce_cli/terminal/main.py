@@ -23,7 +23,7 @@ from quiesce_cli.terminal.options import (
     build_output_option,
     build_timeout_option,
 )
-from quiesce_cli.terminal.output import Output
+from quiesce_cli.terminal.output import EXIT_INTERRUPTED, Output
 from quiesce_core.base import event_log
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.imports import freeze_imports
@@ -76,8 +76,6 @@ _SHORT_HELPS = [(name, short_help) for name, (_, short_help) in _COMMANDS.items(
 # These commands run until they are stopped, and their output is a log.
 _DAEMON_COMMANDS = ("node", "coordinator", "web", "up")
 
-# By shell convention, 128 plus the number of the signal: SIGINT and SIGPIPE.
-_EXIT_INTERRUPTED = 130
 _EXIT_BROKEN_PIPE = 141
 
 
@@ -232,8 +230,10 @@ def run(arguments: Sequence[str] | None = None) -> int:
             failure.show(usage_text)
             output.print_message(usage_text.getvalue().rstrip("\n"))
         return failure.exit_code
-    except (KeyboardInterrupt, click.Abort):
-        return _EXIT_INTERRUPTED
+    except (KeyboardInterrupt, click.Abort) as interrupt:
+        # click replaces a KeyboardInterrupt with Abort.
+        output.print_interrupt_notes(interrupt.__cause__ or interrupt)
+        return EXIT_INTERRUPTED
     except Exception as error:
         # Imported here, because the import takes 60 ms, and `quiesce --help` and tab completion must be fast.
         from quiesce.errors import QuiesceError

@@ -45,6 +45,8 @@ if TYPE_CHECKING:
     from quiesce.errors import QuiesceError
 
 
+# By shell convention, 128 plus the number of the signal.
+EXIT_INTERRUPTED = 130
 FORMATS = ("text", "wide", "json", "yaml")
 # The last column of a table is never truncated below this width.
 _MIN_CELL_WIDTH = 8
@@ -304,6 +306,14 @@ class Output:
         else:
             line = f"quiesce: {error.name}: {escape_to_single_line(message)}"
             click.echo(_wrap_for_terminal(line, self._err), file=self._err)
+
+    def print_interrupt_notes(self, interrupt: BaseException) -> None:
+        """Print what had been applied when Ctrl-C was pressed. The client library attaches that as notes."""
+        text = " ".join(getattr(interrupt, "__notes__", ()))
+        if text and self.json:
+            self.print_json_error("INTERRUPTED", text, EXIT_INTERRUPTED)
+        elif text:
+            click.echo(_wrap_for_terminal(escape_to_single_line(text), self._err), file=self._err)
 
     def print_json_error(self, reason: str, text: str, exit_code: int, fields: Mapping[str, str] | None = None) -> None:
         """Print an error as JSON."""

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from quiesce.clocks import GrpcTimeout
 from quiesce.errors import (
     DeadlineExceeded,
     MaxResponseBytesExceeded,
@@ -157,7 +158,8 @@ class BatchedMethod:
         return await self._send_alone(request, deadline_s - loop.time(), metadata)
 
     def _send_alone(self, request: Any, timeout_s: float, metadata: Metadata) -> Awaitable[Any]:
-        return receive_response(self._method(request, timeout=max(0.0, timeout_s), metadata=metadata), self._on_leader)
+        timeout = GrpcTimeout(max(0.0, timeout_s))
+        return receive_response(self._method(request, timeout=timeout, metadata=metadata), self._on_leader)
 
     def _flush_pending(self, metadata: Metadata) -> None:
         batch = [pending for pending in self._pending if not pending.response.done()]
@@ -175,7 +177,7 @@ class BatchedMethod:
             request = records_pb2.CombineRequest(max_response_bytes=MESSAGE_BYTES)
             for pending in batch:
                 getattr(request.parts.add(), self._kind).CopyFrom(pending.request)
-            timeout_s = max(pending.timeout_s for pending in batch)
+            timeout_s = GrpcTimeout(max(pending.timeout_s for pending in batch))
             # The error for any request that is still unresolved when the call finishes.
             remaining_error: BaseException = OutcomeUnknown(detail="the node closed the call without responding")
             try:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 import grpc.aio
 
+from quiesce import clocks
 from quiesce.addresses import split_address
 from quiesce.client.batching import BatchedMethod, Batcher
 from quiesce.client.lifecycle import ProcessLocal, process
@@ -154,7 +155,7 @@ class ConnectionPool(ProcessLocal):
         return self._closed or self._disconnecting
 
     def check_usable(self) -> None:
-        """Raise ClientClosed or UnsafeFork if no call can be made."""
+        """Raise ClientClosed, UnsafeFork or MonkeyPatched if no call can be made."""
         if self.is_closed:
             raise ClientClosed
         process.check_grpc_usable()
@@ -308,7 +309,7 @@ class ConnectionPool(ProcessLocal):
         started_s = time.monotonic()
         connection.running_calls += 1
         try:
-            response = await connection.send(select_method, request, timeout_s, metadata)
+            response = await connection.send(select_method, request, clocks.GrpcTimeout(timeout_s), metadata)
         except (grpc.aio.AioRpcError, grpc.aio.UsageError, QuiesceError, asyncio.CancelledError) as failure:
             waited_s = max(round(time.monotonic() - started_s, 1), 0.1)
             error = self._translate_failure(failure, address, operation, waited_s)
@@ -410,11 +411,12 @@ class ConnectionPool(ProcessLocal):
         Call this before starting a background task.
 
         Raises:
-            ClientClosed, UnsafeFork: no call can be made.
+            ClientClosed, UnsafeFork, MonkeyPatched, FrozenClock: no call can be made.
             InvalidRequest: the connections belong to another event loop.
         """
         self.check_usable()
         loop = asyncio.get_running_loop()
+        clocks.check_timers_run(loop)
         if self._loop is not None:
             # gRPC would send the request in the other loop, and then fail to deliver the response in this one.
             if self._loop is not loop:

@@ -12,6 +12,7 @@ from quiesce.client.record_change import ChangeFunction, RecordChange
 from quiesce.client.results import AsyncScan, GetResult, LookupResult, WriteResult
 from quiesce.client.sql.options import StatementOptions
 from quiesce.client.watch import WatchEvent, build_watch_request, stream_events
+from quiesce.errors import UNCERTAIN_WRITE, note_interrupt
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, CommandResult, Record, Row, arguments, encode_key
 from quiesce.records.arguments import Duration, SqlParameters
@@ -249,7 +250,8 @@ class AsyncDatabase:
             >>> alan.version
             1
         """
-        return await self._raw.write(self.name, operations, timeout_s=self._raw.resolve_timeout(timeout))
+        with note_interrupt(UNCERTAIN_WRITE):
+            return await self._raw.write(self.name, operations, timeout_s=self._raw.resolve_timeout(timeout))
 
     async def change(self, rid: RID | str, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
         """Update a record by applying a function to it, without overwriting concurrent changes.

@@ -14,13 +14,14 @@ import atexit
 import contextlib
 import gc
 import os
+import sys
 import threading
 import time
 import weakref
 from pathlib import Path
 from typing import NoReturn, Protocol
 
-from quiesce.errors import UnsafeFork
+from quiesce.errors import MonkeyPatched, UnsafeFork
 
 # How long a fork waits for calls in other threads to finish.
 _CALL_WAIT_S = 1.0
@@ -78,7 +79,8 @@ class ProcessState:
         return self._owner_pid not in (None, os.getpid())
 
     def check_grpc_usable(self) -> None:
-        """Raise UnsafeFork if this process must not touch gRPC."""
+        """Raise UnsafeFork or MonkeyPatched if this process must not touch gRPC."""
+        _check_not_monkey_patched()
         if self.is_grpc_inherited():
             raise UnsafeFork(parent_pid=self._owner_pid)
 
@@ -173,6 +175,20 @@ class ProcessState:
             import ctypes
 
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(users))
+
+
+def _check_not_monkey_patched() -> None:
+    """Raise MonkeyPatched if gevent or eventlet has replaced a module that the client depends on.
+
+    With a patched `threading`, the poller of `grpc.aio` becomes a greenlet that blocks in C, which freezes the whole
+    process. gevent's selectors and queues cannot wait for another thread, as the event loop and thread pools do.
+    """
+    if (gevent := sys.modules.get("gevent.monkey")) is not None:
+        for module in ("threading", "selectors", "queue"):
+            if gevent.is_module_patched(module):
+                raise MonkeyPatched(library="gevent", module=module)
+    if (eventlet := sys.modules.get("eventlet.patcher")) is not None and eventlet.is_monkey_patched("thread"):
+        raise MonkeyPatched(library="eventlet", module="threading")
 
 
 def _is_poller_running() -> bool:

@@ -7,14 +7,15 @@ the process forks or exits. A ConnectionPool disconnects when its loop stops, so
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import threading
 import weakref
+from _thread import allocate_lock
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
-from concurrent.futures import Future
 from contextvars import Context
-from typing import Any, NoReturn, TypeVar
+from typing import Any, Generic, NoReturn, TypeVar
 
+from quiesce import clocks
+from quiesce.client.interrupts import repeat_ignored_interrupts
 from quiesce.client.lifecycle import ProcessLocal, process
 from quiesce.errors import ClientClosed
 
@@ -24,6 +25,8 @@ Result = TypeVar("Result")
 _CLEANUP_TIMEOUT_S = 10.0
 # How long the calls of a closed client get to raise their own errors, before they are cancelled.
 _CLOSE_GRACE_S = 1.0
+# How long Ctrl-C waits for the cancelled call to stop.
+_CANCEL_GRACE_S = 1.0
 
 
 class ClientLoop(asyncio.SelectorEventLoop):
@@ -32,6 +35,10 @@ class ClientLoop(asyncio.SelectorEventLoop):
     All loops in a process share gRPC's completion queue, and the result of a cancelled call can arrive after its client
     is closed. Another client's loop then forwards the result, and would log "Event loop is closed" with a traceback.
     """
+
+    def time(self) -> float:
+        """Return the real monotonic time, even if the application has frozen the clock."""
+        return clocks.monotonic()
 
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
@@ -51,13 +58,91 @@ def run_coroutine(coroutine: Coroutine[Any, Any, Result]) -> Result:
         return runner.run(coroutine)
 
 
+class _Call(Generic[Result]):
+    """A coroutine that one thread hands to the loop, and may then wait for.
+
+    Ctrl-C can interrupt that thread between any two instructions. `concurrent.futures.Future` does not survive this,
+    because its condition variable is written in Python, and can stay locked.
+    """
+
+    _result: Result
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Result]) -> None:
+        # `pop` is atomic, so either the loop runs the coroutine or the caller closes it, but never both.
+        self._unclaimed = [coroutine]
+        self._error: BaseException | None = None
+        self._finished = allocate_lock()
+        self._finished.acquire()
+        self.is_done = False
+        # Set before the loop claims the coroutine, and cleared when the coroutine has finished.
+        self.task: asyncio.Task[None] | None = None
+
+    async def run(self) -> None:
+        """Run the coroutine in the loop, unless it was discarded, and wake the waiting thread."""
+        try:
+            if (coroutine := self._claim_coroutine()) is not None:
+                self._result = await coroutine
+        except BaseException as error:  # noqa: BLE001  the waiting thread raises it
+            self._error = error
+        finally:
+            self._finish()
+
+    def abort(self) -> None:
+        """Wake the waiting thread after the loop has ended, unless the coroutine has finished."""
+        if not self.is_done:
+            self._error = asyncio.CancelledError()
+            self._finish()
+
+    def _finish(self) -> None:
+        # Free the task in this thread. That runs a finalizer, which would swallow a Ctrl-C in the waiting thread.
+        self.task = None
+        self.is_done = True
+        self._finished.release()
+
+    def wait_for_result(self) -> Result:
+        """Block until the coroutine has finished. Return its result, or raise its error."""
+        self._finished.acquire()
+        if self._error is None:
+            return self._result
+        try:
+            raise self._error
+        finally:
+            # The traceback refers to this object, so this breaks a reference cycle.
+            self._error = None
+
+    def wait(self, timeout_s: float) -> None:
+        """Block until the coroutine has finished, but at most for `timeout_s`."""
+        if not self.is_done:
+            self._finished.acquire(timeout=timeout_s)
+
+    def cancel(self) -> None:
+        """Discard the coroutine if it has not started. Otherwise cancel it, and wait until it has stopped.
+
+        The caller's next call must not overtake the cancellation, or a read would not wait for an abandoned write.
+        """
+        if (coroutine := self._claim_coroutine()) is not None:
+            # Closing it avoids Python's "never awaited" warning.
+            coroutine.close()
+        elif (task := self.task) is not None:
+            task.get_loop().call_soon_threadsafe(task.cancel)
+            self.wait(_CANCEL_GRACE_S)
+
+    def _claim_coroutine(self) -> Coroutine[Any, Any, Result] | None:
+        try:
+            return self._unclaimed.pop()
+        except IndexError:
+            return None
+
+
 class _RunningLoop:
     """One run of an event loop in a daemon thread. It cannot be restarted, so LoopThread creates a new one instead."""
 
     def __init__(self, owner: LoopThread) -> None:
         self.is_stopping = False
-        self.calls: set[Future[Any]] = set()
-        self._tasks: dict[Future[Any], asyncio.Task[None]] = {}
+        # The calls that the application waits for, as opposed to cleanup.
+        self.calls: set[_Call[Any]] = set()
+        # The loop itself keeps only weak references to its tasks.
+        self._tasks: set[asyncio.Task[None]] = set()
         self._iterators = owner.open_iterators
         self._loop = ClientLoop()
         self._stop_requested = asyncio.Event()
@@ -65,6 +150,7 @@ class _RunningLoop:
         self._lock = threading.RLock()
         self._thread = threading.Thread(target=self._run_loop, name="quiesce-client", daemon=True)
         self._owner = weakref.ref(owner, lambda _: self._request_stop())
+        repeat_ignored_interrupts()
         process.add_user(self)
         self._thread.start()
 
@@ -74,54 +160,48 @@ class _RunningLoop:
                 runner.run(self._stop_requested.wait())
         finally:
             self.is_stopping = True
+            # If the loop has crashed, no caller may wait forever.
+            for call in self.calls.copy():
+                call.abort()
             process.remove_user(self)
 
-    def submit(self, coroutine: Coroutine[Any, Any, Result]) -> Future[Result] | None:
-        """Schedule a coroutine. Return None if the loop accepts no more work."""
-        future: Future[Result] = Future()
+    def submit(self, call: _Call[Any]) -> bool:
+        """Schedule a call. Return False if the loop accepts no more work."""
         with self._lock:
             if self.is_stopping:
-                return None
-            self._loop.call_soon_threadsafe(self._start_task, coroutine, future)
-        return future
+                return False
+            self._loop.call_soon_threadsafe(self._start_task, call)
+        return True
 
-    def cancel(self, future: Future[Any]) -> None:
-        """Cancel the coroutine behind a future that `submit` returned, unless it has already finished."""
+    def _start_task(self, call: _Call[Any]) -> None:
+        call.task = self._loop.create_task(self._run_call(call))
+        self._tasks.add(call.task)
 
-        def cancel_task() -> None:
-            if (task := self._tasks.get(future)) is not None:
-                # Let the task start first. If it were cancelled before that, it would never complete its future.
-                self._loop.call_soon(task.cancel)
-
-        if not future.done():
-            self._loop.call_soon_threadsafe(cancel_task)
-
-    def _start_task(self, coroutine: Coroutine[Any, Any, Result], future: Future[Result]) -> None:
-        self._tasks[future] = self._loop.create_task(self._deliver_result(coroutine, future))
-
-    async def _deliver_result(self, coroutine: Coroutine[Any, Any, Result], future: Future[Result]) -> None:
-        """Complete the future from within the task, which saves one loop iteration over `run_coroutine_threadsafe`."""
-        try:
-            future.set_result(await coroutine)
-        except asyncio.CancelledError:
-            future.set_exception(concurrent.futures.CancelledError())
-        except BaseException as error:  # noqa: BLE001  the waiting thread raises it
-            future.set_exception(error)
-        finally:
-            del self._tasks[future]
+    async def _run_call(self, call: _Call[Any]) -> None:
+        await call.run()
+        # A done callback would cost one more loop iteration for each call.
+        self._tasks.discard(asyncio.current_task())
 
     def run_cleanup(self, coroutine: Coroutine[Any, Any, object], *, wait: bool) -> None:
-        """Run a cleanup coroutine, or discard it if the loop has stopped and there is nothing left to clean up."""
-        future = None if self.is_stopping or process.is_grpc_inherited() else self.submit(coroutine)
-        if future is None:
-            coroutine.close()
-        elif wait:
-            self.wait_for({future}, _CLEANUP_TIMEOUT_S)
+        """Run a cleanup coroutine, or discard it if the loop has stopped and there is nothing left to clean up.
 
-    def wait_for(self, futures: set[Future[Any]], timeout_s: float) -> None:
-        """Wait for work in the loop, unless the caller is a finalizer that runs in the loop itself."""
-        if futures and threading.current_thread() is not self._thread:
-            concurrent.futures.wait(futures.copy(), timeout_s)
+        A finalizer that runs in the loop itself never waits.
+        """
+        call = _Call(coroutine)
+        if self.is_stopping or process.is_grpc_inherited() or not self.submit(call):
+            call.cancel()
+        elif wait and threading.current_thread() is not self._thread:
+            call.wait(_CLEANUP_TIMEOUT_S)
+
+    def wait_for_calls(self, timeout_s: float) -> None:
+        """Wait until the application's running calls have finished, but at most for `timeout_s`."""
+
+        async def wait_for_tasks() -> None:
+            if tasks := [call.task for call in self.calls.copy() if call.task is not None]:
+                await asyncio.wait(tasks, timeout=timeout_s)
+
+        if self.calls:
+            self.run_cleanup(wait_for_tasks(), wait=True)
 
     def prevents_fork(self) -> bool:
         """Return whether stopping the loop would cut off an open iterator, or the caller is the loop thread itself."""
@@ -131,12 +211,13 @@ class _RunningLoop:
         """Return whether any thread is waiting for a call."""
         # Finished statements and dropped job handles close their streams asynchronously. Let that happen first.
         self.run_cleanup(asyncio.sleep(0), wait=True)
-        return any(not call.done() for call in self.calls.copy())
+        return any(not call.is_done for call in self.calls.copy())
 
     def release(self) -> None:
         """Cancel all work in the loop, and wait for the thread to exit."""
         self._request_stop()
-        if threading.current_thread() is not self._thread:
+        # Ctrl-C may have prevented the thread from starting.
+        if self._thread.is_alive() and threading.current_thread() is not self._thread:
             self._thread.join(_CLEANUP_TIMEOUT_S)
 
     def _request_stop(self) -> None:
@@ -162,32 +243,28 @@ class LoopThread(ProcessLocal):
 
         Raises:
             ClientClosed: the client was closed before or during the call.
-            UnsafeFork: this process cannot use gRPC.
+            UnsafeFork, MonkeyPatched: this process cannot use gRPC.
         """
-        future = None
+        call = _Call(coroutine)
+        running_loop = None
         try:
             process.check_grpc_usable()
             with process.fork_lock:
                 running_loop = self._ensure_running()
-                future = running_loop.submit(coroutine)
-                if future is None:
+                running_loop.calls.add(call)
+                if not running_loop.submit(call):
                     # The loop is stopping, and accepts no more work.
                     _raise_closed()
-                running_loop.calls.add(future)
-            return future.result()
+            return call.wait_for_result()
         except BaseException as error:
-            if future is None:
-                # The coroutine was never scheduled. Closing it avoids Python's "never awaited" warning.
-                coroutine.close()
-                raise
             # Ctrl-C in the waiting thread must not leave the call running.
-            running_loop.cancel(future)
-            if running_loop.is_stopping and isinstance(error, concurrent.futures.CancelledError):
+            call.cancel()
+            if running_loop is not None and running_loop.is_stopping and isinstance(error, asyncio.CancelledError):
                 _raise_closed()
             raise
         finally:
-            if future is not None:
-                running_loop.calls.discard(future)
+            if running_loop is not None:
+                running_loop.calls.discard(call)
 
     def _ensure_running(self) -> _RunningLoop:
         if self._closed or process.is_exiting:
@@ -228,7 +305,7 @@ class LoopThread(ProcessLocal):
         with process.fork_lock:
             self._closed = True
         if self._running is not None:
-            self._running.wait_for(self._running.calls, _CLOSE_GRACE_S)
+            self._running.wait_for_calls(_CLOSE_GRACE_S)
             self._running.release()
 
 

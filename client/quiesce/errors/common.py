@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from datetime import UTC
+from typing import TypeGuard
 
 from quiesce.errors.base import ExitCode, QuiesceError, Scope, Status
 from quiesce.text import format_time
@@ -117,9 +118,33 @@ def denies_change(error: QuiesceError) -> bool:
     return isinstance(error, NotApplied) or error.retryable
 
 
+UNCERTAIN_WRITE = "The write may or may not have been applied"
+
+
+def is_interrupt(error: BaseException | None) -> TypeGuard[BaseException]:
+    """Return whether an exception asks the program to stop: KeyboardInterrupt, SystemExit or CancelledError."""
+    return error is not None and not isinstance(error, Exception | GeneratorExit)
+
+
+@contextlib.contextmanager
+def note_interrupt(change: str) -> Iterator[None]:
+    """If the block is interrupted, add a note to the exception. `change` is a sentence about what was applied.
+
+    An interrupt is never converted to an error, because a program that retries after errors would not stop.
+    """
+    try:
+        yield
+    except BaseException as error:
+        if is_interrupt(error):
+            error.add_note(f"{change}.")
+        raise
+
+
 @contextlib.contextmanager
 def wrap_errors_after_change(change: str, *, has_changed: bool = True) -> Iterator[None]:
     """Wrap the steps that follow a change, so that their errors do not falsely claim that nothing was changed.
+
+    An interrupt gets `change` as a note.
 
     Args:
         change: a sentence that describes what was, or may have been, changed.
@@ -129,7 +154,8 @@ def wrap_errors_after_change(change: str, *, has_changed: bool = True) -> Iterat
         FailedAfterChange: a step raised an error that claims that nothing was changed. That error is the `__cause__`.
     """
     try:
-        yield
+        with note_interrupt(change) if has_changed else contextlib.nullcontext():
+            yield
     except QuiesceError as error:
         if has_changed and denies_change(error):
             raise FailedAfterChange(change=change, cause=error.describe_as_cause()) from error
@@ -180,6 +206,22 @@ class UnsafeFork(NotApplied, status=Status.FAILED_PRECONDITION):
         'channels. Alternatively, start workers with `multiprocessing.get_context("spawn")`, or run your web server '
         "without `--preload`."
     )
+
+
+class MonkeyPatched(NotApplied, status=Status.FAILED_PRECONDITION):
+    """No client works in this process, because gevent or eventlet has patched the standard library."""
+
+    template = (
+        "The Quiesce client cannot run in this process, because {library} has monkey-patched the module `{module}`, "
+        "so calls would hang. Use real threads, for example with `gunicorn --worker-class gthread` or "
+        "`celery worker --pool threads`, or call the HTTP API of `quiesce web` instead."
+    )
+
+
+class FrozenClock(NotApplied, status=Status.FAILED_PRECONDITION):
+    """A test tool has frozen the clock that the client needs for its timeouts."""
+
+    template = "The clock of {clock} is frozen, so the timeouts of the Quiesce client would never expire. {remedy}."
 
 
 # --- data

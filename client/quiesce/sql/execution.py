@@ -9,7 +9,7 @@ from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
-from quiesce.errors import InvalidRequest, QuiesceError
+from quiesce.errors import InvalidRequest, QuiesceError, note_interrupt
 from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.expressions.aggregates import AGGREGATE_NAMES
 from quiesce.sql.expressions.functions import get_builtin_function
@@ -137,7 +137,8 @@ def execute_write_statement(
     if isinstance(statement, SchemaStatement):
         with database.open_view() as view:
             changes = plan_schema_changes(statement, view.schema)
-        return StatementResult(database=database.alter_schema(changes) if changes else None)
+        with note_interrupt("The schema may or may not have been changed"):
+            return StatementResult(database=database.alter_schema(changes) if changes else None)
     executor = WriteExecutor(database, progress)
     result = _change_records(executor, statement)
     return replace(result, rows=executor.compute_returned_rows() or ())

@@ -19,6 +19,7 @@ from quiesce.errors import (
     QuiesceError,
     StatementNotSupported,
     TransactionAborted,
+    note_interrupt,
     wrap_errors_after_change,
 )
 from quiesce.records import RID, Document, RawRecord
@@ -410,7 +411,8 @@ class ScriptSession:
             # Do not let an abandoned transaction commit after its view has expired.
             staged.check_view_open()
         statement_id = generate_statement_id()
-        has_written = staged.commit(statement_id)
+        with note_interrupt("The transaction may or may not have been committed"):
+            has_written = staged.commit(statement_id)
 
         self.final_ids = staged.final_ids
         variables = self._variables.by_name

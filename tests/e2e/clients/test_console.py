@@ -251,9 +251,9 @@ def test_ctrl_c_cancels_statement_and_reports_its_effect(cluster: Cluster) -> No
     process.send_signal(signal.SIGINT)
     _, said = process.communicate(timeout=60)
     assert "Traceback" not in said
-    assert process.returncode in (130, errors.PartlyApplied.exit_code), said
-    if process.returncode != 130:
-        assert re.search(r"records changed: \d+", said)
+    assert process.returncode == 130, said
+    # There is nothing to report if the signal arrived before the statement's first write.
+    assert not said.strip() or re.search(r"records changed: \d+", said)
 
 
 def test_interactive_prompt_runs_statements(cluster: Cluster, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Applications can fork, start subprocesses, and exit without closing their clients.
+"""Applications can fork, start subprocesses, exit without closing their clients, be interrupted, and fake the time.
 
 EXIT_TEST_PROGRAMS sets the number of programs in the long tests.
 """
@@ -12,6 +12,7 @@ import subprocess
 import sys
 import sysconfig
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -22,6 +23,8 @@ from tests.support.e2e.people import DATABASE, make_database
 from tests.support.e2e.pythons import python_with_quiesce
 
 PROGRAMS_FILE = ROOT / "tests/support/client/process_programs.py"
+INTERRUPT_PROGRAMS_FILE = ROOT / "tests/support/client/interrupt_programs.py"
+PATCHED_PROGRAMS_FILE = ROOT / "tests/support/client/patched_programs.py"
 EXIT_PROGRAMS = (
     "exit_after_calls",
     "exit_with_open_iterators",
@@ -50,11 +53,13 @@ def database(cluster: Cluster) -> None:
         connect_daemon_calls(client).set_change_log(enabled=True)
 
 
-def run_program(cluster: Cluster, name: str, python: str = sys.executable) -> tuple[int, str]:
+def run_program(
+    cluster: Cluster, name: str, python: str = sys.executable, *, file: Path = PROGRAMS_FILE
+) -> tuple[int, str]:
     """Return the exit code and the output of a program. It runs with gRPC's defaults, unlike the tests."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GRPC_")}
     with subprocess.Popen(
-        [python, *PYTHON_OPTIONS, PROGRAMS_FILE, name, cluster.addresses, cluster.coordinator_address],
+        [python, *PYTHON_OPTIONS, file, name, cluster.addresses, cluster.coordinator_address],
         env=environment | {"PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -92,6 +97,47 @@ def run_program(cluster: Cluster, name: str, python: str = sys.executable) -> tu
 )
 def test_program_succeeds_silently(cluster: Cluster, name: str) -> None:
     code, output = run_program(cluster, name)
+    assert (code, output) == (0, ""), output
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "interrupt_at_random_times",
+        "interrupt_at_some_steps",
+        "interrupt_large_update",
+        "cancel_large_update",
+        pytest.param("interrupt_at_each_step", marks=pytest.mark.long),
+        pytest.param("interrupt_at_random_times_for_long", marks=pytest.mark.long),
+    ],
+)
+def test_interrupt_keeps_its_type_and_leaves_the_client_usable(cluster: Cluster, name: str) -> None:
+    code, output = run_program(cluster, name, file=INTERRUPT_PROGRAMS_FILE)
+    assert (code, output) == (0, ""), output
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "gevent_before_import",
+        "gevent_after_first_call",
+        "gevent_without_threads",
+        pytest.param("gevent_without_threads_after_import", marks=pytest.mark.long),
+        pytest.param("gevent_like_grequests", marks=pytest.mark.long),
+        pytest.param("gevent_sockets_only", marks=pytest.mark.long),
+        "eventlet_before_import",
+        pytest.param("eventlet_after_first_call", marks=pytest.mark.long),
+        pytest.param("eventlet_without_threads", marks=pytest.mark.long),
+    ],
+)
+def test_monkey_patched_process_never_hangs(cluster: Cluster, name: str) -> None:
+    code, output = run_program(cluster, name, file=PATCHED_PROGRAMS_FILE)
+    assert (code, output) == (0, ""), output
+
+
+@pytest.mark.parametrize("name", ["fake_time_with_freezegun", "fake_time_with_time_machine", "fake_time_with_mock"])
+def test_calls_and_timeouts_survive_a_faked_clock(cluster: Cluster, name: str) -> None:
+    code, output = run_program(cluster, name, file=PATCHED_PROGRAMS_FILE)
     assert (code, output) == (0, ""), output
 
 

@@ -68,8 +68,9 @@ def _execute_input(text: str, interpreter: Interpreter, output: Output) -> bool:
         return all(map(interpreter.run, parse_script(text)))
     except QuiesceError as error:
         output.print_error(error)
-    except KeyboardInterrupt:
+    except KeyboardInterrupt as interrupt:
         output.print_message("Interrupted.")
+        output.print_interrupt_notes(interrupt)
     except click.Abort:
         # The user did not confirm the statement.
         pass

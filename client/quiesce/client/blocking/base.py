@@ -6,7 +6,7 @@ The generated subclass adds the full docstring of the corresponding asynchronous
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
 from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeVar
@@ -17,7 +17,9 @@ from quiesce.client.database import AsyncDatabase
 from quiesce.client.loop_thread import LoopThread
 from quiesce.client.raw import AsyncRawClient
 from quiesce.client.record_change import ChangeFunction, RecordChange
+from quiesce.client.results import WriteResult
 from quiesce.client.sql.options import StatementOptions
+from quiesce.errors import UNCERTAIN_WRITE, note_interrupt
 from quiesce.records import RID, CommandResult, Record, Row
 from quiesce.records.arguments import Duration, SqlParameters
 
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
     from quiesce.sql.execution import WriteStatement
     from quiesce.sql.scripts import ScriptSession
     from quiesce.sql.syntax import Select
+    from quiesce.v1.records_pb2 import Operation
     from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 
@@ -80,13 +83,20 @@ class DatabaseBase(Blocking[AsyncDatabase]):
     def _raw(self) -> AsyncRawClient:
         return self._async_client._raw  # noqa: SLF001  internal to this library
 
+    def write(self, operations: Sequence[Operation], *, timeout: Duration | None = None) -> WriteResult:
+        """Atomically apply a list of operations, such as `create`, `create_edge`, `update` and `delete`."""
+        with note_interrupt(UNCERTAIN_WRITE):
+            return self._thread.run(self._async_client.write(operations, timeout=timeout))
+
     def change(self, rid: RID | str, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
         """Update a record by applying a function to it, without overwriting concurrent changes."""
         change = RecordChange(self._async_client, rid, function, self._raw.resolve_timeout(timeout))
         while change.record is None:
             document = self._thread.run(change.read_document())
             # The function runs in the caller's thread, so it may use this client and does not block other threads.
-            self._thread.run(change.write_if_unchanged(change.function(document)))
+            new_document = change.function(document)
+            with note_interrupt(UNCERTAIN_WRITE):
+                self._thread.run(change.write_if_unchanged(new_document))
         return change.record
 
     def query(

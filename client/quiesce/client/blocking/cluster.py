@@ -28,13 +28,14 @@ from quiesce.records.changes import WatchToken
 from quiesce.rpc.credentials import Credentials, TokenSource
 from quiesce.v1 import databases_pb2, records_pb2
 from quiesce.v1.databases_pb2 import SchemaChange
-from quiesce.v1.records_pb2 import Operation, ScanIndexResponse
+from quiesce.v1.records_pb2 import ScanIndexResponse
 
 if TYPE_CHECKING:
     from quiesce.client.sql.transactions import Transaction
     from quiesce.sql.database_access import DatabaseView
     from quiesce.sql.execution import WriteStatement
     from quiesce.sql.syntax import Select
+    from quiesce.v1.records_pb2 import Operation
 
 
 class Client(base.BlockingClient[AsyncClient]):
@@ -371,7 +372,7 @@ class Database(base.DatabaseBase):
             >>> alan.version
             1
         """
-        return self._thread.run(self._async_client.write(operations, timeout=timeout))
+        return super().write(operations, timeout=timeout)
 
     def change(self, rid: RID | str, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
         """Update a record by applying a function to it, without overwriting concurrent changes.

@@ -16,13 +16,14 @@ import time
 import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import is_dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from quiesce.client.calls import CallDispatcher
 from quiesce.client.connections import Connection, Request, Response
+from quiesce.client.lifecycle import process
 from quiesce.client.results import WriteResult
 from quiesce.client.retries import RetryState, is_outcome_ambiguous
 from quiesce.client.sql.options import DEFAULT_OPTIONS, StatementOptions
@@ -192,6 +193,8 @@ class StatementThread:
     """
 
     def __init__(self, pool: ThreadPoolExecutor | None = None) -> None:
+        # A patched thread pool would hang before the first request could report the problem.
+        process.check_grpc_usable()
         self._loop = asyncio.get_running_loop()
         self._executor = pool or ThreadPoolExecutor(1, "quiesce-statement")
         self._is_shared_pool = pool is not None
@@ -254,13 +257,27 @@ class StatementThread:
         """Run a step in the thread. If this call is cancelled, the read that the thread waits for is cancelled too."""
         try:
             return await self._submit_step(lambda: self._run_step(function))
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as cancellation:
             with self._lock:
                 self._cancelled = True
                 if self._running is not None:
                     self._running.cancel()
             self._loop.call_later(_CANCEL_GRACE_S, self._interrupt_step)
+            if self.has_sent_change:
+                for note in await self._fetch_notes_of_cancelled_step():
+                    cancellation.add_note(note)
             raise
+
+    async def _fetch_notes_of_cancelled_step(self) -> list[str]:
+        """Wait briefly for the step to stop, and return its notes on what was applied. Only the thread knows that."""
+        stopped = asyncio.Event()
+        self.call_when_idle(stopped.set)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_CANCEL_GRACE_S):
+                await stopped.wait()
+        step = self._last_step
+        error = step.exception() if step is not None and step.done() and not step.cancelled() else None
+        return getattr(error, "__notes__", ["Changes were sent to the cluster, and may have been applied."])
 
     def _interrupt_step(self) -> None:
         """Interrupt a cancelled step that is still running, by raising an exception in the worker thread.
@@ -292,10 +309,14 @@ class StatementThread:
         with self._lock:
             if self._cancelled:
                 coroutine.close()
-                raise CancelledError
+                raise asyncio.CancelledError
             future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
             self._running = future
-        return future.result()
+        try:
+            return future.result()
+        except CancelledError:
+            # Unlike the class of `concurrent.futures`, this one is an interrupt and not an error.
+            raise asyncio.CancelledError from None
 
     def start(self, coroutine: Coroutine[Any, Any, object]) -> None:
         """Schedule a coroutine in the client's event loop, even if the statement was cancelled."""

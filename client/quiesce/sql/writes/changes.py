@@ -22,6 +22,7 @@ from quiesce.errors import (
     QuiesceError,
     StaleVersion,
     UnfitValue,
+    is_interrupt,
 )
 from quiesce.records import RID, Document, RecordKind
 from quiesce.records.changes import generate_statement_id
@@ -76,6 +77,8 @@ MAX_DETACHED_EDGES = 4_000
 class StatementProgress:
     """Counts a statement's writes. As a context manager, it wraps any failure after the first write in PartlyApplied.
 
+    An interrupt keeps its type, and gets a note on what was applied.
+
     Raises:
         PartlyApplied: the block failed after records were changed.
     """
@@ -83,6 +86,7 @@ class StatementProgress:
     def __init__(self) -> None:
         self.applied = 0
         self.batches = 0
+        self.has_sent_write = False
         self.statement_id = generate_statement_id()
 
     def __enter__(self) -> Self:
@@ -91,9 +95,11 @@ class StatementProgress:
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         if self.batches and isinstance(error, QuiesceError):
             raise PartlyApplied(applied=self.applied, cause=error.message().removesuffix(".")) from error
-        if self.batches and isinstance(error, KeyboardInterrupt):
-            cause = "it was interrupted, and the batch in progress may or may not have been applied"
-            raise PartlyApplied(applied=self.applied, cause=cause) from None
+        if self.has_sent_write and is_interrupt(error):
+            error.add_note(
+                f"The statement stopped partway (records changed: {self.applied}), and one more batch may or may not "
+                "have been applied. The changes were not rolled back."
+            )
 
 
 class _StatementReader:
@@ -213,6 +219,7 @@ class WriteExecutor:
         self, records: list[RecordRow], writes: list[RecordWrite], *, continues: bool = False
     ) -> Sequence[tuple[RID, int]]:
         """Apply the writes atomically. `records` are the records to include in the result of RETURN."""
+        self._progress.has_sent_write = True
         if self._returned is None:
             return self._database.write_records(writes, self._progress.statement_id, continues=continues)
         self._returned.check_memory(records, writes)

@@ -17,7 +17,16 @@ from pathlib import Path
 import click
 import pytest
 
-from quiesce.errors import ExitCode, InvalidRequest, NoAnswer, NotServing, SeveralClusters, Unavailable, UnknownNode
+from quiesce.errors import (
+    ExitCode,
+    InvalidRequest,
+    NoAnswer,
+    NotServing,
+    SeveralClusters,
+    Unavailable,
+    UnknownNode,
+    note_interrupt,
+)
 from quiesce.text import format_time
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.snapshots_pb2 import SnapshotSummary
@@ -58,8 +67,20 @@ def probe(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     def interrupt() -> None:
         raise KeyboardInterrupt
 
+    @probe.command(name="interrupt-write")
+    def interrupt_write() -> None:
+        with note_interrupt("Two records were changed"):
+            raise KeyboardInterrupt
+
     install_probe_command(monkeypatch, probe)
     return seen
+
+
+def test_ctrl_c_reports_what_was_applied(probe: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["probe", "interrupt-write"]) == 130
+    assert capsys.readouterr().err.strip() == "Two records were changed."
+    assert run(["probe", "interrupt-write", "-o", "json"]) == 130
+    assert json.loads(capsys.readouterr().err)["message"] == "Two records were changed."
 
 
 def test_help_lists_every_command_and_imports_none() -> None:

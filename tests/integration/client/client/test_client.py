@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import threading
 from collections.abc import AsyncIterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from random import Random
 from typing import Any
@@ -600,6 +601,8 @@ class Stream:
         try:
             yield 1
             try:
+                # The user presses Ctrl-C while waiting for the second item.
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
                 await asyncio.sleep(60)
             finally:
                 await asyncio.sleep(0.1)
@@ -607,19 +610,7 @@ class Stream:
             self.closed = True
 
 
-def test_ctrl_c_in_a_stream_closes_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    wait = Future.result
-    pressed = False
-
-    def interrupted(future: Future[Any], timeout: float | None = None) -> Any:
-        nonlocal pressed
-        try:
-            return wait(future, timeout if pressed else 0.1)
-        except TimeoutError:
-            pressed = True
-            raise KeyboardInterrupt from None
-
-    monkeypatch.setattr(Future, "result", interrupted)
+def test_ctrl_c_in_a_stream_closes_it() -> None:
     loop = LoopThread()
     stream = Stream()
     with pytest.raises(KeyboardInterrupt):

@@ -411,7 +411,7 @@ def test_failure_between_batches_reports_partly_applied(memory: SqlDatabase, mon
             raise KeyboardInterrupt
 
     memory.before_sql_write = interrupt
-    with pytest.raises(PartlyApplied, match="interrupted"):
+    with pytest.raises(KeyboardInterrupt, match=r"records changed: 2\), and one more batch may"):
         memory.run("update Person set age = 0")
     memory.before_sql_write = fail
     # If no batch was applied yet, the original error is raised.

@@ -1,0 +1,61 @@
+"""Keeps Ctrl-C from being lost while the client cleans up in a finalizer.
+
+A query that is not read to its end releases its view when its generator is garbage-collected. Python cannot raise an
+exception from such a finalizer, so it would print "Exception ignored in" for a KeyboardInterrupt, and continue.
+"""
+
+from __future__ import annotations
+
+import _thread
+import functools
+import signal
+import sys
+import threading
+import time
+import traceback
+
+_POLL_INTERVAL_S = 0.001
+
+
+@functools.cache
+def repeat_ignored_interrupts() -> None:
+    """Install a hook that repeats a Ctrl-C that hit one of the client's finalizers. It passes on everything else."""
+    previous_hook = sys.unraisablehook
+
+    def handle_ignored_error(ignored: sys.UnraisableHookArgs) -> None:
+        if _is_lost_interrupt(ignored):
+            # Not `threading.Thread`, whose `start` waits for the thread, and could be interrupted again.
+            _thread.start_new_thread(_repeat_interrupt, (threading.get_ident(),))
+        else:
+            previous_hook(ignored)
+
+    sys.unraisablehook = handle_ignored_error
+
+
+def _is_lost_interrupt(ignored: sys.UnraisableHookArgs) -> bool:
+    main_thread = threading.main_thread()
+    if ignored.exc_type is not KeyboardInterrupt or threading.get_ident() != main_thread.ident:
+        return False
+    if not main_thread.is_alive():
+        # The program is exiting anyway.
+        return False
+    # The finalizer is the client's own, or the client has released the object.
+    frames = [*traceback.walk_tb(ignored.exc_traceback), *traceback.walk_stack(None)]
+    modules = {frame.f_globals.get("__name__", "") for frame, _ in frames} - {__name__}
+    return any(module.startswith("quiesce.") for module in modules)
+
+
+def _repeat_interrupt(main_thread_id: int) -> None:
+    """Interrupt the main thread once it has left the hook. If that hits another finalizer, the hook runs again."""
+    while _is_in_hook(main_thread_id):
+        time.sleep(_POLL_INTERVAL_S)
+    if sys.platform == "win32":
+        _thread.interrupt_main()
+    else:
+        # Unlike `interrupt_main`, a real signal also ends a blocking system call.
+        signal.pthread_kill(main_thread_id, signal.SIGINT)
+
+
+def _is_in_hook(thread_id: int) -> bool:
+    frame = sys._current_frames().get(thread_id)  # noqa: SLF001 - documented, despite its name
+    return frame is not None and frame.f_globals.get("__name__") == __name__
