@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import builtins
-import time
 from collections import deque
 from collections.abc import Sequence
 from datetime import datetime
@@ -11,7 +10,7 @@ from typing import Any
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from quiesce import models
+from quiesce import clocks, models
 from quiesce.audit import check_chain, check_copies
 from quiesce.client.admin import AsyncAdmin, NodeCall
 from quiesce.client.calls import CallDispatcher, fetch_pages
@@ -66,7 +65,7 @@ class AsyncUsers:
         attempts = self._calls.new_retry_state(call.method.operation, call.idempotency)
         while True:
             address = addresses[0]
-            attempts.check_remaining_s(time.monotonic())
+            attempts.check_remaining_s(clocks.monotonic())
             try:
                 token = await self._calls.watchdog.call(address, attempts, build_selector(call), call.request)
                 return models.Token.from_proto(token)

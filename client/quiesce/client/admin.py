@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
@@ -12,7 +11,7 @@ from typing import Generic, TypeVar, cast
 
 from google.protobuf.message import Message
 
-from quiesce import models
+from quiesce import clocks, models
 from quiesce.addresses import to_client_address
 from quiesce.client.calls import CallDispatcher
 from quiesce.client.connections import NODE_ID_KEY, build_selector, cancel_tasks
@@ -438,14 +437,14 @@ class NodeCall(Generic[ResponseT]):
         """
         await self._check_is_member()
         router = self._calls.router
-        routes = router.list_routes(self._node_id, time.monotonic())
+        routes = router.list_routes(self._node_id, clocks.monotonic())
         if self._call.method is rpc.Node.GetStatus:
             _, status = await self._race_routes(routes)
             return cast("ResponseT", status)
 
         # Other calls are sent only once, so first find a route that works.
         route = router.members[self._node_id]
-        if route != routes[0] or route in router.list_blocked_nodes(time.monotonic()):
+        if route != routes[0] or route in router.list_blocked_nodes(clocks.monotonic()):
             route, _ = await self._race_routes(routes)
         try:
             return await self._send_through(route, self._call)
@@ -470,7 +469,7 @@ class NodeCall(Generic[ResponseT]):
 
     async def _send_through(self, route: str, call: RpcCall[_SentT]) -> _SentT:
         addressed_call = replace(call, metadata=((NODE_ID_KEY, str(self._node_id)),))
-        timeout_s = self._attempts.check_remaining_s(time.monotonic())
+        timeout_s = self._attempts.check_remaining_s(clocks.monotonic())
         return await self._calls.connections.call(route, addressed_call, timeout_s)
 
     async def _race_routes(self, routes: Sequence[str]) -> tuple[str, NodeStatus]:

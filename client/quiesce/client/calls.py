@@ -14,11 +14,11 @@ switches from the former primary to a promoted standby.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from random import Random
 from typing import TYPE_CHECKING, Any
 
+from quiesce import clocks
 from quiesce.client.connections import Connection, ConnectionPool, Request, Response, build_selector
 from quiesce.client.discovery import Discovery
 from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_server_lost, is_unanswered, to_routing_event
@@ -93,7 +93,7 @@ class CallDispatcher:
     def _follow_leader(self, address: str, leader: str) -> None:
         """Prefer the leader for later calls, after the node at `address` has forwarded one to it."""
         if leader != address:
-            self.router.handle_event(NodeNotLeading(address, leader), time.monotonic())
+            self.router.handle_event(NodeNotLeading(address, leader), clocks.monotonic())
 
     async def _leave_loop(self) -> None:
         """Stop the background tasks and reset the state that is bound to the current event loop."""
@@ -107,7 +107,7 @@ class CallDispatcher:
         self.connections.check_usable()
         total_s = self.timeout_s if timeout_s is None else arguments.to_seconds("timeout_s", timeout_s)
         total_s = self._limit_timeout(total_s)
-        return RetryState(operation, idempotency, time.monotonic(), total_s, self._random)
+        return RetryState(operation, idempotency, clocks.monotonic(), total_s, self._random)
 
     async def call_any_node(self, call: RpcCall[ResponseT]) -> ResponseT:
         """Send a call to any serving node, with retries."""
@@ -150,7 +150,7 @@ class CallDispatcher:
             while True:
                 address = await self._choose_next_node(target, attempts)
                 self._bind_attempt_to_cluster(attempts, request)
-                attempts.check_remaining_s(time.monotonic())
+                attempts.check_remaining_s(clocks.monotonic())
                 try:
                     response = await self.watchdog.call(
                         address, attempts, select_method, request, self._is_suitable[target]
@@ -158,7 +158,7 @@ class CallDispatcher:
                 except QuiesceError as error:
                     await self._prepare_retry_or_raise(attempts, address, error)
                 else:
-                    now_s = time.monotonic()
+                    now_s = clocks.monotonic()
                     read_s = now_s - attempts.started_s if target is RoutingTarget.SERVING else 0.0
                     self.router.handle_event(NodeResponded(address, read_s), now_s)
                     if read_s > self.discovery.max_read_delay_s:
@@ -185,16 +185,16 @@ class CallDispatcher:
         while True:
             address = await self._choose_next_node(target, attempts, is_stream=True)
             self._bind_attempt_to_cluster(attempts, request)
-            attempts.check_remaining_s(time.monotonic())
+            attempts.check_remaining_s(clocks.monotonic())
             responses = self.watchdog.stream(address, attempts, select_method, request, self._is_suitable[target])
             delivered = False
             try:
                 async for response in responses:
                     if not delivered:
                         delivered = True
-                        self.router.handle_event(NodeResponded(address), time.monotonic())
+                        self.router.handle_event(NodeResponded(address), clocks.monotonic())
                     yield response
-                    attempts.started_s = time.monotonic()
+                    attempts.started_s = clocks.monotonic()
                 return
             except QuiesceError as error:
                 await self._prepare_retry_or_raise(attempts, address, error, final=delivered)
@@ -263,12 +263,12 @@ class CallDispatcher:
         if is_first_read and not is_stream:
             address = self._choose_node_for_read_batch()
         else:
-            address = self.router.choose_node(target, time.monotonic(), attempts.tried_in_round)
+            address = self.router.choose_node(target, clocks.monotonic(), attempts.tried_in_round)
         if address is None and target is RoutingTarget.LEADER and self._should_retry_failed_leader(attempts):
             address = self.router.leader
         while address is None:
             await attempts.back_off()
-            address = self.router.choose_node(target, time.monotonic())
+            address = self.router.choose_node(target, clocks.monotonic())
         attempts.tried_in_round.add(address)
         attempts.address = address
         return address
@@ -279,13 +279,13 @@ class CallDispatcher:
         A leader that hangs is replaced within seconds. If it is still the leader after that, it may simply be too slow
         for the probe timeout, and no other node can handle the call.
         """
-        has_waited = time.monotonic() - attempts.started_s >= ELECTION_WAIT_S
+        has_waited = clocks.monotonic() - attempts.started_s >= ELECTION_WAIT_S
         return has_waited and bool(self.router.leader) and self.router.leader not in attempts.tried_in_round
 
     def _choose_node_for_read_batch(self) -> str | None:
         """Choose the node for a read. Reads that are queued together go to the same node, so they can share a call."""
         if self._batch_address is None or not self.connections.read_batcher.has_pending:
-            self._batch_address = self.router.choose_node(RoutingTarget.SERVING, time.monotonic(), is_short_read=True)
+            self._batch_address = self.router.choose_node(RoutingTarget.SERVING, clocks.monotonic(), is_short_read=True)
         return self._batch_address
 
     def handle_failed_attempt(
@@ -298,7 +298,7 @@ class CallDispatcher:
 
         `final` forbids a retry, for example because a stream has already delivered responses.
         """
-        now_s = time.monotonic()
+        now_s = clocks.monotonic()
         self.router.handle_event(to_routing_event(address, error), now_s)
         can_retry = attempts.record_failure(address, error)
         if isinstance(error, AwaitingRestore):
@@ -359,7 +359,7 @@ async def _acquire_request_slot(slots: asyncio.Semaphore, attempts: RetryState) 
     if not slots.locked():
         await slots.acquire()
         return
-    remaining_s = attempts.check_remaining_s(time.monotonic())
+    remaining_s = attempts.check_remaining_s(clocks.monotonic())
     try:
         async with asyncio.timeout(remaining_s):
             await slots.acquire()

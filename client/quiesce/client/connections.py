@@ -71,7 +71,7 @@ class Connection:
         self.responded_s = -math.inf
         self._on_leader = on_leader
         self.running_calls = 0
-        self.opened_s = time.monotonic()
+        self.opened_s = clocks.monotonic()
         # How many connections to this address in a row were retired before they had been established.
         self.stalled_predecessors = 0
         self.records: RecordsAsyncStub = records_pb2_grpc.RecordsStub(channel)
@@ -200,7 +200,7 @@ class ConnectionPool(ProcessLocal):
         if self.is_closed or address not in self._by_address:
             return
         old = self._by_address[address]
-        if time.monotonic() - old.opened_s < self.compute_probe_timeout_s(address) * 2**old.stalled_predecessors:
+        if clocks.monotonic() - old.opened_s < self.compute_probe_timeout_s(address) * 2**old.stalled_predecessors:
             return
         is_stalled = old.channel.get_state() is grpc.ChannelConnectivity.CONNECTING
         self._retired.append(self._by_address.pop(address))
@@ -226,7 +226,7 @@ class ConnectionPool(ProcessLocal):
             Unavailable: with `never_sent`, if `timeout_s` has passed. gRPC continues to connect in the background.
         """
         connection = self.get_connection(address)
-        started_s = time.monotonic()
+        started_s = clocks.monotonic()
         first_state = state = connection.channel.get_state(try_to_connect=True)
         error: BaseException | None = None
         connection.running_calls += 1
@@ -242,7 +242,7 @@ class ConnectionPool(ProcessLocal):
             error = self._translate_failure(failure, address, "connecting", timeout_s)
         connection.running_calls -= 1
         if first_state is grpc.ChannelConnectivity.IDLE and state is grpc.ChannelConnectivity.READY:
-            connection.round_trip_s = min(connection.round_trip_s, time.monotonic() - started_s)
+            connection.round_trip_s = min(connection.round_trip_s, clocks.monotonic() - started_s)
         del connection
         if error is not None:
             raise error
@@ -267,9 +267,9 @@ class ConnectionPool(ProcessLocal):
     ) -> ResponseT:
         """Send a call to one daemon, without retries. `timeout_s` includes the time for connecting."""
         if not self.is_connected(address):
-            started_s = time.monotonic()
+            started_s = clocks.monotonic()
             await self.connect(address, timeout_s)
-            timeout_s -= time.monotonic() - started_s
+            timeout_s -= clocks.monotonic() - started_s
         return await self.call_unary(
             address,
             build_selector(call),
@@ -306,15 +306,15 @@ class ConnectionPool(ProcessLocal):
         """Send one request and return its response. `any_cluster` skips the node's check of the cluster id."""
         metadata += self._build_metadata(any_cluster=any_cluster)
         connection = self.get_connection(address)
-        started_s = time.monotonic()
+        started_s = clocks.monotonic()
         connection.running_calls += 1
         try:
             response = await connection.send(select_method, request, clocks.GrpcTimeout(timeout_s), metadata)
         except (grpc.aio.AioRpcError, grpc.aio.UsageError, QuiesceError, asyncio.CancelledError) as failure:
-            waited_s = max(round(time.monotonic() - started_s, 1), 0.1)
+            waited_s = max(round(clocks.monotonic() - started_s, 1), 0.1)
             error = self._translate_failure(failure, address, operation, waited_s)
         else:
-            connection.responded_s = time.monotonic()
+            connection.responded_s = clocks.monotonic()
             connection.round_trip_s = min(connection.round_trip_s, connection.responded_s - started_s)
             return response
         finally:
@@ -350,7 +350,7 @@ class ConnectionPool(ProcessLocal):
         try:
             while True:
                 self.check_usable()
-                read_started_s = time.monotonic()
+                read_started_s = clocks.monotonic()
                 try:
                     async with asyncio.timeout(timeout_s):
                         response = await stream.read()
@@ -359,7 +359,7 @@ class ConnectionPool(ProcessLocal):
                     break
                 except (grpc.aio.AioRpcError, asyncio.CancelledError) as failure:
                     # A stream can break long before the timeout, so report the time actually spent waiting.
-                    waited_s = max(round(time.monotonic() - read_started_s, 1), 0.1)
+                    waited_s = max(round(clocks.monotonic() - read_started_s, 1), 0.1)
                     error = self._translate_failure(failure, address, operation, waited_s)
                     break
                 if response is grpc.aio.EOF:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from quiesce import clocks
 from quiesce.client.connections import ConnectionPool, cancel_tasks
 from quiesce.client.retries import RetryState, is_outcome_ambiguous
 from quiesce.client.routing import (
@@ -82,7 +82,7 @@ class Discovery:
 
     def get_recent_members(self) -> node_pb2.MemberList | None:
         """Return the member list if a node has reported it within the last REFRESH_S."""
-        return self._members if time.monotonic() - self._members_s < REFRESH_S else None
+        return self._members if clocks.monotonic() - self._members_s < REFRESH_S else None
 
     async def wait_for_members(self, attempts: RetryState) -> None:
         """Make sure that the router knows the members and the drained node before a call is routed.
@@ -104,7 +104,7 @@ class Discovery:
             self._random.seed()
             self._tracker.schedule_search()
 
-        self._last_used_s = time.monotonic()
+        self._last_used_s = clocks.monotonic()
         if self._drain_watch_task is None or self._drain_watch_task.done():
             self._drain_watch_task = asyncio.create_task(self._watch_drains(refresh=was_discovered))
         if was_discovered and not self._drain_known.is_set():
@@ -118,7 +118,7 @@ class Discovery:
         while self.cluster_id is None:
             self._connections.bind_to_loop()
             attempts.contacted.update(dict.fromkeys(self._seeds))
-            remaining_s = attempts.check_remaining_s(time.monotonic())
+            remaining_s = attempts.check_remaining_s(clocks.monotonic())
             # All callers share one task, because many tasks may make their first call at the same time.
             if self._discover_task is None or self._discover_task.done():
                 self._discover_task = asyncio.create_task(self._discover_cluster(remaining_s))
@@ -149,7 +149,7 @@ class Discovery:
 
             request = node_pb2.WatchDrainRequest(wait_ms=int(DRAIN_WAIT_S * 1000))
             failures = 0
-            while time.monotonic() - self._last_used_s < IDLE_S:
+            while clocks.monotonic() - self._last_used_s < IDLE_S:
                 # Prefer the leader, because it learns of a drain first.
                 leader = self._router.leader
                 address = leader if leader and not failures else self._random.choice(self._router.addresses)
@@ -177,13 +177,13 @@ class Discovery:
         """
         if self._connections.is_closed:
             return
-        overdue = time.monotonic() - self._refreshed_s >= REFRESH_S
+        overdue = clocks.monotonic() - self._refreshed_s >= REFRESH_S
         if not (overdue or self._router.members_stale):
             return
         if self._discover_task is not None and not self._discover_task.done():
             return
         # Record the refresh even if it fails, otherwise the next call would immediately start another one.
-        self._refreshed_s = time.monotonic()
+        self._refreshed_s = clocks.monotonic()
         addresses = self._choose_serving_address() if overdue else self._list_known_addresses()
         self._discover_task = asyncio.create_task(self._discover_members(addresses))
 
@@ -211,7 +211,7 @@ class Discovery:
 
     async def _block_node_if_lagging(self, address: str) -> None:
         await self._probe_node(address)
-        if self._router.list_blocked_nodes(time.monotonic()):
+        if self._router.list_blocked_nodes(clocks.monotonic()):
             self.start_probing()
 
     def is_usable(self, status: node_pb2.NodeStatus) -> bool:
@@ -292,9 +292,9 @@ class Discovery:
         elif member_list.cluster_id != self.cluster_id:
             raise WrongCluster(actual=member_list.cluster_id, expected=self.cluster_id)
         self._members = member_list
-        self._members_s = time.monotonic()
+        self._members_s = clocks.monotonic()
         members = tuple((member.node_id, member.address) for member in member_list.members)
-        self._refreshed_s = time.monotonic()
+        self._refreshed_s = clocks.monotonic()
         self._router.handle_event(
             MembersReported(members, member_list.leader_id, frozenset(member_list.removed_node_ids)), self._refreshed_s
         )
@@ -316,7 +316,7 @@ class Discovery:
         """Probe the nodes that the router is avoiding, at growing intervals, until none is left."""
         pause_s = MIN_PROBE_INTERVAL_S
         previously_blocked = frozenset[str]()
-        while blocked := frozenset(self._router.list_blocked_nodes(time.monotonic())):
+        while blocked := frozenset(self._router.list_blocked_nodes(clocks.monotonic())):
             if blocked == previously_blocked:
                 pause_s = min(pause_s * 1.5, MAX_PROBE_INTERVAL_S)
             else:
@@ -330,7 +330,7 @@ class Discovery:
             )
 
     def _choose_serving_address(self) -> list[str]:
-        address = self._router.choose_node(RoutingTarget.SERVING, time.monotonic())
+        address = self._router.choose_node(RoutingTarget.SERVING, clocks.monotonic())
         return [address] if address else []
 
     def _list_known_addresses(self) -> list[str]:
@@ -344,13 +344,13 @@ class Discovery:
             status = await self._connections.call(address, rpc.Node.GetStatus(), timeout_s)
 
         if status is None or not self._is_expected_node(address, status):
-            self._router.handle_event(NodeFailed(address), time.monotonic())
+            self._router.handle_event(NodeFailed(address), clocks.monotonic())
         else:
             self._router.confirm_route(address, status.node_id)
             if self.is_usable(status):
                 self._router.mark_serving(address)
                 return
-            self._router.handle_event(NodeNotServing(address), time.monotonic())
+            self._router.handle_event(NodeNotServing(address), clocks.monotonic())
             self.start_probing()
 
         if self._router.may_be_load_balancer(address):

@@ -21,6 +21,7 @@ import weakref
 from pathlib import Path
 from typing import NoReturn, Protocol
 
+from quiesce import clocks
 from quiesce.errors import MonkeyPatched, UnsafeFork
 
 # How long a fork waits for calls in other threads to finish.
@@ -144,7 +145,7 @@ class ProcessState:
 
     def _wait_until_idle(self) -> bool:
         """Wait briefly for running calls to finish. Return whether gRPC can now be stopped."""
-        deadline_s = time.monotonic() + _CALL_WAIT_S
+        deadline_s = clocks.monotonic() + _CALL_WAIT_S
         while True:
             # Check calls before streams, because a call may open a stream just before it finishes.
             has_calls = any(user.has_running_calls() for user in self._list_users())
@@ -152,7 +153,7 @@ class ProcessState:
                 return False
             if not has_calls:
                 return True
-            if time.monotonic() >= deadline_s:
+            if clocks.monotonic() >= deadline_s:
                 return False
             time.sleep(_POLL_INTERVAL_S)
 
@@ -205,8 +206,8 @@ def _wait_for_core_shutdown(stopped_threads: set[threading.Thread], timeout_s: f
     if not _THREADS_DIRECTORY.exists():
         return True
     stopped_directories = {_THREADS_DIRECTORY / str(thread.native_id) for thread in stopped_threads}
-    deadline_s = time.monotonic() + timeout_s
-    while time.monotonic() < deadline_s:
+    deadline_s = clocks.monotonic() + timeout_s
+    while clocks.monotonic() < deadline_s:
         # If a thread exits before its name is read, list the threads again, because it may have started another one.
         with contextlib.suppress(OSError):
             directories = set(_THREADS_DIRECTORY.iterdir())

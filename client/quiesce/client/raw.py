@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from quiesce import clocks
 from quiesce.client import schema
 from quiesce.client.calls import CallDispatcher, fetch_pages
 from quiesce.client.results import WriteResult, scan_batches
@@ -347,7 +347,7 @@ class AsyncRawClient:
         index_names = {change.create_index.name for change in changes if change.HasField("create_index")}
         stall_timeout_s = self.calls.timeout_s if timeout_s is None else timeout_s
         last_count = -1
-        last_progress_s = time.monotonic()
+        last_progress_s = clocks.monotonic()
         while True:
             building = [index for index in database.indexes if index.name in index_names and index.HasField("build")]
             if not building:
@@ -363,8 +363,8 @@ class AsyncRawClient:
             progress_count = sum(index.build.records + index.build.entries for index in building)
             if progress_count != last_count:
                 last_count = progress_count
-                last_progress_s = time.monotonic()
-            elif time.monotonic() - last_progress_s > stall_timeout_s:
+                last_progress_s = clocks.monotonic()
+            elif clocks.monotonic() - last_progress_s > stall_timeout_s:
                 detail = (
                     f"index `{building[0].name}` is still being built, and made no progress for {stall_timeout_s:g} s"
                 )

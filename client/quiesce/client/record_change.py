@@ -6,11 +6,11 @@ conflict, the cycle is repeated. The function's change is never applied twice, e
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol, TypeAlias
 
+from quiesce import clocks
 from quiesce.client.results import GetResult, WriteResult
 from quiesce.errors import (
     InvalidRequest,
@@ -60,7 +60,7 @@ class RecordChange:
         self._database = database
         self._rid = arguments.check_record_id("rid", rid)
         self._timeout_s = timeout_s
-        self._deadline_s = time.monotonic() + self._timeout_s
+        self._deadline_s = clocks.monotonic() + self._timeout_s
         # The record as it was last read, and the copy of its fields that is passed to the function.
         self._base_record: Record | None = None
         self._base_document = Document()
@@ -182,7 +182,7 @@ class RecordChange:
         return Record.from_body(self._rid, written.version, written.kind, body)
 
     def _check_remaining_s(self) -> float:
-        remaining_s = self._deadline_s - time.monotonic()
+        remaining_s = self._deadline_s - clocks.monotonic()
         if remaining_s > 0:
             return remaining_s
         if self._unknown_outcome is not None:
@@ -192,7 +192,7 @@ class RecordChange:
 
     def _check_time_after_conflict(self) -> None:
         """Raise StaleVersion if there was a conflict, and too little time is left for another write."""
-        remaining_s = self._deadline_s - time.monotonic()
+        remaining_s = self._deadline_s - clocks.monotonic()
         if self._conflict is not None and remaining_s < self._timeout_s * _LAST_WRITE_FRACTION:
             raise RecordTooBusy(
                 rid=self._rid,

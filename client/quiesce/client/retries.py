@@ -7,10 +7,10 @@ error that ends the call. `quiesce.client.watchdog` decides when an attempt leav
 from __future__ import annotations
 
 import asyncio
-import time
 from dataclasses import dataclass, field
 from random import Random
 
+from quiesce import clocks
 from quiesce.client.routing import (
     NodeFailed,
     NodeLeaderless,
@@ -130,7 +130,7 @@ class RetryState:
         return RetryState(
             operation=self.operation,
             idempotency=self.idempotency,
-            started_s=time.monotonic(),
+            started_s=clocks.monotonic(),
             timeout_s=round(max(0.0, timeout_s), 2),
             random=self.random,
             last_error=self.last_error,
@@ -218,4 +218,4 @@ class RetryState:
         self.backoff_count += 1
         self.tried_in_round.clear()
         # Half of the remaining time is kept for a last attempt.
-        await asyncio.sleep(min(backoff_s, self.check_remaining_s(time.monotonic()) / 2))
+        await asyncio.sleep(min(backoff_s, self.check_remaining_s(clocks.monotonic()) / 2))

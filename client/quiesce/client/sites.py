@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
 
+from quiesce import clocks
 from quiesce.client.connections import ConnectionPool, cancel_tasks
 from quiesce.client.routing import Router
 from quiesce.errors import QuiesceError
@@ -197,7 +197,7 @@ class PrimaryTracker:
         searching continues until the deadline.
         """
         while cluster_id not in self.former_ids:
-            remaining_s = deadline_s - time.monotonic()
+            remaining_s = deadline_s - clocks.monotonic()
             if remaining_s <= 0:
                 break
             search = self.start_search()
@@ -215,8 +215,8 @@ class PrimaryTracker:
     async def _search(self, move: Callable[[MemberList], None]) -> bool:
         """Switch to a new primary if there is one. Return whether the client's cluster accepts writes afterwards."""
         try:
-            await asyncio.sleep(max(0.0, self._next_search_s - time.monotonic()))
-            self._next_search_s = time.monotonic() + _SEARCH_PAUSE_S
+            await asyncio.sleep(max(0.0, self._next_search_s - clocks.monotonic()))
+            self._next_search_s = clocks.monotonic() + _SEARCH_PAUSE_S
             survey = await self.survey_addresses(SEARCH_INTERVAL_S)
             primary = choose_next_cluster(self._connections.cluster_id, survey.clusters)
             if primary is not None:

@@ -8,13 +8,13 @@ while an attempt is waiting.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from google.protobuf.message import Message
 
+from quiesce import clocks
 from quiesce.client.connections import Connection, ConnectionPool, Request, Response, cancel_tasks
 from quiesce.client.retries import RetryState
 from quiesce.errors import DeadlineExceeded, QuiesceError, Unavailable
@@ -125,7 +125,7 @@ class Watchdog(Generic[Status]):
 
     async def _connect(self, address: str, attempts: RetryState) -> float:
         """Wait for the connection for as long as a probe may take, and return the seconds that the call has left."""
-        timeout_s = attempts.start_attempt(time.monotonic())
+        timeout_s = attempts.start_attempt(clocks.monotonic())
         if not self._connections.is_connected(address):
             # The connection continues to be set up even if this attempt leaves, so no progress is lost.
             patience_s = _compute_patience(attempts) * (
@@ -136,7 +136,7 @@ class Watchdog(Generic[Status]):
             except Unavailable:
                 attempts.abandoned_count += 1
                 raise
-            timeout_s = attempts.started_s + attempts.timeout_s - time.monotonic()
+            timeout_s = attempts.started_s + attempts.timeout_s - clocks.monotonic()
         return timeout_s
 
     async def _supervise(
@@ -175,7 +175,7 @@ class Watchdog(Generic[Status]):
             if monitor is not None:
                 monitor.cancel()
         attempts.abandoned_count += 1
-        raise Unavailable(addresses=address, seconds=f"{time.monotonic() - attempts.started_s:.3g}", detail=detail)
+        raise Unavailable(addresses=address, seconds=f"{clocks.monotonic() - attempts.started_s:.3g}", detail=detail)
 
     async def _interrupt_on_failure(
         self,
@@ -204,7 +204,7 @@ class Watchdog(Generic[Status]):
         if self._connections.is_closed:
             # Closing the pool ends the attempt.
             return ""
-        started_s = time.monotonic()
+        started_s = clocks.monotonic()
         timeout_s = self._connections.compute_probe_timeout_s(address) * _compute_patience(attempts)
         probes = {self._share_probe(self._connections, address, attempts)}
         await asyncio.wait(probes, timeout=timeout_s)
@@ -242,7 +242,7 @@ class Watchdog(Generic[Status]):
             except QuiesceError as error:
                 return error
 
-        now_s = time.monotonic()
+        now_s = clocks.monotonic()
         probe, sent_s = self._probes.get((connections, address), (None, 0.0))
         if probe is None or (probe.done() and now_s - sent_s >= PROBE_INTERVAL_S * _compute_patience(attempts) / 2):
             probe = asyncio.create_task(probe_server())

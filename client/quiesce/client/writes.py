@@ -15,12 +15,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import cast
 
+from quiesce import clocks
 from quiesce.client.calls import CallDispatcher
 from quiesce.client.connections import cancel_tasks
 from quiesce.client.retries import LOST_ATTEMPT, RetryState, describe_failure, is_outcome_ambiguous
@@ -200,7 +200,7 @@ class SessionWriter:
             session = await self._wait_for_session_slot(call_attempts)
             try:
                 session.check_cluster(required_cluster_id)
-                send_timeout_s = call_attempts.check_remaining_s(time.monotonic()) * (1 - SETTLE_TIME_FRACTION)
+                send_timeout_s = call_attempts.check_remaining_s(clocks.monotonic()) * (1 - SETTLE_TIME_FRACTION)
                 send_attempts = call_attempts.derive_with_timeout(send_timeout_s)
             except QuiesceError:
                 # Pass the unused slot on to another write.
@@ -255,7 +255,7 @@ class SessionWriter:
         """
         self._drop_inherited_session()
         while self._abandoned_writes:
-            remaining_s = attempts.started_s + attempts.timeout_s - time.monotonic()
+            remaining_s = attempts.started_s + attempts.timeout_s - clocks.monotonic()
             if remaining_s <= 0:
                 raise EarlierWriteOpen(seconds=f"{attempts.timeout_s:g}", detail=describe_failure(self._settle_error))
             settle_task = self._start_settle_task()
@@ -272,7 +272,7 @@ class SessionWriter:
             if isinstance(refusal, NotAuthenticated | WrongCluster):
                 raise refusal.with_fields()
             if isinstance(refusal, QuiesceError):
-                seconds = f"{time.monotonic() - attempts.started_s:.3g}"
+                seconds = f"{clocks.monotonic() - attempts.started_s:.3g}"
                 raise EarlierWriteOpen(seconds=seconds, detail=refusal.message())
 
     def _drop_inherited_session(self) -> None:
@@ -303,7 +303,7 @@ class SessionWriter:
             OutcomeUnknown: the write may have been applied. If it is still open, it may also be applied later.
             QuiesceError: the write was rejected, or was not applied and never will be.
         """
-        remaining_s = call_attempts.started_s + call_attempts.timeout_s - time.monotonic()
+        remaining_s = call_attempts.started_s + call_attempts.timeout_s - clocks.monotonic()
         response = await self._settle_write(pending, call_attempts.derive_with_timeout(remaining_s))
         if response.written:
             return response
@@ -411,7 +411,7 @@ class SessionWriter:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._waiters.append(waiter)
             try:
-                async with asyncio.timeout(attempts.check_remaining_s(time.monotonic())):
+                async with asyncio.timeout(attempts.check_remaining_s(clocks.monotonic())):
                     await waiter
             except BaseException as error:
                 if waiter in self._waiters:
@@ -443,7 +443,7 @@ class SessionWriter:
         if self._open_task is None or self._open_task.done():
             self._open_task = asyncio.create_task(self._open_session())
         open_task = self._open_task
-        await asyncio.wait({open_task}, timeout=attempts.check_remaining_s(time.monotonic()))
+        await asyncio.wait({open_task}, timeout=attempts.check_remaining_s(clocks.monotonic()))
         self._calls.connections.check_usable()
         error = open_task.result() if open_task.done() else None
         if error is not None:
@@ -452,8 +452,8 @@ class SessionWriter:
             attempts.contacted.update(dict.fromkeys(error.fields["addresses"].split(", ")))
             attempts.last_error = error
             # Try again only if the write has more than the client's default timeout left.
-            if attempts.check_remaining_s(time.monotonic()) <= self._calls.timeout_s:
-                raise attempts.build_timeout_error(time.monotonic() - attempts.started_s)
+            if attempts.check_remaining_s(clocks.monotonic()) <= self._calls.timeout_s:
+                raise attempts.build_timeout_error(clocks.monotonic() - attempts.started_s)
 
     async def _open_session(self) -> QuiesceError | None:
         """Open a new session. Return an error instead of raising it, because several writes wait for this task."""

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import logging
 import ssl
-import time
 from pathlib import Path
 
+from quiesce import clocks
 from quiesce.errors import FileUnusable
 
 # Every daemon's certificate is valid for this DNS name. It is checked instead of the address, so addresses may change.
@@ -34,7 +34,7 @@ class TrustedAuthorities:
 
     def load_certificates(self) -> bytes:
         """Return the certificates in PEM format, rereading the file at most once per second."""
-        if not self._certificates or self._next_check_s < time.monotonic():
+        if not self._certificates or self._next_check_s < clocks.monotonic():
             try:
                 file_content = read_file(self.path)
                 if not self._certificates or file_content != self._certificates:
@@ -45,7 +45,7 @@ class TrustedAuthorities:
                 if not self._certificates:
                     raise
                 warn_reload_failed(error)
-            self._next_check_s = time.monotonic() + RELOAD_INTERVAL_S
+            self._next_check_s = clocks.monotonic() + RELOAD_INTERVAL_S
         return self._certificates
 
     def add_to_context(self, context: ssl.SSLContext, file_content: bytes) -> None:

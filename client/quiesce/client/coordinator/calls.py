@@ -10,13 +10,13 @@ import asyncio
 import contextlib
 import logging
 import math
-import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any, BinaryIO, TypeVar
 
+from quiesce import clocks
 from quiesce.client.connections import ConnectionPool, build_selector
 from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_server_lost
 from quiesce.client.watchdog import Watchdog
@@ -52,12 +52,12 @@ class _RepositoryOutage:
     """Lets one call wait up to `limit_s` seconds for a repository. The coordinator itself only waits a few seconds."""
 
     def __init__(self, limit_s: float) -> None:
-        self._deadline_s = time.monotonic() + limit_s
+        self._deadline_s = clocks.monotonic() + limit_s
         self._reported_s = -math.inf
 
     async def wait_before_retry(self, error: QuiesceError) -> bool:
         """Pause before a retry and return True, or return False immediately if the deadline has passed."""
-        now_s = time.monotonic()
+        now_s = clocks.monotonic()
         if now_s >= self._deadline_s:
             return False
         if now_s - self._reported_s >= _OUTAGE_REPORT_INTERVAL_S:
@@ -93,7 +93,7 @@ class CoordinatorDispatcher:
         that it is still waiting for its repository.
         """
         self.connections.check_usable()
-        started_s = time.monotonic() if deadline_s is None else deadline_s - self.timeout_s
+        started_s = clocks.monotonic() if deadline_s is None else deadline_s - self.timeout_s
         attempts = RetryState(call.method.operation, call.idempotency, started_s, self.timeout_s, self._random)
         repository_outage = _RepositoryOutage(self._repository_wait_s)
         has_response = False
@@ -122,7 +122,7 @@ class CoordinatorDispatcher:
                 # with RepositoryUnreachable. A snapshot read is paused at its timeout, and the retry resumes it.
                 awaits_repository = isinstance(error, RepositoryUnreachable | SnapshotReadTimeout)
                 if awaits_repository and await repository_outage.wait_before_retry(error):
-                    attempts.started_s = time.monotonic()
+                    attempts.started_s = clocks.monotonic()
                     continue
 
                 awaits_leader = awaits_leader or isinstance(error, CoordinatorNotLeader)
@@ -131,9 +131,9 @@ class CoordinatorDispatcher:
                 if not is_safe or not self._may_retry_help(call, error, awaits_leader or abandoned):
                     # If an attempt may have taken effect, the error must not claim that nothing was changed.
                     with wrap_errors_after_change(LOST_ATTEMPT, has_changed=attempts.maybe_changed):
-                        raise attempts.choose_final_error(error, time.monotonic()) from None
+                        raise attempts.choose_final_error(error, clocks.monotonic()) from None
             await attempts.back_off()
-            attempts.check_remaining_s(time.monotonic())
+            attempts.check_remaining_s(clocks.monotonic())
 
     async def _send_once(
         self, address: str, call: RpcCall[ResponseT], attempts: RetryState

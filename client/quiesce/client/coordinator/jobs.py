@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import builtins
 import contextlib
-import time
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator
 
-from quiesce import models
+from quiesce import clocks, models
 from quiesce.client.calls import fetch_pages
 from quiesce.client.coordinator.calls import COORDINATOR_LOST, ServiceClient
 from quiesce.client.retries import is_unanswered
@@ -252,7 +251,7 @@ class AsyncJobClient(ServiceClient):
         # the job itself, and is not retried here.
         running_job_id = ""
         timeout_s = self._dispatcher.timeout_s
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = clocks.monotonic() + timeout_s
         # All events so far. A new stream repeats earlier events, which the caller must not see twice.
         seen_events: list[JobEvent] = []
         while True:
@@ -263,12 +262,12 @@ class AsyncJobClient(ServiceClient):
                             running_job_id = update.job.id if is_unfinished(update.job) else ""
                         _merge_and_deduplicate_events(update, seen_events)
                         yield models.JobProgress.from_proto(update)
-                        deadline_s = time.monotonic() + timeout_s
+                        deadline_s = clocks.monotonic() + timeout_s
                 return
             except QuiesceError as error:
                 # A job also survives a brief cluster outage, during which the coordinator cannot read its state.
                 is_transient = isinstance(error, COORDINATOR_LOST) or error.retryable or is_unanswered(error)
-                has_waited_too_long = time.monotonic() + _REWATCH_PAUSE_S >= deadline_s
+                has_waited_too_long = clocks.monotonic() + _REWATCH_PAUSE_S >= deadline_s
                 if not running_job_id or not is_transient or has_waited_too_long:
                     # Report that the job is still running. If all coordinators are lost, keep the original error,
                     # because it shows callers where the problem is.

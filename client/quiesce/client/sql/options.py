@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from quiesce import clocks
 from quiesce.client.retries import MIN_ATTEMPT_S
 from quiesce.errors import StatementTimeout
 from quiesce.records import arguments
@@ -23,7 +23,7 @@ class StatementOptions:
     timeout_s: float | None = None
     stale: bool = False
     min_index: int = 0
-    started_s: float = field(default_factory=time.monotonic)
+    started_s: float = field(default_factory=clocks.monotonic)
 
     @classmethod
     def start(cls, timeout: arguments.Duration | None, *, stale: bool = False, min_index: int = 0) -> StatementOptions:
@@ -35,7 +35,7 @@ class StatementOptions:
         """Return the remaining seconds, or None if there is no deadline. Raise StatementTimeout if it has passed."""
         if self.timeout_s is None:
             return None
-        remaining_s = self.started_s + self.timeout_s - time.monotonic()
+        remaining_s = self.started_s + self.timeout_s - clocks.monotonic()
         if remaining_s < MIN_ATTEMPT_S:
             raise StatementTimeout(seconds=self.timeout_s)
         return remaining_s

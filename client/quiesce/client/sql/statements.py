@@ -12,7 +12,6 @@ import asyncio
 import contextvars
 import ctypes
 import threading
-import time
 import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
@@ -21,6 +20,7 @@ from dataclasses import is_dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from quiesce import clocks
 from quiesce.client.calls import CallDispatcher
 from quiesce.client.connections import Connection, Request, Response
 from quiesce.client.lifecycle import process
@@ -328,10 +328,10 @@ class StatementThread:
 
 def _fetch_row_batch(rows: Iterator[Result]) -> list[Result]:
     batch = []
-    deadline_s = time.monotonic() + _STEP_S
+    deadline_s = clocks.monotonic() + _STEP_S
     for row in rows:
         batch.append(row)
-        if len(batch) == _STEP_ROWS or time.monotonic() > deadline_s:
+        if len(batch) == _STEP_ROWS or clocks.monotonic() > deadline_s:
             break
     return batch
 
@@ -607,7 +607,7 @@ class NodeView:
         """Send a read request to this view. It is retried only if the node is overloaded."""
         attempts = self._bind_request_to_view(request)
         while True:
-            timeout_s = attempts.check_remaining_s(time.monotonic())
+            timeout_s = attempts.check_remaining_s(clocks.monotonic())
             try:
                 return await self._calls.connections.call_unary(
                     self._address, self._pin(select_method), request, _OPERATION, timeout_s, any_cluster=True
@@ -642,7 +642,7 @@ class NodeView:
                 if response is None:
                     return
                 yield response
-                attempts.started_s = time.monotonic()
+                attempts.started_s = clocks.monotonic()
         except StatementTimeout:
             # The statement ran out of time, which must not be handled as a node failure below.
             raise

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any, Self, TypeVar, cast
 
+from quiesce import clocks
 from quiesce.client.results import WrittenRecord
 from quiesce.client.sql.statements import (
     ClientDatabase,
@@ -485,7 +486,7 @@ class _TransactionRetries:
     """Decides whether and when to retry a failed transaction."""
 
     def __init__(self, timeout_s: float) -> None:
-        self._deadline_s = time.monotonic() + timeout_s
+        self._deadline_s = clocks.monotonic() + timeout_s
         self._retry_count = 0
         self._key_conflicts = KeyConflicts()
 
@@ -497,7 +498,7 @@ class _TransactionRetries:
         if may_retry and isinstance(error, DuplicateKey):
             may_retry = self._key_conflicts.register_conflict(error)
         pause_s = choose_backoff_s(self._retry_count)
-        if not may_retry or time.monotonic() + pause_s >= self._deadline_s:
+        if not may_retry or clocks.monotonic() + pause_s >= self._deadline_s:
             raise error
         self._retry_count += 1
         return pause_s

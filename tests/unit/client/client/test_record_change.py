@@ -191,7 +191,7 @@ class SlowClient(SingleRecordClient):
 async def test_busy_record_ends_with_a_definite_conflict_that_recommends_sql(
     monkeypatch: pytest.MonkeyPatch, call_s: float
 ) -> None:
-    monkeypatch.setattr("quiesce.client.record_change.time.monotonic", asyncio.get_running_loop().time)
+    monkeypatch.setattr("time.monotonic", asyncio.get_running_loop().time)
     cluster = SlowClient(count=1)
     cluster.call_s = call_s
     cluster.troubles = [increment_concurrently] * 100
