@@ -181,6 +181,20 @@ test-spark: install-tools ## Let Spark read Parquet exports, and run its part of
 	@test -d build/spark || $(UV) pip install --quiet --target build/spark pyspark==4.3.0
 	@SPARK=1 PYTHONPATH=$(CURDIR)/build/spark $(BIN)/python -m pytest tests/compat/interop/test_parquet.py tests/e2e/pages -k parquet
 
+# Each version gets an environment of its own, which takes all other packages from .venv.
+CLIENT_TESTS := tests/unit/client tests/integration/client tests/e2e/clients/test_processes.py
+.PHONY: test-grpcio
+test-grpcio: install-minio ## Run the client's tests with the oldest and the newest grpcio that it allows
+	@set -e; packages=$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])'); \
+	for resolution in lowest-direct highest; do \
+		environment=build/grpcio/$$resolution; \
+		$(BIN)/python -m venv --clear --without-pip $$environment; \
+		grep -ho '"grpcio[^"]*"' client/pyproject.toml core/pyproject.toml | tr -d '"' | \
+			$(UV) pip install --python $$environment --resolution $$resolution --requirements -; \
+		echo "import site; site.addsitedir('$$packages')" >$$(echo $$environment/lib/*/site-packages)/base.pth; \
+		$$environment/bin/python -m pytest $(CLIENT_TESTS) -m "not long" $(OPTIONS); \
+	done
+
 .PHONY: test-upgrade
 test-upgrade: build group-test ## Upgrade a running cluster, and roll it back; SEED=7
 	$(call say,upgrade: two versions in the same cluster)

@@ -26,6 +26,7 @@ jobs:
           - test-crashes
           - test-power-cuts
           - test-upgrade
+          - test-grpcio
           - test-simulation SEEDS=10000
           - test-backup-histories
           - test-undos
