@@ -110,5 +110,6 @@ def test_every_caller_continues_latest_at_its_original_point(tmp_path: Path, mon
 
         cluster.wait_until_serving()
         with cluster.client() as client:
-            assert {client.admin.status(node).restored_by.snapshot_id for node in cluster.members.values()} == {"s1"}
+            statuses = [client.admin.status(address).proto for address in cluster.members.values()]
+            assert {status.restored_by.snapshot_id for status in statuses} == {"s1"}
             assert [row["text"] for row in client.database("people").query("SELECT text FROM A")] == ["first"]
