@@ -10,7 +10,7 @@ next repository request, and a retry of the call resumes it. Nothing is download
 from __future__ import annotations
 
 import asyncio
-import time
+import threading
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Hashable
 from contextvars import ContextVar
@@ -27,7 +27,8 @@ from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool
 Result = TypeVar("Result")
 # How long a paused read waits for a retry. It keeps its slot meanwhile.
 _PAUSE_S = 5.0
-_POLL_S = 0.05
+# Wakes the threads of paused reads. One condition is enough, because few reads are paused at a time.
+_DEMAND_CHANGED = threading.Condition()
 
 
 class _Demand(Enum):
@@ -43,14 +44,23 @@ class _SnapshotRead:
     """A task whose threads send repository requests only while there is demand for its result."""
 
     def __init__(self, work: Callable[[], Awaitable[Any]], demand: _Demand = _Demand.AWAITED) -> None:
-        # Only the event loop changes these two. The threads poll them.
         self.demand = demand
         # The reads that wait for this one. Their demand counts too.
-        self.dependents: list[_SnapshotRead] = []
+        self._dependents: list[_SnapshotRead] = []
         self.pause_timer: asyncio.TimerHandle | None = None
         self.task = asyncio.create_task(self._run(work))
         # Retrieve the exception, because asyncio would log it if the caller has left.
         self.task.add_done_callback(lambda task: task.cancelled() or task.exception())
+
+    def set_demand(self, demand: _Demand) -> None:
+        with _DEMAND_CHANGED:
+            self.demand = demand
+            _DEMAND_CHANGED.notify_all()
+
+    def add_dependent(self, read: _SnapshotRead) -> None:
+        with _DEMAND_CHANGED:
+            self._dependents.append(read)
+            _DEMAND_CHANGED.notify_all()
 
     async def _run(self, work: Callable[[], Awaitable[Any]]) -> Any:
         detach_from_call()
@@ -59,10 +69,11 @@ class _SnapshotRead:
             return await work()
 
     def _wait_for_demand(self) -> None:
-        while _Demand.AWAITED not in (demands := {read.demand for read in (self, *self.dependents)}):
-            if _Demand.PAUSED not in demands:
-                raise ReadAbandoned
-            time.sleep(_POLL_S)
+        with _DEMAND_CHANGED:
+            while _Demand.AWAITED not in (demands := {read.demand for read in (self, *self._dependents)}):
+                if _Demand.PAUSED not in demands:
+                    raise ReadAbandoned
+                _DEMAND_CHANGED.wait()
 
 
 _CURRENT_READ = ContextVar[_SnapshotRead]("current_read")
@@ -82,7 +93,7 @@ class SharedLoads(Generic[Result]):
                 # The load has no caller of its own.
                 load = self._loads[key] = _SnapshotRead(work, _Demand.ABANDONED)
                 load.task.add_done_callback(lambda _: self._loads.pop(key))
-            load.dependents.append(read)
+            load.add_dependent(read)
             # Unlike `await`, this always lets the callback above run first.
             await asyncio.wait([load.task])
             # The load may have been stopping already when this read joined it.
@@ -125,16 +136,16 @@ class ReadSlots:
         try:
             await asyncio.wait([read.task], timeout=deadline_s - loop.time() if has_deadline else None)
         except asyncio.CancelledError:
-            read.demand = _Demand.ABANDONED
+            read.set_demand(_Demand.ABANDONED)
             raise
         if read.task.done():
             return cast("Result", read.task.result())
 
         # Concurrent calls can have the same key, but a retry resumes only one read.
         if retry_key is None or retry_key in self._paused:
-            read.demand = _Demand.ABANDONED
+            read.set_demand(_Demand.ABANDONED)
         else:
-            read.demand = _Demand.PAUSED
+            read.set_demand(_Demand.PAUSED)
             read.pause_timer = loop.call_later(_PAUSE_S, self._abandon, retry_key)
             self._paused[retry_key] = read
         raise SnapshotReadTimeout(repository=repository.location, seconds=f"{timeout_s:g}")
@@ -143,11 +154,11 @@ class ReadSlots:
         read = self._paused.pop(retry_key, None)
         if read is not None and read.pause_timer is not None:
             read.pause_timer.cancel()
-            read.demand = _Demand.AWAITED
+            read.set_demand(_Demand.AWAITED)
         return read
 
     def _abandon(self, retry_key: Hashable) -> None:
-        self._paused.pop(retry_key).demand = _Demand.ABANDONED
+        self._paused.pop(retry_key).set_demand(_Demand.ABANDONED)
 
     async def _start_in_slot(self, repository: RepositoryHandle, work: Callable[[], Awaitable[Any]]) -> _SnapshotRead:
         pool = self._pools[repository.location]

@@ -69,6 +69,7 @@ from quiesce_cli.terminal.options import (
     coordinator_option,
     count_option,
     find_credentials,
+    get_optional_timeout_s,
     get_timeout_s,
     key_file_option,
     names_option,
@@ -88,7 +89,6 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.restore_plan import PlannedRestore, plan_restore, plan_snapshot_restore
 from quiesce_core.snapshot.manifest import LATEST, decode_manifest
 
-_STATUS_TIMEOUT_S = 2.0
 # The messages of these errors already describe the state of the nodes.
 _ERRORS_WITH_STATE = (
     RestoreIncomplete,
@@ -370,7 +370,7 @@ def _fetch_statuses(client: Client, addresses: Iterable[str]) -> list[NodeStatus
     statuses = []
     for address in addresses:
         with suppress(QuiesceError):
-            statuses.append(client.admin.status(address, timeout=_STATUS_TIMEOUT_S).proto)
+            statuses.append(client.admin.status(address, timeout=get_optional_timeout_s()).proto)
     return statuses
 
 
