@@ -12,14 +12,19 @@ created, so this process can accept connections there, and open the onward conne
 from __future__ import annotations
 
 import itertools
+import math
+import queue
 import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
 from typing import Self
 
+from dev.harness.s3_proxy import LinkDirection
 from quiesce.addresses import split_address
 
 # Runs in the namespace. It answers each byte on its standard input with a new socket, and exits with this process.
@@ -32,23 +37,36 @@ while parent.recv(1):
         socket.send_fds(parent, [b"s"], [created.fileno()])
 """
 _CONNECT_TIMEOUT_S = 1.0
-_CHUNK_BYTES = 64 << 10
+# The connections on a slow line take turns with chunks of this size.
+_CHUNK_BYTES = 16 << 10
 
 
 class IsolationUnavailable(Exception):
     """This machine does not allow the creation of a network namespace."""
 
 
+@dataclass
+class Line:
+    """The link between the host and the cluster, which all of its tunnels share. Changes apply at once."""
+
+    round_trip_s: float = 0.0
+    # The bandwidth in each direction.
+    bytes_per_s: float = math.inf
+    uplink: LinkDirection = field(default_factory=LinkDirection)
+    downlink: LinkDirection = field(default_factory=LinkDirection)
+
+
 class Tunnel:
     """Passes each connection to the next of `targets` that accepts it. It checks no health, and reads no bytes."""
 
-    def __init__(self, listener: socket.socket, targets: Sequence[str]) -> None:
+    def __init__(self, listener: socket.socket, targets: Sequence[str], line: Line) -> None:
         self.address = f"127.0.0.1:{listener.getsockname()[1]}"
         # May be changed at any time. Open connections keep their target.
         self.targets = targets
         # The target of each connection so far.
         self.chosen_targets: list[str] = []
         self._listener = listener
+        self._line = line
         self._turns = itertools.count()
         self._sockets: set[socket.socket] = set()
         _start_thread(self._accept_connections)
@@ -71,8 +89,10 @@ class Tunnel:
             for end in (incoming, outgoing):
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._sockets.add(incoming)
-            requests = _start_thread(_copy_bytes, incoming, outgoing)
-            _copy_bytes(outgoing, incoming)
+            # TCP's handshake takes a round trip.
+            time.sleep(self._line.round_trip_s)
+            requests = _start_thread(_copy_bytes, incoming, outgoing, self._line, self._line.uplink)
+            _copy_bytes(outgoing, incoming, self._line, self._line.downlink)
             requests.join()
         self._sockets.discard(incoming)
 
@@ -93,6 +113,9 @@ class IsolatedHost:
     Raises:
         IsolationUnavailable: the kernel refuses, or a tool is missing.
     """
+
+    def __init__(self) -> None:
+        self.line = Line()
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
@@ -115,7 +138,7 @@ class IsolatedHost:
 
     def forward(self, port: int, targets: Sequence[str]) -> Tunnel:
         """Listen at a port of the host's 127.0.0.1, and pass the connections to `targets` in turn."""
-        tunnel = Tunnel(self._listen(port, backlog=128), targets)
+        tunnel = Tunnel(self._listen(port, backlog=128), targets, self.line)
         self._stack.callback(tunnel.close)
         return tunnel
 
@@ -138,10 +161,33 @@ class IsolatedHost:
         return socket.socket(fileno=descriptor)
 
 
-def _copy_bytes(source: socket.socket, sink: socket.socket) -> None:
+def _copy_bytes(source: socket.socket, sink: socket.socket, line: Line, direction: LinkDirection) -> None:
+    """Read at the line's bandwidth, and deliver each chunk half a round trip later.
+
+    The sender's data waits in the large socket buffers of the loopback device, as it does in those of `ssh -L`.
+    """
+    # Each chunk with the time at which it arrives. An empty chunk marks the end.
+    in_flight: queue.SimpleQueue[tuple[bytes, float]] = queue.SimpleQueue()
+
+    def deliver_chunks() -> None:
+        with suppress(OSError):
+            while True:
+                chunk, arrives_at = in_flight.get()
+                if not chunk:
+                    return
+                time.sleep(max(0.0, arrives_at - time.monotonic()))
+                sink.sendall(chunk)
+        _shut_down(source)
+
+    delivery = _start_thread(deliver_chunks)
     with suppress(OSError):
-        while data := source.recv(_CHUNK_BYTES):
-            sink.sendall(data)
+        while chunk := source.recv(_CHUNK_BYTES):
+            sent_at = direction.reserve(len(chunk), line.bytes_per_s, time.monotonic())
+            time.sleep(max(0.0, sent_at - time.monotonic()))
+            direction.count(len(chunk))
+            in_flight.put((chunk, sent_at + line.round_trip_s / 2))
+    in_flight.put((b"", 0.0))
+    delivery.join()
     _shut_down(source)
     _shut_down(sink)
 

@@ -24,7 +24,7 @@ from quiesce.client.discovery import Discovery
 from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_server_lost, is_unanswered, to_routing_event
 from quiesce.client.routing import NodeNotLeading, NodeResponded, Router, RoutingTarget
 from quiesce.client.sites import PrimaryTracker
-from quiesce.client.watchdog import Watchdog
+from quiesce.client.watchdog import Probe, Watchdog
 from quiesce.errors import (
     AwaitingRestore,
     ClusterAwaitsRestore,
@@ -60,6 +60,7 @@ _ROLE_REFUSALS = (ReadOnlyCluster, ClusterReplaced)
 _ADDRESS_REFUSALS = (WrongCluster, ClusterAwaitsRestore)
 # The fraction of its timeout that a call may spend waiting for a promotion. The rest is reserved for the new primary.
 _PROMOTION_WAIT_FRACTION = 0.8
+_STATUS_PROBE: Probe[node_pb2.NodeStatus] = Probe(build_selector(rpc.Node.GetStatus()), node_pb2.GetStatusRequest())
 
 
 class CallDispatcher:
@@ -82,7 +83,7 @@ class CallDispatcher:
         self.tracker = PrimaryTracker(self.router, self.connections, self._move_to if follow_primary else None)
         max_read_delay_s = min(MAX_READ_DELAY_S, timeout_s / 6)
         self.discovery = Discovery(self.router, self.connections, self.tracker, max_read_delay_s)
-        self.watchdog = Watchdog(self.connections, _fetch_status)
+        self.watchdog = Watchdog(self.connections, _STATUS_PROBE)
         # For each kind of call: whether a node with this status can still finish it.
         self._is_suitable = {RoutingTarget.SERVING: self.discovery.is_usable, RoutingTarget.LEADER: _knows_leader}
         self._slots = {target: asyncio.Semaphore(CLIENT_REQUESTS) for target in RoutingTarget}
@@ -328,10 +329,6 @@ class CallDispatcher:
             # If an attempt may have taken effect, the error must not claim that nothing was changed.
             with wrap_errors_after_change(LOST_ATTEMPT, has_changed=attempts.maybe_changed):
                 raise attempts.choose_final_error(error, now_s)
-
-
-async def _fetch_status(connections: ConnectionPool, address: str, timeout_s: float) -> node_pb2.NodeStatus:
-    return await connections.call(address, rpc.Node.GetStatus(), timeout_s)
 
 
 def _knows_leader(status: node_pb2.NodeStatus) -> bool:

@@ -67,7 +67,7 @@ class Connection:
         self.channel = channel
         # An upper bound on the round trip: the shortest time that a call, or setting up the connection, has taken.
         self.round_trip_s = math.inf
-        # When the latest response to a unary call arrived, on the monotonic clock.
+        # When the latest response arrived, on the monotonic clock.
         self.responded_s = -math.inf
         self._on_leader = on_leader
         self.running_calls = 0
@@ -258,10 +258,6 @@ class ConnectionPool(ProcessLocal):
             round_trip_s = min(round_trips_s.values(), default=math.inf)
         return PROBE_TIMEOUT_S + (_PROBE_ROUND_TRIPS * round_trip_s if round_trip_s < math.inf else 0.0)
 
-    def has_responded_since(self, address: str, time_s: float) -> bool:
-        """Return whether a unary call to an address has succeeded since a time on the monotonic clock."""
-        return address in self._by_address and self._by_address[address].responded_s >= time_s
-
     async def call(
         self, address: str, call: RpcCall[ResponseT], timeout_s: float, *, any_cluster: bool = False
     ) -> ResponseT:
@@ -364,6 +360,7 @@ class ConnectionPool(ProcessLocal):
                     break
                 if response is grpc.aio.EOF:
                     return
+                connection.responded_s = clocks.monotonic()
                 yield cast("Response", response)
                 timeout_s = idle_timeout_s
         finally:

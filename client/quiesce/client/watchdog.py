@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from google.protobuf.message import Message
@@ -38,30 +39,54 @@ _CONGESTION_BYTES = 64 << 10
 _MAX_CONGESTED_PROBE_S = 6.0
 
 
+@dataclass(frozen=True, slots=True)
+class Probe(Generic[Status]):
+    """A small request that shows whether a server is running."""
+
+    select_method: Callable[[Connection], UnaryUnaryMultiCallable[Any, Status]]
+    request: Any
+
+
+# Any answer will do, so the messages of gRPC's health service need not be decoded.
+HEALTH_CHECK: Probe[bytes] = Probe(
+    lambda connection: connection.channel.unary_unary("/grpc.health.v1.Health/Check"), b""
+)
+
+
+@dataclass(frozen=True, slots=True)
+class _SentProbe(Generic[Status]):
+    answer: asyncio.Task[Status | QuiesceError]
+    sent_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class _Attempt(Generic[Status]):
+    """A request that is waiting for its response."""
+
+    address: str
+    # Behind a load balancer, a newer connection to the same address may lead to another server.
+    connection: Connection
+    call: RetryState
+    request: Any
+    is_suitable: Callable[[Status], bool] | None
+
+
 class Watchdog(Generic[Status]):
-    """Supervises the attempts of one client. Concurrent attempts at one server share their probes.
+    """Supervises the attempts that are sent through `connections`. Attempts on one connection share their probes."""
 
-    Args:
-        connections: the pool through which the attempts are sent.
-        send_probe: sends a probe to an address through a pool, within a timeout in seconds, and returns its response.
-    """
-
-    def __init__(
-        self, connections: ConnectionPool, send_probe: Callable[[ConnectionPool, str, float], Awaitable[Status]]
-    ) -> None:
+    def __init__(self, connections: ConnectionPool, probe: Probe[Status]) -> None:
         self._connections = connections
-        self._send_probe = send_probe
+        self._probe = probe
         # Connections that carry only probes. They are opened only while large requests fill the ordinary connections.
         self._spare_connections: ConnectionPool | None = None
-        # The latest probe through each pool to each address, and when it was sent.
-        self._probes: dict[tuple[ConnectionPool, str], tuple[asyncio.Task[Status | QuiesceError], float]] = {}
+        self._latest_probes: dict[Connection, _SentProbe[Status]] = {}
         # The size of all requests that have been waiting for longer than the probe interval.
         self._overdue_bytes = 0
         connections.call_before_disconnect(self._leave_loop)
 
     async def _leave_loop(self) -> None:
-        await cancel_tasks(*(probe for probe, _ in self._probes.values()))
-        self._probes = {}
+        await cancel_tasks(*(probe.answer for probe in self._latest_probes.values()))
+        self._latest_probes = {}
         if self._spare_connections is not None:
             await self._spare_connections.close()
             self._spare_connections = None
@@ -155,14 +180,14 @@ class Watchdog(Generic[Status]):
         loop = asyncio.get_running_loop()
         monitor: asyncio.Task[str] | None = None
 
-        def start_monitor() -> None:
+        def start_monitor(connection: Connection) -> None:
             nonlocal monitor
-            monitor = loop.create_task(
-                self._interrupt_on_failure(address, attempts, request, is_suitable, interruption)
-            )
+            attempt = _Attempt(address, connection, attempts, request, is_suitable)
+            monitor = loop.create_task(self._interrupt_on_failure(attempt, interruption))
 
         # Most responses arrive long before this timer fires, so they do not pay for a task.
-        timer = loop.call_later(PROBE_INTERVAL_S * _compute_patience(attempts), start_monitor)
+        interval_s = PROBE_INTERVAL_S * _compute_patience(attempts)
+        timer = loop.call_later(interval_s, start_monitor, self._connections.get_connection(address))
         try:
             async with asyncio.timeout(None) as interruption:
                 return await response
@@ -174,47 +199,40 @@ class Watchdog(Generic[Status]):
             timer.cancel()
             if monitor is not None:
                 monitor.cancel()
+                # An error's traceback must not keep the connection alive (see `ConnectionPool`).
+                monitor = None
         attempts.abandoned_count += 1
         raise Unavailable(addresses=address, seconds=f"{clocks.monotonic() - attempts.started_s:.3g}", detail=detail)
 
-    async def _interrupt_on_failure(
-        self,
-        address: str,
-        attempts: RetryState,
-        request: Any,
-        is_suitable: Callable[[Status], bool] | None,
-        interruption: asyncio.Timeout,
-    ) -> str:
+    async def _interrupt_on_failure(self, attempt: _Attempt[Status], interruption: asyncio.Timeout) -> str:
         """Probe a server until it fails. Then interrupt the attempt, and return the cause."""
-        request_bytes = request.ByteSize() if isinstance(request, Message) else _CONGESTION_BYTES
+        request_bytes = attempt.request.ByteSize() if isinstance(attempt.request, Message) else _CONGESTION_BYTES
         self._overdue_bytes += request_bytes
         try:
             while True:
-                if cause := await self._find_failure(address, attempts, is_suitable):
+                if cause := await self._find_failure(attempt):
                     interruption.reschedule(0)
                     return cause
-                await asyncio.sleep(PROBE_INTERVAL_S * _compute_patience(attempts))
+                await asyncio.sleep(PROBE_INTERVAL_S * _compute_patience(attempt.call))
         finally:
             self._overdue_bytes -= request_bytes
 
-    async def _find_failure(
-        self, address: str, attempts: RetryState, is_suitable: Callable[[Status], bool] | None
-    ) -> str:
+    async def _find_failure(self, attempt: _Attempt[Status]) -> str:
         """Probe a server once. Return why the attempt should leave it, or an empty string if it should stay."""
         if self._connections.is_closed:
             # Closing the pool ends the attempt.
             return ""
         started_s = clocks.monotonic()
-        timeout_s = self._connections.compute_probe_timeout_s(address) * _compute_patience(attempts)
-        probes = {self._share_probe(self._connections, address, attempts)}
+        timeout_s = self._connections.compute_probe_timeout_s(attempt.address) * _compute_patience(attempt.call)
+        probes = {self._share_probe(attempt, attempt.connection)}
         await asyncio.wait(probes, timeout=timeout_s)
 
         is_congested = self._overdue_bytes >= _CONGESTION_BYTES
         if is_congested and not self._connections.is_closed and not any(probe.done() for probe in probes):
             # The probe may be queued behind our own requests. Another connection has its own queue.
             self._spare_connections = self._spare_connections or ConnectionPool(self._connections.credentials)
-            probes.add(self._share_probe(self._spare_connections, address, attempts))
-            congested_timeout_s = min(attempts.timeout_s / 3, _MAX_CONGESTED_PROBE_S)
+            probes.add(self._share_probe(attempt, self._spare_connections.get_connection(attempt.address)))
+            congested_timeout_s = min(attempt.call.timeout_s / 3, _MAX_CONGESTED_PROBE_S)
             await asyncio.wait(probes, timeout=congested_timeout_s, return_when=asyncio.FIRST_COMPLETED)
 
         for answer in [probe.result() for probe in probes if probe.done() and not probe.cancelled()]:
@@ -222,32 +240,37 @@ class Watchdog(Generic[Status]):
                 # Even a refusal shows that the server is running.
                 if answer.is_remote or not isinstance(answer, Unavailable | DeadlineExceeded):
                     return ""
-            elif is_suitable is None or is_suitable(answer):
+            elif attempt.is_suitable is None or attempt.is_suitable(answer):
                 return ""
             else:
                 return "the server reports that it cannot serve the request now"
-        if self._connections.has_responded_since(address, started_s):
+        if attempt.connection.responded_s >= started_s:
             return ""
         return "timed out, and the server does not answer a health check"
 
-    def _share_probe(
-        self, connections: ConnectionPool, address: str, attempts: RetryState
-    ) -> asyncio.Task[Status | QuiesceError]:
+    def _share_probe(self, attempt: _Attempt[Status], connection: Connection) -> asyncio.Task[Status | QuiesceError]:
         """Return the probe that is on its way or was answered a moment ago, or else start a new one."""
-
-        async def probe_server() -> Status | QuiesceError:
-            try:
-                # Each attempt decides for itself how long it waits for the probe.
-                return await self._send_probe(connections, address, max(attempts.timeout_s, _SHORT_TIMEOUT_S))
-            except QuiesceError as error:
-                return error
-
         now_s = clocks.monotonic()
-        probe, sent_s = self._probes.get((connections, address), (None, 0.0))
-        if probe is None or (probe.done() and now_s - sent_s >= PROBE_INTERVAL_S * _compute_patience(attempts) / 2):
-            probe = asyncio.create_task(probe_server())
-            self._probes[connections, address] = probe, now_s
-        return probe
+        fresh_since_s = now_s - PROBE_INTERVAL_S * _compute_patience(attempt.call) / 2
+        self._latest_probes = {
+            probed: probe
+            for probed, probe in self._latest_probes.items()
+            if not probe.answer.done() or probe.sent_s > fresh_since_s
+        }
+        if connection not in self._latest_probes:
+            # Each attempt decides for itself how long it waits for the probe.
+            timeout_s = max(attempt.call.timeout_s, _SHORT_TIMEOUT_S)
+            answer = asyncio.create_task(self._send_probe(attempt.address, connection, timeout_s))
+            self._latest_probes[connection] = _SentProbe(answer, now_s)
+        return self._latest_probes[connection].answer
+
+    async def _send_probe(self, address: str, connection: Connection, timeout_s: float) -> Status | QuiesceError:
+        try:
+            return await self._connections.call_unary(
+                address, lambda _: self._probe.select_method(connection), self._probe.request, "the probe", timeout_s
+            )
+        except QuiesceError as error:
+            return error
 
 
 def _compute_patience(attempts: RetryState) -> float:

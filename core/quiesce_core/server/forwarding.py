@@ -16,10 +16,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from grpc_health.v1.health_pb2 import HealthCheckRequest
-from grpc_health.v1.health_pb2_grpc import HealthStub
-
 from quiesce.client.connections import ConnectionPool
+from quiesce.client.watchdog import HEALTH_CHECK
 from quiesce.errors import DeadlineExceeded, ServerOverloaded, Unavailable
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import AUTHORIZATION, Credentials, Metadata
@@ -65,13 +63,7 @@ class LeaderConnections(ConnectionPool):
         next leader. So probe before forwarding a call that cannot be repeated.
         """
         try:
-            await self.call_unary(
-                address,
-                lambda connection: HealthStub(connection.channel).Check,
-                HealthCheckRequest(),
-                "health check",
-                timeout_s,
-            )
+            await self.call_unary(address, HEALTH_CHECK.select_method, HEALTH_CHECK.request, "health check", timeout_s)
         except ServerOverloaded:
             # The leader is alive. The limits for anonymous health checks do not apply to the real call.
             return None

@@ -20,8 +20,8 @@ import pytest
 from dev.harness.cli import user_environment
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.daemon import Daemon
-from dev.harness.paths import ROOT, program, skip_for_missing_tool
-from dev.harness.tunnels import IsolatedHost, IsolationUnavailable, Tunnel
+from dev.harness.paths import ROOT, program
+from dev.harness.tunnels import IsolatedHost, Tunnel
 from dev.harness.waiting import until
 from quiesce.addresses import split_address
 from quiesce.errors import ExitCode
@@ -131,15 +131,6 @@ def environment(cluster: Cluster) -> dict[str, str]:
         "QUIESCE_CLUSTER": NODE,
         "QUIESCE_COORDINATOR": COORDINATOR,
     }
-
-
-@pytest.fixture
-def host() -> Iterator[IsolatedHost]:
-    try:
-        with IsolatedHost() as isolated:
-            yield isolated
-    except IsolationUnavailable as error:
-        skip_for_missing_tool(str(error))
 
 
 @pytest.fixture

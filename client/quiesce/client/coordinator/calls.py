@@ -19,7 +19,7 @@ from typing import Any, BinaryIO, TypeVar
 from quiesce import clocks
 from quiesce.client.connections import ConnectionPool, build_selector
 from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_server_lost
-from quiesce.client.watchdog import Watchdog
+from quiesce.client.watchdog import HEALTH_CHECK, Watchdog
 from quiesce.errors import (
     CoordinatorNotLeader,
     DeadlineExceeded,
@@ -77,7 +77,7 @@ class CoordinatorDispatcher:
         self._repository_wait_s = repository_wait_s
         self._random = Random()  # noqa: S311  for jitter, not for security
         self.connections = ConnectionPool(credentials)
-        self._watchdog = Watchdog(self.connections, check_health)
+        self._watchdog = Watchdog(self.connections, HEALTH_CHECK)
         self.addresses = addresses
         self._address = addresses[0]
 
@@ -179,17 +179,6 @@ class CoordinatorDispatcher:
             self._address = leader_address
         else:
             self._address = self.addresses[(self.addresses.index(address) + 1) % len(self.addresses)]
-
-
-async def check_health(connections: ConnectionPool, address: str, timeout_s: float) -> None:
-    """Ask a server for its health. Any answer will do, so the messages need not be decoded."""
-    await connections.call_unary(
-        address,
-        lambda connection: connection.channel.unary_unary("/grpc.health.v1.Health/Check"),
-        b"",
-        "the health check",
-        timeout_s,
-    )
 
 
 class ServiceClient:

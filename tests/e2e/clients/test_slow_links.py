@@ -1,0 +1,117 @@
+"""Clients and commands on a slow or distant link finish their work, and still leave a frozen leader."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from dev.harness.cli import user_environment
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.paths import EXAMPLES
+from dev.harness.tunnels import IsolatedHost
+from quiesce import create
+from quiesce.addresses import split_address
+from tests.support.core.export_builder import CLUSTERS, SCHEMA, build_record_json, write_export
+from tests.support.e2e.people import DATABASE, make_database
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("cluster"), node_options=STABLE_LEADER) as running:
+        with running.client() as client:
+            make_database(client, 10)
+        yield running
+
+
+@pytest.fixture
+def distant_host(cluster: Cluster, host: IsolatedHost) -> IsolatedHost:
+    """A machine that reaches each daemon at its own address, but only over its line."""
+    for address in (*cluster.members.values(), cluster.coordinator_address):
+        host.forward(split_address(address)[1], [address])
+    return host
+
+
+def run_command(cluster: Cluster, host: IsolatedHost, command: str) -> str:
+    """Run a command with its default timeouts. It must succeed."""
+    addresses = {"QUIESCE_CLUSTER": cluster.addresses, "QUIESCE_COORDINATOR": cluster.coordinator_address}
+    result = subprocess.run(
+        [*host.wrapper, sys.executable, "-m", "quiesce_cli", *shlex.split(command)],
+        env=user_environment() | addresses,
+        capture_output=True,
+        text=True,
+        timeout=400,
+    )
+    assert result.returncode == 0, f"{command}\n{result.stdout}{result.stderr}"
+    return result.stdout
+
+
+@pytest.mark.promise("P28", fault="the client's link has 2 Mbit/s")
+@pytest.mark.parametrize("megabytes", [3, pytest.param(20, marks=pytest.mark.long)])
+def test_import_on_a_slow_link_sends_each_record_once(
+    cluster: Cluster, distant_host: IsolatedHost, tmp_path: Path, megabytes: int
+) -> None:
+    record_count = megabytes * 500
+    records = [build_record_json(14, position, code=os.urandom(1_000).hex()) for position in range(record_count)]
+    export = write_export(tmp_path / "export.json", *records, sections=(CLUSTERS, SCHEMA))
+    line = distant_host.line
+
+    run_command(cluster, distant_host, f"import {export} --database fast{megabytes}")
+    fast_bytes = line.uplink.total_bytes
+    line.bytes_per_s = 2e6 / 8
+    line.round_trip_s = 0.04
+    run_command(cluster, distant_host, f"import {export} --database slow{megabytes}")
+    slow_bytes = line.uplink.total_bytes - fast_bytes
+
+    assert megabytes * 1e6 < slow_bytes <= 1.2 * fast_bytes
+    with cluster.client() as client:
+        assert sum(1 for _ in client.database(f"slow{megabytes}").scan(class_name="A")) == record_count
+
+
+@pytest.mark.promise("P28", fault="the client's link has a round trip of 600 ms")
+def test_commands_work_on_a_distant_link(cluster: Cluster, distant_host: IsolatedHost) -> None:
+    distant_host.line.round_trip_s = 0.6
+    commands = ["nodes", "backup", "policies", f"console --database {DATABASE} -c 'SELECT FROM Person'"]
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda command: run_command(cluster, distant_host, command), commands))
+
+
+@pytest.mark.long
+def test_commands_of_the_readme_work_on_a_distant_link(cluster: Cluster, distant_host: IsolatedHost) -> None:
+    distant_host.line.round_trip_s = 0.6
+    for command in (
+        f"import {EXAMPLES}/world-3.2.49.json.gz --database world",
+        "users create cron --role backup --no-password",
+        "users tokens create cron",
+        "backup --label before-migration",
+        "policies create frequent --every 1m --keep-last 10",
+        "policies update frequent --continuous 7d --wait",
+        "console --database world -c \"DELETE VERTEX City WHERE name = 'Rome'\"",
+    ):
+        run_command(cluster, distant_host, command)
+    history = run_command(cluster, distant_host, "history --database world")
+    [statement] = [row.split()[0] for row in history.splitlines() if "deleted" in row]
+    run_command(cluster, distant_host, f"undo {statement} --yes")
+
+
+@pytest.mark.promise("P28", fault="the leader is suspended while a large write is on its way")
+def test_large_write_leaves_a_frozen_leader(tmp_path: Path) -> None:
+    with Cluster(tmp_path) as cluster, cluster.client(timeout_s=60) as client:
+        database = client.create_database("large")
+        database.create_class("Text")
+        database.write([create({"text": "small"}, class_name="Text")])
+        leader = cluster.nodes[cluster.leader()]
+        leader.pause()
+        try:
+            database.write([create({"text": "x" * 2_000_000}, class_name="Text")])
+            assert len(list(database.scan(class_name="Text"))) == 2
+        finally:
+            leader.resume()
