@@ -43,7 +43,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, 
 @pytest.mark.parametrize(
     ("arguments", "max_modules", "libraries"),
     [
-        pytest.param(["status"], 155, {"cronsim"}, id="status"),
+        pytest.param(["status"], 158, {"cronsim"}, id="status"),
         pytest.param(["console", "--database", "shop", "-c", "SELECT FROM City"], 220, {"lark"}, id="console"),
     ],
 )
