@@ -22,7 +22,7 @@ from google.protobuf.message import Message
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.protocol import PUBLIC_PACKAGE, list_methods
 from dev.harness.waiting import async_until, until
-from quiesce import create, errors
+from quiesce import Client, create, errors
 from quiesce.addresses import split_address
 from quiesce.client.connections import CLUSTER_ID_KEY, ConnectionPool
 from quiesce.rpc import from_rpc_error
@@ -313,3 +313,38 @@ async def test_client_learns_the_leader_from_a_forwarded_write(cluster: Cluster,
         await async_until(lambda: hints)
 
     assert hints == [(follower, leader)]
+
+
+@pytest.mark.promise("P28", fault="the leadership is transferred again and again")
+def test_writes_without_a_session_survive_leadership_transfers(cluster: Cluster) -> None:
+    """A backup may transfer the leadership, so neither the old nor the new leader may fail a call because of it."""
+    token = create_token(cluster, "steady", "writer")
+    stop = threading.Event()
+
+    def write_until_stopped(address: str, path: str) -> list[str]:
+        results = []
+        with channel_to(address) as channel:
+            while not stop.is_set():
+                write = build_write()
+                request = write if path == WRITE else CombineRequest(parts=[CombineRequest.Part(write=write)])
+                results += list_results(send(channel, path, request, token), path)
+        return results
+
+    def wait_for_writes(client: Client) -> None:
+        target = len(contents(client)) + 30
+        until(lambda: len(contents(client)) >= target, 30, "the writers make progress")
+
+    with cluster.client() as client, ThreadPoolExecutor(6) as threads:
+        records_before = len(contents(client))
+        routes = itertools.product(cluster.members.values(), (WRITE, COMBINE))
+        writers = [threads.submit(write_until_stopped, address, path) for address, path in routes]
+        try:
+            for _ in range(3):
+                wait_for_writes(client)
+                client.admin.transfer_leadership(cluster.followers()[0])
+        finally:
+            stop.set()
+        results = [result for writer in writers for result in writer.result()]
+
+        assert set(results) == {OK}
+        assert len(contents(client)) == records_before + len(results)
