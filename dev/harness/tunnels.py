@@ -59,14 +59,14 @@ class Line:
 class Tunnel:
     """Passes each connection to the next of `targets` that accepts it. It checks no health, and reads no bytes."""
 
-    def __init__(self, listener: socket.socket, targets: Sequence[str], line: Line) -> None:
+    def __init__(self, listener: socket.socket, targets: Sequence[str], line: Line | None = None) -> None:
         self.address = f"127.0.0.1:{listener.getsockname()[1]}"
         # May be changed at any time. Open connections keep their target.
         self.targets = targets
         # The target of each connection so far.
         self.chosen_targets: list[str] = []
         self._listener = listener
-        self._line = line
+        self._line = line or Line()
         self._turns = itertools.count()
         self._sockets: set[socket.socket] = set()
         _start_thread(self._accept_connections)
