@@ -24,7 +24,6 @@ from quiesce.errors import ExitCode, Scope, list_error_classes
 from quiesce_cli.terminal.commands.cluster.coordinator import start_coordinator
 from quiesce_cli.terminal.commands.cluster.node import start_node
 from quiesce_cli.terminal.main import cli
-from quiesce_cli.terminal.options import TIMEOUT_S
 from quiesce_cli.terminal.policy_file import read_policy_file
 from quiesce_coordinator.config import KEYS as COORDINATOR_KEYS
 from quiesce_coordinator.config import CoordinatorConfig, parse_coordinator_config
@@ -66,6 +65,7 @@ def test_a_node_is_not_restarted_if_an_operator_must_act_first() -> None:
     }
     of_data = {"DamagedLog", "DamagedStore", "DiskFailed", "DirectoryNotEmpty", "DirectoryLost", "LogRolledBack"}
     of_data |= {"DatabaseNotRestored", "DataDirectoryTooOld", "StandbyOutdated", "WritesLost"}
+    of_data |= {"FileAccessDenied", "WrongUser"}
     assert final == {"InvalidConfiguration", "NodeBelowLevel", "NodeRemoved", "UpgradeRequired", *of_data}
 
 
@@ -228,7 +228,7 @@ def test_health_check_uses_listen_address(compose: dict[str, Any]) -> None:
         assert values["address"].rpartition(":")[2] == listen.rpartition(":")[2]
         # A standby coordinator does not lead, and a drained node does not serve. Both are healthy.
         assert values["service"] == ""
-        assert values["timeout_ms"] < TIMEOUT_S * 1000
+        assert values["timeout_ms"] < int(compose["services"][name]["healthcheck"]["timeout"].removesuffix("s")) * 1000
 
 
 def test_compose_applies_the_example_policies(compose: dict[str, Any], project_root: Path) -> None:

@@ -187,13 +187,15 @@ class RetryState:
         """
         addresses = ", ".join(self.contacted) or "any node"
         seconds = f"{round(waited_s or self.reported_timeout_s or self.timeout_s, 1):g}"
+        if isinstance(self.last_error, Unavailable) and self.last_error.is_remote:
+            # The server has responded. It is the one that got no answer, from the addresses that its error names.
+            cause = self.last_error
+            detail = f"the server got no response from {cause.fields.get('addresses')}: {describe_failure(cause)}"
+            return OutcomeUnknown(detail=detail) if self.maybe_changed else cause
         if self.maybe_changed:
             return OutcomeUnknown(
                 detail=f"no response from {addresses} within {seconds} s: {describe_failure(self.last_error)}"
             )
-        if isinstance(self.last_error, NoAnswer) and self.last_error.is_remote:
-            # The server has responded. It is the one that got no answer, from the addresses that its error names.
-            return self.last_error
         if self.last_error is None or is_unanswered(self.last_error):
             no_answer = NoAnswer(addresses=addresses, seconds=seconds, detail=describe_failure(self.last_error))
             no_answer.never_sent = isinstance(self.last_error, Unavailable) and self.last_error.never_sent

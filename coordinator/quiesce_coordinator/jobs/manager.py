@@ -28,9 +28,9 @@ from quiesce.errors import (
     ClusterAwaitsRestore,
     InvalidRequest,
     JobTakenOver,
+    NoAnswer,
     QuiesceError,
     RequestIdReused,
-    Unavailable,
     UnknownJob,
     WrongCluster,
 )
@@ -287,7 +287,7 @@ class JobManager:
 
         Raises:
             CoordinatorNotLeader: another coordinator runs the jobs, or this one is stopping.
-            Unavailable, WrongCluster, ClusterAwaitsRestore: the coordinator cannot use the cluster.
+            NoAnswer, WrongCluster, ClusterAwaitsRestore: the coordinator cannot use the cluster.
         """
         self.check_no_other_leader()
         timeout_s = min(READY_TIMEOUT_S, get_caller_timeout_s())
@@ -308,7 +308,7 @@ class JobManager:
             raise error
         # The rest of the inner error would only repeat the address and the operation.
         detail = error.fields.get("detail", error.message())
-        raise Unavailable(addresses=self._addresses, seconds=f"{timeout_s:g}", detail=detail)
+        raise NoAnswer(addresses=self._addresses, seconds=f"{timeout_s:g}", detail=detail)
 
     def check_is_leader(self) -> None:
         """Raise CoordinatorNotLeader if another coordinator runs the jobs."""

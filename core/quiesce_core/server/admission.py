@@ -28,7 +28,14 @@ import grpc.aio
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
-from quiesce.errors import DeadlineExceeded, InvalidRequest, MaxResponseBytesExceeded, QuiesceError, RequestTooLarge
+from quiesce.errors import (
+    DeadlineExceeded,
+    InvalidRequest,
+    MaxResponseBytesExceeded,
+    QuiesceError,
+    RequestTooLarge,
+    wrap_errors_after_change,
+)
 from quiesce.limits import (
     IN_FLIGHT_RESPONSES_BYTES,
     MESSAGE_BYTES,
@@ -226,19 +233,23 @@ class Intake:
                 with CallScope(context, is_read_only=access.has_no_side_effects) as scope:
                     slot = await self._admit_call(context, access, self.calls)
                     request = await self._read_request(context, access, admit, slot)
-                    scope.is_read_only |= _is_dry_run(request)
+                    scope.is_read_only = scope.is_read_only or _is_dry_run(request)
                     # Read the limit first, because the handler may modify the request.
                     limit = get_max_response_bytes(request)
                     response = await handler(request, context)
                 size_bytes = _check_response_size(response, limit)
-                _reserve_message_memory(self._pools.response_bytes, context, size_bytes)
+                if size_bytes > _SMALL_MESSAGE_BYTES:
+                    # ServerOverloaded would tell the caller that nothing was changed.
+                    with wrap_errors_after_change("The request was applied", has_changed=not scope.is_read_only):
+                        _reserve_message_memory(self._pools.response_bytes, context, size_bytes)
             except QuiesceError as error:
                 status = to_grpc_status(await self._translate(error))
             else:
                 return response
             finally:
                 # The slot is normally held until the call ends, which a caller can delay by not reading the response.
-                _release_if_unauthenticated(slot)
+                if access.is_public:
+                    _release_if_unauthenticated(slot)
             # Free the messages before the error is sent.
             request = response = None
             return await abort_call(context, status)
@@ -263,7 +274,7 @@ class Intake:
                 with CallScope(context, is_read_only=access.has_no_side_effects) as scope:
                     slot = await self._admit_call(context, access, self.calls)
                     request = await self._read_request(context, access, admit, slot)
-                    scope.is_read_only |= _is_dry_run(request)
+                    scope.is_read_only = scope.is_read_only or _is_dry_run(request)
                     limit = get_max_response_bytes(request)
                     with access.track_stream(context), EvictableBlock(slot) if is_evictable else nullcontext():
                         async with _open_response_stream(context, access) as stream:
@@ -321,7 +332,7 @@ class Intake:
             principal = SOLE_USER if caller is None else caller.principal
         PRINCIPAL.set(principal)
         slot = pool.acquire(principal, connection=context.peer())
-        context.add_done_callback(cast("Any", slot.release))
+        context.add_done_callback(slot.release)  # type: ignore[arg-type]  # a cast would cost a call
         return slot
 
     @contextmanager
@@ -358,7 +369,8 @@ class Intake:
                 # Without certificates, all callers share one principal. Give the coordinator a separate one, so that
                 # an application that leaks views cannot starve it.
                 PRINCIPAL.set(OWN_WORK)
-        _reserve_message_memory(self._pools.request_bytes, context, size_bytes)
+        if size_bytes > _SMALL_MESSAGE_BYTES:
+            _reserve_message_memory(self._pools.request_bytes, context, size_bytes)
         return request
 
 
@@ -387,8 +399,7 @@ def _open_response_stream(context: Context, access: MethodAccess) -> AbstractAsy
 
 def _reserve_message_memory(pool: Pool, context: Context, size_bytes: int) -> None:
     """Charge a large message to the current principal until the call finishes. Raises if that exceeds its share."""
-    if size_bytes > _SMALL_MESSAGE_BYTES:
-        context.add_done_callback(cast("Any", pool.acquire(PRINCIPAL.get(), size_bytes).release))
+    context.add_done_callback(cast("Any", pool.acquire(PRINCIPAL.get(), size_bytes).release))
 
 
 def _release_if_unauthenticated(slot: Slot | None) -> None:

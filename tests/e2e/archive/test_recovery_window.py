@@ -31,16 +31,12 @@ from quiesce_core.repository.archive.window import compute_window
 from tests.support.cleanup import call_after_test
 from tests.support.e2e.production import has_copy_window, has_window
 from tests.support.e2e.shop import Shop, open_shop
+from tests.support.wrong_clocks import build_wrong_clock_code
 
 pytestmark = pytest.mark.timeout(400)
 
 # Each Python process with this `sitecustomize` adds the seconds in a file to its clock.
-_WRONG_CLOCK = """
-import pathlib, time
-true_ns = time.time_ns
-time.time_ns = lambda: true_ns() + 10**9 * int(pathlib.Path({file!r}).read_text())
-time.time = lambda: time.time_ns() / 1e9
-"""
+_WRONG_CLOCK = build_wrong_clock_code("int(pathlib.Path({file!r}).read_text())")
 _SMALL_GROUPS = "from quiesce_core.repository.archive import archive_format; archive_format.GROUP_FILES = 3"
 
 

@@ -45,6 +45,7 @@ from tests.support.e2e.people import make_database
 from tests.support.e2e.production import DAILY, NAME, POLICY, Host, Production, wait_for_site_archive
 from tests.support.e2e.small_disks import create_blob_database, write_blobs
 from tests.support.nodes.damages import change_record_with_checksum
+from tests.support.wrong_clocks import build_wrong_clock_code
 
 Case = Generator[None, Condition, None]
 VIEWS = ("status", "doctor", "page", "metrics", "webhook")
@@ -387,12 +388,7 @@ def change_record_in_store(site: Production) -> Case:
 
 
 # Python runs this at its start. The wall clock of the process is then ahead for as long as a file exists.
-_FAST_CLOCK = """
-import os, time
-real_time_ns = time.time_ns
-time.time_ns = lambda: real_time_ns() + ({seconds} * 10**9 if os.path.exists({flag!r}) else 0)
-time.time = lambda: time.time_ns() / 1e9
-"""
+_FAST_CLOCK = build_wrong_clock_code("{seconds} if os.path.exists({flag!r}) else 0")
 
 
 @provokes(ConditionKind.CLOCK_SKEW, "2")

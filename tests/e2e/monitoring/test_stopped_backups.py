@@ -27,6 +27,7 @@ from tests.e2e.conditions.condition_cases import add_startup_code, get_host, lis
 from tests.support.e2e.people import make_database
 from tests.support.e2e.production import NAME, POLICY, Production, open_empty_site
 from tests.support.http_receiver import HttpReceiver, running_receiver
+from tests.support.wrong_clocks import build_wrong_clock_code
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.xdist_group("stopped-backups")]
 
@@ -40,12 +41,8 @@ _DELIVERY_S = 120
 # The test waits so long for a heartbeat that must not come. A slow machine cannot make this fail.
 _SILENCE_S = 15
 # Python runs this at the start of the coordinators. They notice a change of the clock soon, and end alerts at once.
-_ADJUSTABLE_CLOCK = """
-import pathlib, time
-real_time_ns = time.time_ns
-time.time_ns = lambda: real_time_ns() + int(pathlib.Path({offset_file!r}).read_bytes()) * 10**9
-time.time = lambda: time.time_ns() / 1e9
-
+_ADJUSTABLE_CLOCK = build_wrong_clock_code("int(pathlib.Path({offset_file!r}).read_bytes())")
+_ADJUSTABLE_CLOCK += """
 from quiesce_coordinator.health import alerts
 from quiesce_coordinator.upkeep import scheduler
 

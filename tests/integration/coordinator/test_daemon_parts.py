@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from dev.harness.cluster import free_ports
 from dev.harness.waiting import async_until
 from quiesce.client import AsyncCoordinator
+from quiesce.errors import Unavailable
 from quiesce_coordinator import daemon
 from quiesce_coordinator.config import parse_coordinator_config
 from quiesce_coordinator.health.heartbeats import Heartbeats
@@ -35,6 +37,13 @@ async def test_backups_of_a_policy_are_copied_and_pruned(tmp_path: Path, monkeyp
     running = asyncio.create_task(coordinator.run(stop, None))
     try:
         async with AsyncCoordinator(settings["listen"]) as coordinator_client:
+
+            async def is_listening() -> bool:
+                with contextlib.suppress(Unavailable):
+                    return await coordinator_client.policies.list() == []
+                return False
+
+            await async_until(is_listening)
             await coordinator_client.policies.create("nightly", cron="@yearly", copy_to=["offsite"], keep_last=1)
 
             async def count_events(word: str) -> int:

@@ -85,6 +85,7 @@ def test_no_exit_code_looks_like_a_signal() -> None:
 
 def test_every_use_of_an_error_passes_its_fields() -> None:
     """A missing field would be shown as "unknown". mypy cannot check this, because only the template names them."""
+    classes = {error_class.name: error_class for error_class in list_error_classes()}
     faults = []
     for path in (path for directory in PACKAGE_DIRECTORIES for path in directory.rglob("*.py")):
         source = path.read_text()
@@ -93,10 +94,12 @@ def test_every_use_of_an_error_passes_its_fields() -> None:
         for call in ast.walk(ast.parse(source)):
             if not isinstance(call, ast.Call):
                 continue
-            error_class = vars(errors).get(ast.unparse(call.func).removeprefix("errors."))
+            # The callee is `UnknownUser` or `errors.UnknownUser`.
+            is_qualified = isinstance(call.func, ast.Attribute) and getattr(call.func.value, "id", "") == "errors"
+            error_class = classes.get(getattr(call.func, "attr" if is_qualified else "id", ""))
             passed = {keyword.arg for keyword in call.keywords}
             # `None` stands for `**fields`.
-            if error_class in list_error_classes() and None not in passed:
+            if error_class is not None and None not in passed:
                 missing = set(field_names(error_class)) - passed
                 if missing or call.args:
                     faults.append(f"{path}:{call.lineno}: {error_class.name} lacks {sorted(missing)}")

@@ -633,9 +633,9 @@ async def test_unreachable_cluster_is_reported(
     cluster: BackupCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(manager, "READY_TIMEOUT_S", 0.05)
-    cluster.fail["get_definition"] = [errors.Unavailable(addresses="n:1", seconds=1, detail="refused")] * 50
+    cluster.fail["get_definition"] = [errors.NoAnswer(addresses="n:1", seconds=1, detail="refused")] * 50
     async with serving(cluster, new_repository(tmp_path)) as (coordinator, client):
-        with pytest.raises(errors.Unavailable, match="refused"):
+        with pytest.raises(errors.NoAnswer, match="refused"):
             await back_up(client)
         assert await coordinator.snapshots.list() == []
 

@@ -13,6 +13,7 @@ import pytest
 from dev.harness.waiting import async_until
 from quiesce.errors import (
     DeadlineExceeded,
+    FailedAfterChange,
     InvalidRequest,
     MaxResponseBytesExceeded,
     NodeOverloaded,
@@ -56,6 +57,9 @@ class Records(records_pb2_grpc.RecordsServicer):
         return records_pb2.GetResponse(
             index=len(request.ids), records=[records_pb2.Record(body=bytes(self.answer_bytes))]
         )
+
+    async def Write(self, request: records_pb2.WriteRequest, context: Any) -> records_pb2.WriteResponse:  # noqa: N802
+        return records_pb2.WriteResponse(written=[{"position": 1 << 40}] * (self.answer_bytes // 8))
 
     async def Scan(self, request: records_pb2.ScanRequest, context: Any) -> None:  # type: ignore[override]  # noqa: N802
         await context.write(self.scanned or records_pb2.ScanResponse(index=request.limit))
@@ -434,6 +438,21 @@ async def test_unsent_response_bytes_are_bounded(monkeypatch: pytest.MonkeyPatch
         for call in waiting:
             assert len(await call.read()) > 8 * MIB
         await served.empty()
+
+
+async def test_change_whose_response_cannot_be_buffered_is_not_denied(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "IN_FLIGHT_RESPONSES_BYTES", 24 * MIB)
+    async with ServerFixture(max_calls=100) as served, served.reluctant_channel() as channel:
+        served.records.answer_bytes = 8 * MIB
+        stream: Any = channel.unary_stream(
+            "/quiesce.v1.Records/Get", request_serializer=records_pb2.GetRequest.SerializeToString
+        )
+        unread = [stream(get()) for _ in range(2)]
+        await async_until(lambda: served.server.pools.response_bytes.used > 15 * MIB)
+        served.records.answer_bytes = 3 * MIB
+        assert isinstance(await refusal(served.stub.Write(records_pb2.WriteRequest())), FailedAfterChange)
+        for call in unread:
+            await call.read()
 
 
 class RecordedLatencies(list[float]):

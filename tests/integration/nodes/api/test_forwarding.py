@@ -129,7 +129,12 @@ async def follower(leaders: list[Leader]) -> AsyncIterator[Follower]:
         max_scans=1,
     )
     forwarder = NodeForwarder(
-        calls, PLAIN_TEXT, node_id=1, find_leader=lambda: follower.leader_address, election_timeout_s=1.0
+        calls,
+        PLAIN_TEXT,
+        node_id=1,
+        find_leader=lambda: follower.leader_address,
+        get_addresses=dict,
+        election_timeout_s=1.0,
     )
     intake = server.create_intake(server.intake.calls, wrap_handler=forwarder.wrap_handler)
     records_pb2_grpc.add_RecordsServicer_to_server(follower, intake.as_server)

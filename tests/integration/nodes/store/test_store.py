@@ -38,6 +38,7 @@ from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1 import databases_pb2 as db
 from quiesce.v1 import records_pb2
 from quiesce.v1.records_pb2 import RecordId
+from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState
 from quiesce_node.store import CheckpointReader, Store, StoreLoader, keys
 from quiesce_node.store.engine import META, PAGES, RECORDS, Engine
 from quiesce_node.store.store import encode_current_file
@@ -241,7 +242,7 @@ def test_a_damaged_block_is_never_served(people: Replica) -> None:
     damaged[len(damaged) // 3] ^= 0x10
     tables[-1].write_bytes(damaged)
     # RocksDB's own iterator just ends at such a block.
-    people.state = type(people.state)(people.directory, 1)
+    people.state = ReplicatedState(people.directory, 1, hooks=OFFLINE_HOOKS)
     with people.state.store.open_view() as view:
         with pytest.raises(DamagedStore, match="checksum"):
             for _ in scan_cluster(view, "people", 3):
@@ -297,6 +298,7 @@ def test_checkpoint_is_readable_in_another_process_during_writes(people: Replica
     people.state.store.engine.flush()
     code = f"""
 from pathlib import Path
+from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState
 from quiesce_node.store import CheckpointReader
 directory = Path({str(tmp_path / "cp")!r})
 with CheckpointReader(directory) as reader, CheckpointReader(directory) as two:

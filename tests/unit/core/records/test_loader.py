@@ -17,6 +17,8 @@ from quiesce_node.serving.pacing import ProposalPacer
 from tests.support.virtual_time import in_virtual_time
 
 BATCHES = 200
+# The default timeout of `quiesce import`.
+TIMEOUT_S = 30.0
 
 
 class SlowCluster:
@@ -32,11 +34,11 @@ class SlowCluster:
     def database(self, _name: str) -> SlowCluster:
         return self
 
-    async def write(self, _operations: object, *, timeout: float) -> None:
-        async with asyncio.timeout(timeout):
+    async def write(self, _operations: object) -> None:
+        async with asyncio.timeout(TIMEOUT_S):
             while True:
                 with contextlib.suppress(UserThrottled):
-                    return await self._pacer.propose("", self._apply, size=1, timeout_s=timeout, alone=False)
+                    return await self._pacer.propose("", self._apply, size=1, timeout_s=TIMEOUT_S, alone=False)
                 await asyncio.sleep(self._random.uniform(0.5, 0.75))
 
     async def _apply(self, _timeout_s: float) -> None:
