@@ -21,6 +21,8 @@ _FREEZEGUN = "freezegun.api"
 _MAX_CLOCK_OFFSET_S = 60.0
 # A clock that returns the same value this many times in a row is considered frozen.
 _FROZEN_READINGS = 100
+# About three years. A much later deadline overflows in gRPC, and every attempt would then time out at once.
+MAX_TIMEOUT_S = 1e8
 
 
 def monotonic() -> float:
@@ -53,7 +55,7 @@ class GrpcTimeout(float):
     def __radd__(self, now_s: float) -> float:
         # The timeout may also be added to another clock, such as that of the event loop.
         is_wall_clock = abs(now_s - time.time()) < _MAX_CLOCK_OFFSET_S
-        return (_read_real_time_s() if is_wall_clock else now_s) + float(self)
+        return (_read_real_time_s() if is_wall_clock else now_s) + min(float(self), MAX_TIMEOUT_S)
 
 
 def _is_freezegun_active() -> bool:

@@ -23,6 +23,7 @@ def print_plan(output: Output, plan: RestorePlan, member_count: int) -> None:
     if plan.finished_node_ids:
         state = describe_partial_cluster(plan.finished_node_ids, member_count)
         output.print_message(f"Continuing the earlier restore from snapshot {plan.snapshot_id}. {state}.")
+        output.print_message("All nodes need the same data, so its recovery point is kept even if a later one exists.")
     if plan.omits_later_changes:
         output.print_message(
             "Warning: this leaves out the changes archived after the snapshot. To include them, use `--at end`."

@@ -102,8 +102,8 @@ class OutcomeUnknown(QuiesceError, status=Status.UNKNOWN, scope=Scope.CLUSTER):
 
     template = (
         "The response was lost ({detail}). The change may or may not have been applied, so check the result before you "
-        "retry. Use the same client for the check, because another client might read the data before a delayed write "
-        "is applied."
+        "retry. In a program, use the same client for the check, because another client might read the data before a "
+        "delayed write is applied."
     )
 
 

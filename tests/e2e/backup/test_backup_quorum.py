@@ -46,7 +46,8 @@ def test_writes_continue_with_one_node_drained_and_another_dead(cluster: Cluster
 @pytest.mark.promise("P4", fault="an operator drains nodes during a backup, and switches its replica off")
 def test_backup_and_maintenance_do_not_disturb_each_other(cluster: Cluster, people: Client) -> None:
     first, second = cluster.followers()
-    write_people(people, 2_000)
+    # The job learns of a drain when the worker reports a page. So each page takes seconds, and all of them minutes.
+    write_people(people, 40_000)
 
     def run_nodes_command(*arguments: str) -> None:
         assert quiesce("nodes", *arguments, "--cluster", cluster.addresses).code == 0
@@ -61,7 +62,7 @@ def test_backup_and_maintenance_do_not_disturb_each_other(cluster: Cluster, peop
         until(is_reached, 60, f"node {drained_node} drained, and the backup on node {replica}")
 
     run_nodes_command("drain", str(first), "--for", "10m")
-    backup = Backup(cluster, full=True, rate_limit=1_000)
+    backup = Backup(cluster, full=True, rate_limit=15_000)
     job = backup.wait_for("snapshot")
     await_state(drained_node=first, replica=first)
 

@@ -442,7 +442,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
 
             >>> coordinator.snapshots.restore("latest", {1: client.admin.status(1).address})
             Traceback (most recent call last):
-            quiesce.errors.QuiesceError: Cannot restore into node 1 at ... already contains data. ...
+            quiesce.errors.NotAwaitingRestore: Cannot restore into node 1 at ... already contains data. ...
         """
         return self._thread.run(
             self._async_client.restore(
@@ -499,7 +499,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
 
             >>> coordinator.snapshots.plan_restore("latest", {1: client.admin.status(1).address})
             Traceback (most recent call last):
-            quiesce.errors.QuiesceError: Cannot restore into node 1 at ... already contains data. ...
+            quiesce.errors.NotAwaitingRestore: Cannot restore into node 1 at ... already contains data. ...
         """
         return self._thread.run(
             self._async_client.plan_restore(

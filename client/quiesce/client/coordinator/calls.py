@@ -142,7 +142,8 @@ class CoordinatorDispatcher:
         if not call.method.is_stream:
             yield await self._watchdog.call(address, attempts, select_method, call.request, metadata=call.metadata)
             return
-        metadata = (*call.metadata, (SILENCE_KEY, str(math.ceil(attempts.timeout_s * 1000))))
+        silence_ms = math.ceil(min(attempts.timeout_s, clocks.MAX_TIMEOUT_S) * 1000)
+        metadata = (*call.metadata, (SILENCE_KEY, str(silence_ms)))
         stream = self._watchdog.stream(address, attempts, select_method, call.request, metadata=metadata)
         try:
             async with contextlib.aclosing(stream) as responses:

@@ -162,7 +162,7 @@ class AsyncSnapshots(ServiceClient):
 
             >>> coordinator.snapshots.restore("latest", {1: client.admin.status(1).address})
             Traceback (most recent call last):
-            quiesce.errors.QuiesceError: Cannot restore into node 1 at ... already contains data. ...
+            quiesce.errors.NotAwaitingRestore: Cannot restore into node 1 at ... already contains data. ...
         """
         exclusions = arguments.build_message(
             RestoreExclusions, databases=exclude_databases, indexes=exclude_indexes, users=exclude_users
@@ -226,7 +226,7 @@ class AsyncSnapshots(ServiceClient):
 
             >>> coordinator.snapshots.plan_restore("latest", {1: client.admin.status(1).address})
             Traceback (most recent call last):
-            quiesce.errors.QuiesceError: Cannot restore into node 1 at ... already contains data. ...
+            quiesce.errors.NotAwaitingRestore: Cannot restore into node 1 at ... already contains data. ...
         """
         exclusions = arguments.build_message(
             RestoreExclusions, databases=exclude_databases, indexes=exclude_indexes, users=exclude_users

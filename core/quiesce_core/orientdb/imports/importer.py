@@ -21,6 +21,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from quiesce.client.retries import describe_failure, is_unanswered
 from quiesce.errors import (
     DatabaseExists,
     DatabaseImporting,
@@ -343,9 +344,9 @@ class _Importer:
         except UnknownDatabase:
             return
         except (QuiesceError, TimeoutError) as failure:
-            detail = error if isinstance(error, QuiesceError) else type(error).__name__
+            detail = _describe_briefly(error) if isinstance(error, QuiesceError) else type(error).__name__
             timeout_detail = f"no response within {format_duration(CLEANUP_TIMEOUT_S)}"
-            cleanup = failure if isinstance(failure, QuiesceError) else timeout_detail
+            cleanup = _describe_briefly(failure) if isinstance(failure, QuiesceError) else timeout_detail
             raise ImportLeftBehind(database=self._database, detail=detail, cleanup=cleanup) from error
 
     def _build_report(self, converter: RecordConverter, faults: ImportFaults | None = None) -> ImportReport:
@@ -361,3 +362,10 @@ def _check_record_counts(schema: Schema, plan: ImportPlan) -> None:
         if (actual := schema.count_records([cluster_id])) != expected:
             name = schema.clusters[cluster_id].name if cluster_id in schema.clusters else f"#{cluster_id}"
             raise ImportIncomplete(database=schema.name, cluster=name, actual=actual, expected=expected)
+
+
+def _describe_briefly(error: QuiesceError) -> str:
+    """Return an error as part of a sentence. Whether an unanswered request was applied does not matter to the user."""
+    if is_unanswered(error):
+        return f"the cluster did not respond ({describe_failure(error)})"
+    return error.message().removesuffix(".")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
@@ -165,4 +166,11 @@ async def test_read_leaves_a_node_that_reports_that_it_cannot_serve(
     cluster.nodes[0].read_delay_ms = 60_000
     cluster.nodes[1].serving = SERVING_STATE_DRAINED
     for _ in range(3):
+        await client.database("d").get([])
+
+
+@pytest.mark.parametrize("timeout_s", [1e12, math.inf])
+async def test_very_long_timeout_works(cluster: ScriptedServers, timeout_s: float) -> None:
+    async with asyncio.timeout(60), AsyncClient(cluster.addresses, timeout=timeout_s) as client:
+        await client.database("d").write([create({}, class_name="P")])
         await client.database("d").get([])
