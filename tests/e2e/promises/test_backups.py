@@ -6,20 +6,18 @@ import secrets
 from typing import Any
 
 import pytest
-from google.protobuf.json_format import MessageToDict
 
+from dev.harness.cluster import open_blocking_channel
 from dev.harness.waiting import until
 from quiesce import Client, create, errors
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
 from quiesce.v1.records_pb2 import WriteRequest
+from quiesce.v1.records_pb2_grpc import RecordsStub
 from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from tests.support.e2e.backup import Backup, serving, wait_until_drainable
-from tests.support.e2e.grpcurl import GrpcurlCall
 from tests.support.e2e.people import person
 from tests.support.e2e.production import Production
-
-WRITE = "quiesce.v1.Records/Write"
 
 
 @pytest.fixture(autouse=True)
@@ -158,12 +156,13 @@ def test_requested_snapshot_waits_for_another_backup_and_runs_beside_maintenance
 
 
 @pytest.mark.promise("P28", fault="the node is drained for a backup, and then the leader freezes")
-def test_write_with_grpcurl_succeeds_at_a_follower(site: Production, application: Client, database: str) -> None:
+def test_write_without_retries_succeeds_at_a_follower(site: Production, application: Client, database: str) -> None:
     def write_at(node: int, number: int) -> None:
         request = WriteRequest(database=database, operations=[create(person(number), class_name="Person")])
-        call = GrpcurlCall(site, site.members[node], site.application_token, WRITE, MessageToDict(request))
-        reply = call.finish()
-        assert reply.exit_code == 0, reply.error
+        # A plain stub, like grpcurl, knows one address and never retries. tests/e2e/clients runs grpcurl itself.
+        with open_blocking_channel(site.members[node], ca=site.application_ca) as channel:
+            metadata = (("authorization", f"Bearer {site.application_token}"),)
+            RecordsStub(channel).Write(request, metadata=metadata, timeout=120)
 
     add_people(application, database, range(20, 3_000))
     write_at(site.followers()[0], -1)
