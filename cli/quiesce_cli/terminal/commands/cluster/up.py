@@ -32,8 +32,10 @@ from quiesce.errors import (
     DirectoryInUse,
     InvalidConfiguration,
     NodeRepairing,
+    OutcomeUnknown,
     PeersUnreachable,
     QuiesceError,
+    UserExists,
 )
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms, format_amount
@@ -308,23 +310,40 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
 
     if certificates is not None:
         async with _connect_nodes(layout, READY_TIMEOUT_S) as client:
-            users = to_protos(await client.users.list())
-            token = previous.token if previous is not None else ""
-            if not is_token_usable(token, users, clock_ms()):
-                # A restored cluster may have no user who can log in. Creating an admin is no privilege escalation,
-                # because the caller already holds the certificate authority's key, which grants all rights.
-                admin_name = choose_admin_name(_ADMIN_USER, users)
-                if all(user.name != admin_name for user in users):
-                    access |= {"user": admin_name, "password": secrets.token_urlsafe(12)}
-                    await client.users.create(admin_name, password=access["password"], roles=["admin"])
-                description = f"quiesce up, {get_os_user_name()}"
-                token = (await client.users.create_token(admin_name, description=description)).token
+            token = await _obtain_admin_token(client, previous.token if previous is not None else "", access)
         context = msgspec.structs.replace(context, ca=str(certificates / AUTHORITY), token=token)
 
     if context != previous:
         contexts.contexts[name] = context
         write_contexts(contexts)
     return access
+
+
+async def _obtain_admin_token(client: AsyncClient, previous_token: str, access: dict[str, str]) -> str:
+    """Return `previous_token` if it is usable, or else a new token. Add a new user and its password to `access`.
+
+    On a busy machine, a cluster that has just started may change its leader in the middle of these calls. Each attempt
+    therefore starts from the list of users. At worst, a lost response leaves a token that nobody knows.
+    """
+    password = secrets.token_urlsafe(12)
+    deadline_s = asyncio.get_running_loop().time() + READY_TIMEOUT_S
+    while True:
+        try:
+            users = to_protos(await client.users.list())
+            if is_token_usable(previous_token, users, clock_ms()):
+                return previous_token
+            # A restored cluster may have no user who can log in. Creating an admin is no privilege escalation,
+            # because the caller already holds the certificate authority's key, which grants all rights.
+            admin_name = choose_admin_name(_ADMIN_USER, users)
+            if all(user.name != admin_name for user in users):
+                access |= {"user": admin_name, "password": password}
+                await client.users.create(admin_name, password=password, roles=["admin"])
+            description = f"quiesce up, {get_os_user_name()}"
+            return (await client.users.create_token(admin_name, description=description)).token
+        except (OutcomeUnknown, UserExists):
+            if asyncio.get_running_loop().time() >= deadline_s:
+                raise
+        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], *, is_new: bool) -> str:
