@@ -81,7 +81,7 @@ OTHERS: dict[str, Callable[[Path], None]] = {
     show_default=True,
     help="Directory for data and results, on the disk to be measured.",
 )
-@click.option("--profile", is_flag=True, help="Sample a server with py-spy in the cases requests and sql; slow.")
+@click.option("--profile", is_flag=True, help="Sample a server with py-spy in the cases of requests and SQL; slow.")
 @click.option("--publish", is_flag=True, help="Keep the results and their page in docs/benchmarks/.")
 def main(
     names: Sequence[str],

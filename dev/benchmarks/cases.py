@@ -6,6 +6,9 @@ A case measures samples, and a row names the two samples that it compares. Above
 
 from __future__ import annotations
 
+from dataclasses import replace
+from functools import partial
+
 from dev.benchmarks import (
     backup_latency,
     backup_speed,
@@ -212,18 +215,47 @@ _INTERRUPTIONS = Case(
     rows=[*_list_interruption_rows("backup"), *_list_interruption_rows("restore")],
 )
 
+
+def _list_request_rows() -> list[Row]:
+    lookups, reads = (f"quiesce python {load} rate" for load in ("sql lookups", "single reads"))
+    return [
+        _compare_rates("Single reads from Go", "single reads rate", "etcd", 0.5),
+        _compare_rates("Single writes from Go", "single writes rate", "etcd", 0.5),
+        _compare_rates("Single reads from Python", "python single reads rate", "etcd", 1.2),
+        _compare_rates("Single writes from Python", "python single writes rate", "etcd", 1.0),
+        Row("SQL lookups by key from asyncio", lookups, reads, "`get_one`", 0.4, is_rate=True),
+        _compare_costs("Latency of a read from Go on an idle cluster", "idle reads p50_ms", "etcd"),
+        _compare_costs("Latency of a write from Go on an idle cluster", "idle writes p50_ms", "etcd"),
+        _compare_costs("Latency of a read from Python on an idle cluster", "python idle reads p50_ms", "etcd"),
+        _compare_costs("Latency of a write from Python on an idle cluster", "python idle writes p50_ms", "etcd"),
+    ]
+
+
 _REQUESTS = Case(
     "requests",
-    "Reads and writes",
-    request_rates.measure,
-    minutes=5,
+    "Single requests, without TLS and tokens",
+    partial(request_rates.measure_single_requests, is_secure=False),
+    minutes=3,
+    peers=["etcd"],
+    needs_load_generator=True,
+    rows=_list_request_rows(),
+)
+
+_SECURE_REQUESTS = replace(
+    _REQUESTS,
+    name="secure-requests",
+    title="Single requests, with TLS and tokens",
+    measure=partial(request_rates.measure_single_requests, is_secure=True),
+)
+
+_BATCHES = Case(
+    "batches",
+    "Reads and writes in batches",
+    request_rates.measure_batches,
+    minutes=4,
     peers=["etcd"],
     needs_load_generator=True,
     rows=[
-        _compare_rates("Single reads", "single reads rate", "grpcio", 0.65),
-        _compare_rates("Single reads", "single reads rate", "etcd"),
-        _compare_rates("Single writes", "single writes rate", "grpcio", 0.6),
-        _compare_rates("Single writes", "single writes rate", "etcd"),
         _compare_rates("Records read in batches", "batch reads rate", "etcd", 0.9),
         _compare_rates("Records written in batches", "batch writes rate", "etcd", 1.0),
         _compare_rates("Records written in batches, with a unique index", "unique writes rate", "etcd"),
@@ -403,6 +435,8 @@ CASES = [
     _FAST_LINK,
     _INTERRUPTIONS,
     _REQUESTS,
+    _SECURE_REQUESTS,
+    _BATCHES,
     _GRAPHS,
     _BULK_EDGES,
     _STARTUP,

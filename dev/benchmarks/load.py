@@ -26,13 +26,17 @@ class Target:
     protocol: str
     leader: str
     members: Sequence[str]
+    # Those of the members come first, in the same order.
     pids: Sequence[int]
     records: int
     record_cluster: int = 0
+    # The path of the CA certificate, and the token of the clients. Both are empty for a system without security.
+    ca: str = ""
+    token: str = ""
 
 
 class Load(NamedTuple):
-    """Calls with `batch` records each. `operation` is read, write or unique-write."""
+    """Calls with `batch` records each. `operation` is read, write, unique-write, or in Python also sql-lookup."""
 
     operation: str
     batch: int
@@ -100,6 +104,8 @@ def _build_command(target: Target, operation: str) -> list[str]:
         f"-members={','.join(target.members)}",
         f"-records={target.records}",
         f"-record-cluster={target.record_cluster}",
+        f"-ca={target.ca}",
+        f"-token={target.token}",
         f"-operation={operation}",
         f"-words={WORDS}",
     ]

@@ -39,11 +39,14 @@ class Plan:
     huge_records: int = 2_000_000
     # Under the limits of the case `drain`, a backup takes several times as long.
     drain_records: int = 200_000
+    # The records that single requests read.
+    request_records: int = 10_000
     rounds: int = 5
     # For rounds that take more than a minute.
     long_rounds: int = 3
-    # The measured time of each load.
+    # The measured time of each load. Single requests have many loads, which take turns more often.
     load_s: float = 2.5
+    single_load_s: float = 1.5
     # The backups of each kind whose latencies are pooled.
     cycles: int = 12
     # A series of incremental backups.
@@ -67,7 +70,7 @@ class Plan:
 TRIAL = Plan(
     records=4_000, small_records=1_000, drain_records=40_000, rounds=2, long_rounds=2, load_s=1, cycles=2,
     series_backups=2, series_records=3_000, slow_link_mb=1, fast_link_mb=20, interrupted_mb=100,
-    medium_records=2_000, huge_records=4_000,
+    medium_records=2_000, huge_records=4_000, request_records=1_000,
     hub_edges=400, hub_neighbours=200, concurrent_edges=32, bulk_edges=200, logged_edges=100,
 )  # fmt: skip
 

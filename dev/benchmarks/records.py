@@ -13,9 +13,9 @@ RECORD_BYTES = 300
 _TEXTS = 8192
 
 
-def body(number: int) -> bytes:
+def body(number: int, class_name: str = CLASS) -> bytes:
     """Return the encoded document of a record."""
-    return _encode(number, _texts()[number % _TEXTS])
+    return _encode(number, _texts()[number % _TEXTS], class_name)
 
 
 def build_random_body(number: int) -> bytes:
@@ -32,8 +32,8 @@ def choose_changes(records: int, share: float, source: random.Random) -> dict[in
     return {number: _encode(number, _compose_text(source)) for number in numbers}
 
 
-def _encode(number: int, text: bytes) -> bytes:
-    head = b'{"@class":"%s","number":%d,"text":"' % (CLASS.encode(), number)
+def _encode(number: int, text: bytes, class_name: str = CLASS) -> bytes:
+    head = b'{"@class":"%s","number":%d,"text":"' % (class_name.encode(), number)
     return head + text[: RECORD_BYTES - len(head) - 2] + b'"}'
 
 

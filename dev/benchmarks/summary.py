@@ -26,7 +26,6 @@ NAMES = {
     "postgresql": "PostgreSQL",
     "orientdb": "OrientDB",
     "restic": "restic",
-    "grpcio": "empty server",
     "limit": "one thread",
 }
 _HEADER = ["", "Quiesce", "compared with", "ratio (95 % interval)", "goal", "result"]

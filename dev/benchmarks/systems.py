@@ -23,8 +23,8 @@ from dev.benchmarks.etcd.cluster import EtcdCluster
 from dev.benchmarks.go_programs import build_etcd_program
 from dev.benchmarks.load import Target
 from dev.benchmarks.measure import Backup, closed_loop
-from dev.benchmarks.records import CLASS, DATABASE, body, key
-from dev.harness.cluster import Cluster
+from dev.benchmarks.records import CLASS, DATABASE, INDEXED_CLASS, body, key
+from dev.harness.cluster import Cluster, use_test_certificate, without_test_certificate
 from quiesce import RID, AsyncClient
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.backups import DrainMode
@@ -36,9 +36,14 @@ TIMEOUT_S = 60.0
 
 
 class QuiesceSystem:
-    """Three nodes and a coordinator. `repository` is an address; by default it is a directory."""
+    """Three nodes and a coordinator. `repository` is an address; by default it is a directory.
 
-    def __init__(self, directory: Path, repository: str = "") -> None:
+    With `is_secure`, all connections use TLS, and the load has the token of an ordinary user.
+    """
+
+    def __init__(self, directory: Path, repository: str = "", *, is_secure: bool = False) -> None:
+        self._is_secure = is_secure
+        self._token = ""
         self._repository = repository or str(directory / "repository")
         self.cluster = Cluster(directory, coordinator_options={"repository": self._repository})
         self._directory = directory
@@ -53,6 +58,10 @@ class QuiesceSystem:
             raise
 
     async def _open(self) -> Self:
+        if self._is_secure:
+            # At its exit, this restores the environment variables that `use_test_certificate` sets.
+            self._stack.enter_context(without_test_certificate())
+            use_test_certificate(self._directory)
         self._stack.callback(self.cluster.stop)
         await asyncio.to_thread(self.cluster.start)
         self.client = await self._stack.enter_async_context(AsyncClient(self.cluster.addresses, timeout=TIMEOUT_S))
@@ -60,6 +69,9 @@ class QuiesceSystem:
         self.backups = coordinator.backups
         await self.client.create_database(DATABASE)
         await self.client.database(DATABASE).create_class(CLASS)
+        if self._is_secure:
+            await self.client.users.create("load", roles=["writer"], databases=[DATABASE])
+            self._token = (await self.client.users.create_token("load")).token
         return self
 
     async def __aexit__(
@@ -75,9 +87,6 @@ class QuiesceSystem:
     async def write(self, number: int) -> None:
         await self.client.database(DATABASE).write([create(body(number), class_name=CLASS)])
 
-    def leader_pid(self) -> int:
-        return self.cluster.nodes[self.cluster.leader()].pid
-
     def server_pids(self) -> Sequence[int]:
         return [daemon.pid for daemon in [*self.cluster.nodes.values(), self.cluster.coordinator]]
 
@@ -86,12 +95,29 @@ class QuiesceSystem:
         return {daemon.pid: self.cluster.data(node_id) for node_id, daemon in self.cluster.nodes.items()}
 
     def build_target(self) -> Target:
-        leader = self.cluster.members[self.cluster.leader()]
-        members = list(self.cluster.members.values())
-        return Target("quiesce", leader, members, self.server_pids(), len(self._rids), self._rids[0].cluster)
+        return Target(
+            "quiesce",
+            leader=self.cluster.members[self.cluster.leader()],
+            members=list(self.cluster.members.values()),
+            pids=self.server_pids(),
+            records=len(self._rids),
+            record_cluster=self._rids[0].cluster,
+            ca=str(self.cluster.credentials["ca"]),
+            token=self._token,
+        )
 
     async def fill(self, numbers: range, build_body: Callable[[int], bytes] = body) -> None:
         await in_batches(partial(self.write_batch, build_body=build_body), numbers, 10 * BATCH)
+
+    async def fill_indexed_class(self, numbers: range) -> None:
+        """Store records that SQL can look up by their numbers. They have their own class, so `CLASS` has no index."""
+
+        async def write(batch: Sequence[int]) -> None:
+            operations = [create(body(number, INDEXED_CLASS), class_name=INDEXED_CLASS) for number in batch]
+            await self.client.database(DATABASE).write(operations)
+
+        await self.create_unique_index(INDEXED_CLASS)
+        await in_batches(write, numbers, 10 * BATCH)
 
     async def change(self, bodies: Mapping[int, bytes]) -> None:
         """Give records new bodies, by their numbers."""
@@ -148,10 +174,10 @@ def _restore_quiesce(new: Cluster, snapshot_id: str) -> None:
 
 
 class EtcdSystem:
-    """Three members."""
+    """Three members. With `is_secure`, all connections use TLS, and each request has a token."""
 
-    def __init__(self, directory: Path) -> None:
-        self.cluster = EtcdCluster(directory)
+    def __init__(self, directory: Path, *, is_secure: bool = False) -> None:
+        self.cluster = EtcdCluster(directory, is_secure=is_secure)
         self._directory = directory
         self._stack = AsyncExitStack()
         self._records = 0
@@ -160,8 +186,11 @@ class EtcdSystem:
         self._stack.enter_context(self.cluster)
         leader = self.cluster.leader_address()
         self._follower = next(address for address in self.cluster.addresses if address != leader)
-        self.client = await self._stack.enter_async_context(EtcdClient(leader))
+        self.client = await self._stack.enter_async_context(self._connect(leader))
         return self
+
+    def _connect(self, address: str) -> EtcdClient:
+        return EtcdClient(address, ca=self.cluster.ca, token=self.cluster.token)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -176,13 +205,21 @@ class EtcdSystem:
         return {pid: self.cluster.get_data_directory(member) for member, pid in enumerate(self.cluster.pids)}
 
     def build_target(self) -> Target:
-        return Target("etcd", self.cluster.leader_address(), self.cluster.addresses, self.cluster.pids, self._records)
+        return Target(
+            "etcd",
+            leader=self.cluster.leader_address(),
+            members=self.cluster.addresses,
+            pids=self.cluster.pids,
+            records=self._records,
+            ca=self.cluster.ca,
+            token=self.cluster.token,
+        )
 
     async def fill(self, numbers: range, build_body: Callable[[int], bytes] = body) -> None:
         await in_batches(partial(self.write_batch, build_body=build_body), numbers, BATCH)
         self._records = numbers.stop
         # A linearizable read waits until the member has all records. A snapshot does not.
-        async with EtcdClient(self._follower) as follower:
+        async with self._connect(self._follower) as follower:
             await follower.get(key(numbers[-1]))
 
     async def back_up(self, *, full: bool) -> Backup:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import subprocess
 import time
 from collections.abc import Sequence
@@ -11,9 +12,10 @@ from typing import Self
 
 import grpc
 
-from dev.benchmarks.etcd.client import protos, services
+from dev.benchmarks.etcd.client import TIMEOUT_S, build_token_metadata, protos, services
 from dev.benchmarks.go_programs import build_etcd_program, read_etcd_version
-from dev.harness.cluster import free_ports
+from dev.harness.cluster import free_ports, open_blocking_channel
+from quiesce_core.server.certificates import create_authority, issue_certificate
 
 QUOTA_BYTES = 8 << 30
 
@@ -30,15 +32,22 @@ def require_etcd() -> str:
 
 
 class EtcdCluster:
-    """A context manager; three new members, or one that is restored from `snapshot`."""
+    """A context manager; three new members, or one that is restored from `snapshot`.
 
-    def __init__(self, directory: Path, *, snapshot: Path | None = None) -> None:
+    With `is_secure`, the members use mutual TLS, and clients need TLS with `ca`, and `token`. Otherwise both are empty.
+    """
+
+    def __init__(self, directory: Path, *, snapshot: Path | None = None, is_secure: bool = False) -> None:
         size = 1 if snapshot else 3
-        ports = free_ports(2 * size)
+        ports = free_ports(3 * size)
         self._directory = directory
         self._snapshot = snapshot
         self._client_ports = ports[:size]
-        self._peer_ports = ports[size:]
+        self._peer_ports = ports[size : 2 * size]
+        self._http_ports = ports[2 * size :]
+        self._scheme = "https" if is_secure else "http"
+        self.ca = str(directory / "ca.crt") if is_secure else ""
+        self.token = ""
         self._processes: list[subprocess.Popen[bytes]] = []
 
     @property
@@ -52,14 +61,17 @@ class EtcdCluster:
     def get_data_directory(self, member: int) -> Path:
         return self._directory / f"m{member}"
 
+    def _format_url(self, port: int) -> str:
+        return f"{self._scheme}://127.0.0.1:{port}"
+
     def _initial(self) -> str:
-        return ",".join(f"m{n}=http://127.0.0.1:{port}" for n, port in enumerate(self._peer_ports))
+        return ",".join(f"m{n}={self._format_url(port)}" for n, port in enumerate(self._peer_ports))
 
     def _identity(self, member: int) -> list[str]:
         return [
             f"--name=m{member}",
             f"--data-dir={self.get_data_directory(member)}",
-            f"--initial-advertise-peer-urls=http://127.0.0.1:{self._peer_ports[member]}",
+            f"--initial-advertise-peer-urls={self._format_url(self._peer_ports[member])}",
             f"--initial-cluster={self._initial()}",
             "--initial-cluster-token=quiesce-benchmark",
         ]
@@ -69,37 +81,74 @@ class EtcdCluster:
         if self._snapshot is not None:
             restore = [str(build_etcd_program("etcdutl")), "snapshot", "restore", str(self._snapshot)]
             subprocess.run([*restore, *self._identity(0)], check=True, capture_output=True, timeout=300)
+        security_options = self._prepare_security() if self.ca else []
         try:
             for member, port in enumerate(self._client_ports):
                 with (self._directory / f"m{member}.log").open("ab") as log:
                     self._processes.append(
                         subprocess.Popen(
                             [
-                                build_etcd_program("etcd"), *self._identity(member),
+                                build_etcd_program("etcd"), *self._identity(member), *security_options,
                                 "--log-level=error", "--initial-cluster-state=new",
-                                f"--listen-peer-urls=http://127.0.0.1:{self._peer_ports[member]}",
-                                f"--listen-client-urls=http://127.0.0.1:{port}",
-                                f"--advertise-client-urls=http://127.0.0.1:{port}",
+                                f"--listen-peer-urls={self._format_url(self._peer_ports[member])}",
+                                f"--listen-client-urls={self._format_url(port)}",
+                                # If HTTP shared the port, gRPC over TLS would pass through Go's slower HTTP server.
+                                f"--listen-client-http-urls={self._format_url(self._http_ports[member])}",
+                                f"--advertise-client-urls={self._format_url(port)}",
                                 f"--quota-backend-bytes={QUOTA_BYTES}",
                             ],
                             stdout=log, stderr=subprocess.STDOUT,
                         )
                     )  # fmt: skip
-            self.leader_address(timeout_s=60)
+            leader = self.leader_address(timeout_s=60)
+            if self.ca:
+                self.token = self._enable_authentication(leader)
         except BaseException:
             self._stop()
             raise
         return self
 
+    def _prepare_security(self) -> list[str]:
+        """Issue a certificate of the kind that Quiesce's nodes have, and return the options of a secure member."""
+        directory = self._directory / "certificate"
+        create_authority(self._directory)
+        issue_certificate(self._directory, "etcd", directory, days=2)
+        return [
+            f"--cert-file={directory / 'tls.crt'}",
+            f"--key-file={directory / 'tls.key'}",
+            f"--peer-cert-file={directory / 'tls.crt'}",
+            f"--peer-key-file={directory / 'tls.key'}",
+            f"--peer-trusted-ca-file={self.ca}",
+            "--peer-client-cert-auth",
+            # These tokens are the fastest, because a member only looks them up. It would verify a JWT in every call.
+            "--auth-token=simple",
+        ]
+
+    def _enable_authentication(self, leader: str) -> str:
+        """Return a token of the user `root`, whose calls are the cheapest because no key ranges are checked."""
+        password = secrets.token_hex()
+        with self._open_channel(leader) as channel:
+            auth = services.AuthStub(channel)
+            auth.UserAdd(protos.AuthUserAddRequest(name="root", password=password), timeout=TIMEOUT_S)
+            auth.UserGrantRole(protos.AuthUserGrantRoleRequest(user="root", role="root"), timeout=TIMEOUT_S)
+            auth.AuthEnable(protos.AuthEnableRequest(), timeout=TIMEOUT_S)
+            response = auth.Authenticate(protos.AuthenticateRequest(name="root", password=password), timeout=TIMEOUT_S)
+        return str(response.token)
+
+    def _open_channel(self, address: str) -> grpc.Channel:
+        return open_blocking_channel(address, ca=Path(self.ca)) if self.ca else grpc.insecure_channel(address)
+
     def leader_address(self, *, timeout_s: float = 10) -> str:
         """Return the client address of the leader; wait for one, and for every member to know it."""
+        metadata = build_token_metadata(self.token)
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             found = []
             for address in self.addresses:
-                with grpc.insecure_channel(address) as channel:
+                with self._open_channel(address) as channel:
+                    maintenance = services.MaintenanceStub(channel)
                     try:
-                        status = services.MaintenanceStub(channel).Status(protos.StatusRequest(), timeout=2)
+                        status = maintenance.Status(protos.StatusRequest(), timeout=2, metadata=metadata)
                     except grpc.RpcError:
                         break
                     found.append((status.header.member_id, status.leader, address))

@@ -11,6 +11,7 @@ import (
 
 	etcd "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	_ "google.golang.org/grpc/health" // Turns on healthCheckConfig.
 	"google.golang.org/grpc/resolver"
@@ -28,6 +29,9 @@ const (
 	recordBytes  = 300
 )
 
+// The certificates of both systems are valid for this name.
+const serverName = "quiesce"
+
 const (
 	roundRobin = `{"loadBalancingConfig": [{"round_robin": {}}]}`
 	// As docs/guide/other-languages.md recommends. It avoids a drained node.
@@ -35,21 +39,44 @@ const (
 )
 
 type workload struct {
-	leader, members, operation, words string
-	batch                             int
-	records                           uint64
-	recordCluster                     uint
+	protocol, leader, members, operation, words string
+	ca, token                                   string
+	batch                                       int
+	records                                     uint64
+	recordCluster                               uint
 }
 
-func connect(addresses, serviceConfig string) *grpc.ClientConn {
+// tokenMetadata is sent with each call.
+type tokenMetadata map[string]string
+
+func (m tokenMetadata) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	return m, nil
+}
+
+func (tokenMetadata) RequireTransportSecurity() bool { return true }
+
+func (w workload) securityOptions() []grpc.DialOption {
+	if w.ca == "" {
+		return []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials())}
+	}
+	transport, err := credentials.NewClientTLSFromFile(w.ca, serverName)
+	check(err)
+	token := tokenMetadata{"authorization": "Bearer " + w.token}
+	if w.protocol == "etcd" {
+		token = tokenMetadata{"token": w.token}
+	}
+	return []grpc.DialOption{grpc.WithTransportCredentials(transport), grpc.WithPerRPCCredentials(token)}
+}
+
+func (w workload) connect(addresses, serviceConfig string) *grpc.ClientConn {
 	var state resolver.State
 	for address := range strings.SplitSeq(addresses, ",") {
 		state.Addresses = append(state.Addresses, resolver.Address{Addr: address})
 	}
 	members := manual.NewBuilderWithScheme("members")
 	members.InitialState(state)
-	connection, err := grpc.NewClient("members:///bench", grpc.WithResolvers(members),
-		grpc.WithDefaultServiceConfig(serviceConfig), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	options := append(w.securityOptions(), grpc.WithResolvers(members), grpc.WithDefaultServiceConfig(serviceConfig))
+	connection, err := grpc.NewClient("members:///"+serverName, options...)
 	check(err)
 	return connection
 }
@@ -106,7 +133,7 @@ func buildQuiesceCall(w workload) call {
 			return checkCount(err, len(response.Records), w.batch)
 		}
 	}
-	leader := connect(w.leader, roundRobin)
+	leader := w.connect(w.leader, roundRobin)
 	class, nextRecord := newRecordSource(w)
 	place := &quiesce.Create_ClassName{ClassName: class}
 	return func(ctx context.Context) error {
@@ -125,7 +152,7 @@ func buildEtcdCall(w workload) call {
 	if w.operation == "read" {
 		return buildEtcdRead(w)
 	}
-	leader := etcd.NewKVClient(connect(w.leader, roundRobin))
+	leader := etcd.NewKVClient(w.connect(w.leader, roundRobin))
 	_, nextRecord := newRecordSource(w)
 	return func(ctx context.Context) error {
 		request := &etcd.TxnRequest{}
@@ -149,7 +176,7 @@ func buildEtcdCall(w workload) call {
 }
 
 func buildEtcdRead(w workload) call {
-	members := etcd.NewKVClient(connect(w.members, roundRobin))
+	members := etcd.NewKVClient(w.connect(w.members, roundRobin))
 	return func(ctx context.Context) error {
 		request := &etcd.TxnRequest{}
 		for _, number := range chooseRecords(w) {

@@ -31,12 +31,12 @@ type readRouter struct {
 }
 
 func newReadRouter(w workload) *readRouter {
-	router := &readRouter{members: connect(w.members, healthyRoundRobin)}
+	router := &readRouter{members: w.connect(w.members, healthyRoundRobin)}
 	followers := slices.DeleteFunc(strings.Split(w.members, ","), func(address string) bool { return address == w.leader })
 	if len(followers) > 1 {
-		router.followers = connect(strings.Join(followers, ","), healthyRoundRobin)
+		router.followers = w.connect(strings.Join(followers, ","), healthyRoundRobin)
 		router.followers.Connect()
-		go router.watchDrains(connect(w.leader, roundRobin))
+		go router.watchDrains(w.connect(w.leader, roundRobin))
 	}
 	return router
 }

@@ -121,7 +121,7 @@ func check(err error) {
 
 func main() {
 	var w workload
-	protocol := flag.String("protocol", "", "quiesce or etcd")
+	flag.StringVar(&w.protocol, "protocol", "", "quiesce or etcd")
 	flag.StringVar(&w.leader, "leader", "", "address for writes")
 	flag.StringVar(&w.members, "members", "", "addresses for reads, separated by commas")
 	flag.StringVar(&w.operation, "operation", "", "read, write or unique-write")
@@ -129,12 +129,14 @@ func main() {
 	flag.Uint64Var(&w.records, "records", 1, "number of records that can be read")
 	flag.UintVar(&w.recordCluster, "record-cluster", 0, "record cluster of these records in Quiesce")
 	flag.StringVar(&w.words, "words", "", "words for the texts of new records")
+	flag.StringVar(&w.ca, "ca", "", "file with the CA certificate; without it, TLS is off")
+	flag.StringVar(&w.token, "token", "", "token that is sent with each call")
 	inFlight := flag.Int("in-flight", 0, "closed loop: calls at the same time")
 	duration := flag.Duration("duration", 3*time.Second, "closed loop: measured time")
 	rate := flag.Float64("rate", 0, "open loop: calls per second")
 	flag.Parse()
 
-	build := map[string]func(workload) call{"quiesce": buildQuiesceCall, "etcd": buildEtcdCall}[*protocol]
+	build := map[string]func(workload) call{"quiesce": buildQuiesceCall, "etcd": buildEtcdCall}[w.protocol]
 	isKnown := slices.Contains([]string{"read", "write", "unique-write"}, w.operation)
 	if build == nil || !isKnown || (*rate > 0) == (*inFlight > 0) {
 		log.Fatal("need -protocol, -operation, and either -in-flight or -rate; see -help")
