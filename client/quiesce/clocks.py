@@ -27,7 +27,8 @@ MAX_TIMEOUT_S = 1e8
 
 def monotonic() -> float:
     """Return `time.monotonic()`, but the real value while freezegun is active. Use this for all timeouts."""
-    if _is_freezegun_active():
+    # Each request reads the clock several times, so the cheapest test comes first.
+    if type(time.monotonic) is not BuiltinFunctionType and _is_freezegun_active():
         return float(sys.modules[_FREEZEGUN].real_monotonic())
     return time.monotonic()
 

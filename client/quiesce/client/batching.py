@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Literal
 
+from quiesce.client.retries import SharedTimer
 from quiesce.clocks import GrpcTimeout
 from quiesce.errors import (
     DeadlineExceeded,
@@ -20,7 +22,7 @@ from quiesce.errors import (
     build_error_from_reason,
 )
 from quiesce.limits import MESSAGE_BYTES
-from quiesce.rpc.leader_hints import LeaderCallback, receive_response, report_leader
+from quiesce.rpc.leader_hints import LeaderCallback, report_leader, send_request
 from quiesce.v1 import records_pb2
 
 if TYPE_CHECKING:
@@ -93,11 +95,18 @@ class Batcher:
                     self._scheduled_flush = asyncio.get_running_loop().call_soon(self.flush)
 
 
-class _PendingRequest(NamedTuple):
+@dataclass(eq=False, slots=True)
+class _PendingRequest:
     request: Any
     # Resolves to None if the request is alone in its batch. The caller then sends it directly.
     response: asyncio.Future[Any]
     timeout_s: float
+    # On the clock of the event loop.
+    deadline_s: float
+
+    def expire(self) -> None:
+        """Fail the request at its own deadline. Its batch may continue for requests that have more time."""
+        _resolve_future(self.response, DeadlineExceeded(operation="the call", seconds=f"{self.timeout_s:g}"))
 
 
 class BatchedMethod:
@@ -138,19 +147,16 @@ class BatchedMethod:
             if not self._pending:
                 self._batcher.schedule_flush(lambda: self._flush_pending(metadata))
             future: asyncio.Future[Any] = loop.create_future()
-            self._pending.append(_PendingRequest(request, future, timeout))
+            self._pending.append(_PendingRequest(request, future, timeout, deadline_s))
             if len(self._pending) == _MAX_BATCH_REQUESTS:
                 self._batcher.flush()
             try:
-                async with asyncio.timeout(timeout):
-                    if (response := await future) is not None:
-                        return response
+                if (response := await future) is not None:
+                    return response
                 # None means that no other request joined the batch, so send this one directly. Track the call,
                 # because the batcher flushes the next batch early once no calls are in flight.
                 with self._batcher.track_call():
                     return await self._send_alone(request, deadline_s - loop.time(), metadata)
-            except TimeoutError:
-                raise DeadlineExceeded(operation="the call", seconds=f"{timeout:g}") from None
             except QuiesceError as error:
                 if not isinstance(error, MaxResponseBytesExceeded):
                     raise
@@ -158,8 +164,7 @@ class BatchedMethod:
         return await self._send_alone(request, deadline_s - loop.time(), metadata)
 
     def _send_alone(self, request: Any, timeout_s: float, metadata: Metadata) -> Awaitable[Any]:
-        timeout = GrpcTimeout(max(0.0, timeout_s))
-        return receive_response(self._method(request, timeout=timeout, metadata=metadata), self._on_leader)
+        return send_request(self._method, request, max(0.0, timeout_s), metadata, self._on_leader)
 
     def _flush_pending(self, metadata: Metadata) -> None:
         batch = [pending for pending in self._pending if not pending.response.done()]
@@ -175,8 +180,11 @@ class BatchedMethod:
         """Send the requests in one Combine call, and resolve each caller's future with a response or an error."""
         with self._batcher.track_call():
             request = records_pb2.CombineRequest(max_response_bytes=MESSAGE_BYTES)
+            # A request needs no timer before this point, because it is queued for at most LINGER_S.
+            deadline_timer = SharedTimer(_PendingRequest.expire)
             for pending in batch:
                 getattr(request.parts.add(), self._kind).CopyFrom(pending.request)
+                deadline_timer.add(pending, pending.deadline_s)
             timeout_s = GrpcTimeout(max(pending.timeout_s for pending in batch))
             # The error for any request that is still unresolved when the call finishes.
             remaining_error: BaseException = OutcomeUnknown(detail="the node closed the call without responding")
@@ -184,6 +192,7 @@ class BatchedMethod:
                 await self._receive_parts(self._records.Combine(request, timeout=timeout_s, metadata=metadata), batch)
             except BaseException as error:  # noqa: BLE001  passed on to the callers
                 remaining_error = error
+            deadline_timer.clear()
             for pending in batch:
                 _resolve_future(pending.response, remaining_error)
 
@@ -191,7 +200,8 @@ class BatchedMethod:
         async for response in call:
             for part in response.parts:
                 _resolve_future(batch[part.place].response, self._unpack_part(part))
-        await report_leader(call, self._on_leader)
+        if self._on_leader is not None:
+            await report_leader(call, self._on_leader)
 
     def _unpack_part(self, part: records_pb2.CombineResponse.Part) -> Any:
         if not part.HasField("error"):

@@ -27,7 +27,7 @@ from quiesce.records import arguments
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.channel import wait_for_pending_results
 from quiesce.rpc.credentials import Credentials, Metadata, build_auth_metadata
-from quiesce.rpc.leader_hints import REQUIRE_LEADER_KEY, LeaderCallback, receive_response
+from quiesce.rpc.leader_hints import REQUIRE_LEADER_KEY, LeaderCallback, send_request
 from quiesce.rpc.method import ResponseT, RpcCall
 from quiesce.rpc.tls import TrustedAuthorities, read_authority_ends
 from quiesce.v1 import records_pb2_grpc
@@ -62,8 +62,14 @@ class Connection:
     """A channel to one daemon. The `Records` methods are bound in advance, because they are called most often."""
 
     def __init__(
-        self, channel: grpc.aio.Channel, read_batcher: Batcher, write_batcher: Batcher, on_leader: LeaderCallback | None
+        self,
+        address: str,
+        channel: grpc.aio.Channel,
+        read_batcher: Batcher,
+        write_batcher: Batcher,
+        on_leader: LeaderCallback | None,
     ) -> None:
+        self.address = address
         self.channel = channel
         # An upper bound on the round trip: the shortest time that a call, or setting up the connection, has taken.
         self.round_trip_s = math.inf
@@ -98,7 +104,10 @@ class Connection:
         metadata: Metadata,
     ) -> Awaitable[Response]:
         """Start a unary call. If the node forwards it, report the leader."""
-        return receive_response(select_method(self)(request, timeout=timeout_s, metadata=metadata), self._on_leader)
+        method: Any = select_method(self)
+        if isinstance(method, BatchedMethod):
+            return method(request, timeout=timeout_s, metadata=metadata)
+        return send_request(method, request, timeout_s, metadata, self._on_leader)
 
 
 async def cancel_tasks(*tasks: asyncio.Task[Any] | None) -> None:
@@ -186,7 +195,7 @@ class ConnectionPool(ProcessLocal):
         if connection is None:
             channel = open_channel(address, self.credentials, self._authorities)
             on_leader = partial(self._on_forwarded, address) if self._on_forwarded else None
-            connection = Connection(channel, self.read_batcher, self._write_batcher, on_leader)
+            connection = Connection(address, channel, self.read_batcher, self._write_batcher, on_leader)
             self._by_address[address] = connection
         return connection
 
@@ -213,9 +222,13 @@ class ConnectionPool(ProcessLocal):
         for retired in unused:
             await retired.channel.close()
 
-    def is_connected(self, address: str) -> bool:
-        """Return whether a call to an address would be sent, or fail, without waiting for a connection."""
-        return self.get_connection(address).channel.get_state() not in _CONNECTING_STATES
+    def find_ready_connection(self, address: str) -> Connection | None:
+        """Return the connection to an address, or None if a call would have to wait until it is set up.
+
+        A connection that has failed counts as ready, because a call on it fails at once.
+        """
+        connection = self.get_connection(address)
+        return None if connection.channel.get_state() in _CONNECTING_STATES else connection
 
     async def connect(self, address: str, timeout_s: float) -> None:
         """Wait until a connection is established or has failed. In the second case, the next call reports the cause.
@@ -262,7 +275,7 @@ class ConnectionPool(ProcessLocal):
         self, address: str, call: RpcCall[ResponseT], timeout_s: float, *, any_cluster: bool = False
     ) -> ResponseT:
         """Send a call to one daemon, without retries. `timeout_s` includes the time for connecting."""
-        if not self.is_connected(address):
+        if self.find_ready_connection(address) is None:
             started_s = clocks.monotonic()
             await self.connect(address, timeout_s)
             timeout_s -= clocks.monotonic() - started_s
@@ -300,15 +313,36 @@ class ConnectionPool(ProcessLocal):
         metadata: Metadata = (),
     ) -> Response:
         """Send one request and return its response. `any_cluster` skips the node's check of the cluster id."""
-        metadata += self._build_metadata(any_cluster=any_cluster)
-        connection = self.get_connection(address)
+        return await self.send_unary(
+            self.get_connection(address),
+            select_method,
+            request,
+            operation,
+            timeout_s,
+            any_cluster=any_cluster,
+            metadata=metadata,
+        )
+
+    async def send_unary(
+        self,
+        connection: Connection,
+        select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]],
+        request: Request,
+        operation: str,
+        timeout_s: float,
+        *,
+        any_cluster: bool = False,
+        metadata: Metadata = (),
+    ) -> Response:
+        """Like `call_unary`, on a connection that the caller has just looked up."""
         started_s = clocks.monotonic()
         connection.running_calls += 1
         try:
-            response = await connection.send(select_method, request, clocks.GrpcTimeout(timeout_s), metadata)
+            metadata += self._build_metadata(any_cluster=any_cluster)
+            response = await connection.send(select_method, request, timeout_s, metadata)
         except (grpc.aio.AioRpcError, grpc.aio.UsageError, QuiesceError, asyncio.CancelledError) as failure:
             waited_s = max(round(clocks.monotonic() - started_s, 1), 0.1)
-            error = self._translate_failure(failure, address, operation, waited_s)
+            error = self._translate_failure(failure, connection.address, operation, waited_s)
         else:
             connection.responded_s = clocks.monotonic()
             connection.round_trip_s = min(connection.round_trip_s, connection.responded_s - started_s)

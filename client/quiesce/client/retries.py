@@ -2,13 +2,17 @@
 
 `RetryState` gives each attempt the time that is left, decides whether a failed attempt is retried, and chooses the
 error that ends the call. `quiesce.client.watchdog` decides when an attempt leaves a server that does not respond.
+Many concurrent attempts wait for their deadlines and probes on one `SharedTimer`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
+from typing import Generic, TypeVar
 
 from quiesce import clocks
 from quiesce.client.routing import (
@@ -32,12 +36,16 @@ from quiesce.errors import (
 )
 from quiesce.rpc.method import Idempotency
 
+Item = TypeVar("Item")
+
 # Added to the error of a rejected retry, because the rejection does not prove that earlier attempts had no effect.
 LOST_ATTEMPT = "An earlier attempt received no response and may have been applied"
 INITIAL_BACKOFF_S = 0.02
 MAX_BACKOFF_S = 1.0
 # If less time than this is left, no further attempt is started.
 MIN_ATTEMPT_S = 0.05
+# A `SharedTimer` looks at all of its items each time that it fires, so it pauses at least this long in between.
+_TIMER_RESOLUTION_S = 0.005
 
 
 def is_unanswered(error: QuiesceError) -> bool:
@@ -138,20 +146,24 @@ class RetryState:
             reported_timeout_s=self.reported_timeout_s or self.timeout_s,
         )
 
+    def compute_remaining_s(self, now_s: float) -> float:
+        """Return the seconds left for the call. They are negative after its deadline."""
+        return self.started_s + self.timeout_s - now_s
+
     def check_remaining_s(self, now_s: float) -> float:
         """Return the seconds left for the call.
 
         Raises:
             QuiesceError: no time is left.
         """
-        remaining_s = self.started_s + self.timeout_s - now_s
+        remaining_s = self.compute_remaining_s(now_s)
         if remaining_s < MIN_ATTEMPT_S:
             raise self.build_timeout_error()
         return remaining_s
 
     def start_attempt(self, now_s: float) -> float:
         """Start an attempt and return its timeout in seconds, which is all of the time that the call has left."""
-        remaining_s = self.started_s + self.timeout_s - now_s
+        remaining_s = self.compute_remaining_s(now_s)
         self.attempt_shortened = remaining_s < self.timeout_s / 5
         return remaining_s
 
@@ -221,3 +233,49 @@ class RetryState:
         self.tried_in_round.clear()
         # Half of the remaining time is kept for a last attempt.
         await asyncio.sleep(min(backoff_s, self.check_remaining_s(clocks.monotonic()) / 2))
+
+
+class SharedTimer(Generic[Item]):
+    """Calls `on_due` with each item whose time has come, unless the item was discarded before.
+
+    Almost all requests are answered long before their time. Setting and cancelling a timer of the event loop for each
+    would be a large part of their cost, so only the earliest item has one.
+    """
+
+    def __init__(self, on_due: Callable[[Item], None]) -> None:
+        self._on_due = on_due
+        # All times are on the clock of the event loop.
+        self._due_s: dict[Item, float] = {}
+        self._fires_s = math.inf
+        self._handle: asyncio.TimerHandle | None = None
+
+    def add(self, item: Item, due_s: float) -> None:
+        """Schedule an item for a time on the clock of the running loop."""
+        self._due_s[item] = due_s
+        if due_s < self._fires_s:
+            self._set_timer(due_s)
+
+    def discard(self, item: Item) -> None:
+        """Remove an item, if it is still waiting."""
+        self._due_s.pop(item, None)
+
+    def clear(self) -> None:
+        """Remove all items. The object can then be used in another event loop."""
+        self._due_s.clear()
+        self._set_timer(math.inf)
+
+    def _set_timer(self, fires_s: float) -> None:
+        if self._handle is not None:
+            self._handle.cancel()
+        self._fires_s = fires_s
+        self._handle = asyncio.get_running_loop().call_at(fires_s, self._fire) if fires_s < math.inf else None
+
+    def _fire(self) -> None:
+        now_s = asyncio.get_running_loop().time()
+        due_items = [item for item, due_s in self._due_s.items() if due_s <= now_s]
+        for item in due_items:
+            del self._due_s[item]
+        next_due_s = min(self._due_s.values(), default=math.inf)
+        self._set_timer(max(next_due_s, now_s + _TIMER_RESOLUTION_S))
+        for item in due_items:
+            self._on_due(item)

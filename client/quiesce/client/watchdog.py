@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 
 from quiesce import clocks
 from quiesce.client.connections import Connection, ConnectionPool, Request, Response, cancel_tasks
-from quiesce.client.retries import RetryState
+from quiesce.client.retries import RetryState, SharedTimer
 from quiesce.errors import DeadlineExceeded, QuiesceError, Unavailable
 from quiesce.rpc.credentials import Metadata
 from quiesce.rpc.method import Idempotency
@@ -59,7 +59,7 @@ class _SentProbe(Generic[Status]):
     sent_s: float
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False, slots=True)
 class _Attempt(Generic[Status]):
     """A request that is waiting for its response."""
 
@@ -69,6 +69,8 @@ class _Attempt(Generic[Status]):
     call: RetryState
     request: Any
     is_suitable: Callable[[Status], bool] | None
+    # Ends the wait for the response.
+    interruption: asyncio.Timeout
 
 
 class Watchdog(Generic[Status]):
@@ -82,9 +84,13 @@ class Watchdog(Generic[Status]):
         self._latest_probes: dict[Connection, _SentProbe[Status]] = {}
         # The size of all requests that have been waiting for longer than the probe interval.
         self._overdue_bytes = 0
+        # Most responses arrive long before the first probe is due, so they do not pay for a monitor task.
+        self._first_probe_timer = SharedTimer(self._start_monitor)
+        self._monitors: dict[_Attempt[Status], asyncio.Task[str]] = {}
         connections.call_before_disconnect(self._leave_loop)
 
     async def _leave_loop(self) -> None:
+        self._first_probe_timer.clear()
         await cancel_tasks(*(probe.answer for probe in self._latest_probes.values()))
         self._latest_probes = {}
         if self._spare_connections is not None:
@@ -114,11 +120,12 @@ class Watchdog(Generic[Status]):
             Unavailable: the server failed a probe. `never_sent` is set if no connection had been established.
             QuiesceError: the attempt failed, or the call has no time left.
         """
-        timeout_s = await self._connect(address, attempts)
-        response = self._connections.call_unary(
-            address, select_method, request, attempts.operation, timeout_s, metadata=metadata
+        attempt = await self._open_attempt(address, attempts, request, is_suitable)
+        timeout_s = attempts.start_attempt(clocks.monotonic())
+        response = self._connections.send_unary(
+            attempt.connection, select_method, request, attempts.operation, timeout_s, metadata=metadata
         )
-        return await self._supervise(address, attempts, request, response, is_suitable)
+        return await self._supervise(attempt, response)
 
     async def stream(
         self,
@@ -133,85 +140,76 @@ class Watchdog(Generic[Status]):
 
         From then on, the call's timeout limits the silence between two responses.
         """
+        attempt = await self._open_attempt(address, attempts, request, is_suitable)
         responses = self._connections.read_stream(
             address,
             select_method,
             request,
             attempts.operation,
-            first_timeout_s=await self._connect(address, attempts),
+            first_timeout_s=attempts.start_attempt(clocks.monotonic()),
             idle_timeout_s=attempts.timeout_s,
             metadata=metadata,
         )
         async with aclosing(responses):
-            response = await self._supervise(address, attempts, request, anext(responses, None), is_suitable)
+            response = await self._supervise(attempt, anext(responses, None))
             while response is not None:
                 yield response
                 response = await anext(responses, None)
 
-    async def _connect(self, address: str, attempts: RetryState) -> float:
-        """Wait for the connection for as long as a probe may take, and return the seconds that the call has left."""
+    async def _open_attempt(
+        self, address: str, attempts: RetryState, request: Any, is_suitable: Callable[[Status], bool] | None
+    ) -> _Attempt[Status]:
+        """Return a new attempt as soon as its request can be sent."""
+        connection = self._connections.find_ready_connection(address) or await self._connect(address, attempts)
+        return _Attempt(address, connection, attempts, request, is_suitable, asyncio.Timeout(None))
+
+    async def _connect(self, address: str, attempts: RetryState) -> Connection:
+        """Wait for the connection for as long as a probe may take."""
         timeout_s = attempts.start_attempt(clocks.monotonic())
-        if not self._connections.is_connected(address):
-            # The connection continues to be set up even if this attempt leaves, so no progress is lost.
-            patience_s = _compute_patience(attempts) * (
-                PROBE_INTERVAL_S + self._connections.compute_probe_timeout_s(address)
-            )
-            try:
-                await self._connections.connect(address, min(patience_s, timeout_s))
-            except Unavailable:
-                attempts.abandoned_count += 1
-                raise
-            timeout_s = attempts.started_s + attempts.timeout_s - clocks.monotonic()
-        return timeout_s
-
-    async def _supervise(
-        self,
-        address: str,
-        attempts: RetryState,
-        request: Any,
-        response: Awaitable[Response],
-        is_suitable: Callable[[Status], bool] | None,
-    ) -> Response:
-        """Wait for a response, and probe the server while it is overdue."""
-        if attempts.idempotency is Idempotency.NOT_IDEMPOTENT:
-            # Such a request cannot be sent again, so its only chance is that this server responds.
-            return await response
-
-        loop = asyncio.get_running_loop()
-        monitor: asyncio.Task[str] | None = None
-
-        def start_monitor(connection: Connection) -> None:
-            nonlocal monitor
-            attempt = _Attempt(address, connection, attempts, request, is_suitable)
-            monitor = loop.create_task(self._interrupt_on_failure(attempt, interruption))
-
-        # Most responses arrive long before this timer fires, so they do not pay for a task.
-        interval_s = PROBE_INTERVAL_S * _compute_patience(attempts)
-        timer = loop.call_later(interval_s, start_monitor, self._connections.get_connection(address))
+        probe_s = PROBE_INTERVAL_S + self._connections.compute_probe_timeout_s(address)
         try:
-            async with asyncio.timeout(None) as interruption:
+            # The connection continues to be set up even if this attempt leaves, so no progress is lost.
+            await self._connections.connect(address, min(probe_s * _compute_patience(attempts), timeout_s))
+        except Unavailable:
+            attempts.abandoned_count += 1
+            raise
+        return self._connections.get_connection(address)
+
+    async def _supervise(self, attempt: _Attempt[Status], response: Awaitable[Response]) -> Response:
+        """Wait for a response, and probe the server while it is overdue."""
+        attempts = attempt.call
+        # A request that cannot be sent again stays, because its only chance is that this server responds.
+        if attempts.idempotency is not Idempotency.NOT_IDEMPOTENT:
+            interval_s = PROBE_INTERVAL_S * _compute_patience(attempts)
+            self._first_probe_timer.add(attempt, asyncio.get_running_loop().time() + interval_s)
+        try:
+            async with attempt.interruption:
                 return await response
         except TimeoutError:
-            if monitor is None or not monitor.done():
+            if not attempt.interruption.expired():
                 raise
-            detail = monitor.result()
+            detail = self._monitors[attempt].result()
         finally:
-            timer.cancel()
-            if monitor is not None:
-                monitor.cancel()
-                # An error's traceback must not keep the connection alive (see `ConnectionPool`).
-                monitor = None
+            self._first_probe_timer.discard(attempt)
+            if attempt in self._monitors:
+                self._monitors.pop(attempt).cancel()
+            # An error's traceback must not keep the connection alive (see `ConnectionPool`).
+            del attempt.connection
         attempts.abandoned_count += 1
-        raise Unavailable(addresses=address, seconds=f"{clocks.monotonic() - attempts.started_s:.3g}", detail=detail)
+        waited_s = clocks.monotonic() - attempts.started_s
+        raise Unavailable(addresses=attempt.address, seconds=f"{waited_s:.3g}", detail=detail)
 
-    async def _interrupt_on_failure(self, attempt: _Attempt[Status], interruption: asyncio.Timeout) -> str:
+    def _start_monitor(self, attempt: _Attempt[Status]) -> None:
+        self._monitors[attempt] = asyncio.create_task(self._interrupt_on_failure(attempt))
+
+    async def _interrupt_on_failure(self, attempt: _Attempt[Status]) -> str:
         """Probe a server until it fails. Then interrupt the attempt, and return the cause."""
         request_bytes = attempt.request.ByteSize() if isinstance(attempt.request, Message) else _CONGESTION_BYTES
         self._overdue_bytes += request_bytes
         try:
             while True:
                 if cause := await self._find_failure(attempt):
-                    interruption.reschedule(0)
+                    attempt.interruption.reschedule(0)
                     return cause
                 await asyncio.sleep(PROBE_INTERVAL_S * _compute_patience(attempt.call))
         finally:

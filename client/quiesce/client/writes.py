@@ -255,7 +255,7 @@ class SessionWriter:
         """
         self._drop_inherited_session()
         while self._abandoned_writes:
-            remaining_s = attempts.started_s + attempts.timeout_s - clocks.monotonic()
+            remaining_s = attempts.compute_remaining_s(clocks.monotonic())
             if remaining_s <= 0:
                 raise EarlierWriteOpen(seconds=f"{attempts.timeout_s:g}", detail=describe_failure(self._settle_error))
             settle_task = self._start_settle_task()
@@ -303,7 +303,7 @@ class SessionWriter:
             OutcomeUnknown: the write may have been applied. If it is still open, it may also be applied later.
             QuiesceError: the write was rejected, or was not applied and never will be.
         """
-        remaining_s = call_attempts.started_s + call_attempts.timeout_s - clocks.monotonic()
+        remaining_s = call_attempts.compute_remaining_s(clocks.monotonic())
         response = await self._settle_write(pending, call_attempts.derive_with_timeout(remaining_s))
         if response.written:
             return response

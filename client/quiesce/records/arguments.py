@@ -135,6 +135,9 @@ def check_record_id(name: str, value: RID | str) -> RID:
 
 def check_list(name: str, value: Iterable[Item], description: str) -> Sequence[Item]:
     """Return a collection as a sequence. A single string, dict or RID is rejected, even though it is iterable."""
+    if type(value) is list:
+        # The checks for abstract classes below are slow, and each read and write passes here.
+        return value
     if isinstance(value, str | bytes | Mapping) or not isinstance(value, Iterable):
         raise build_argument_error(name, f"a list of {description}", value)
     return value if isinstance(value, Sequence) else list(value)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import Any
 
 import grpc.aio
 
-Response = TypeVar("Response")
+from quiesce.clocks import GrpcTimeout
+from quiesce.rpc.credentials import Metadata
+
 # Receives the client address of the leader.
 LeaderCallback = Callable[[str], None]
 
@@ -18,16 +20,22 @@ LEADER_KEY = "quiesce-leader"
 REQUIRE_LEADER_KEY = "quiesce-require-leader"
 
 
-async def receive_response(call: Awaitable[Response], on_leader: LeaderCallback | None) -> Response:
-    """Return the response to a unary call, and report the leader if the call was forwarded."""
+def send_request(
+    method: Callable[..., Any], request: object, timeout_s: float, metadata: Metadata, on_leader: LeaderCallback | None
+) -> Awaitable[Any]:
+    """Start a unary gRPC call. If `on_leader` is given, it learns the leader from a call that was forwarded."""
+    call: Awaitable[Any] = method(request, timeout=GrpcTimeout(timeout_s), metadata=metadata)
+    return call if on_leader is None else _receive_response(call, on_leader)
+
+
+async def _receive_response(call: Any, on_leader: LeaderCallback) -> Any:
     response = await call
     await report_leader(call, on_leader)
     return response
 
 
-async def report_leader(finished_call: object, on_leader: LeaderCallback | None) -> None:
-    """Call `on_leader` if a gRPC call was forwarded. A request in a batch is no gRPC call, so its batch does this."""
-    if on_leader is not None and isinstance(finished_call, grpc.aio.Call):
-        for key, value in await finished_call.trailing_metadata() or ():
-            if key == LEADER_KEY:
-                on_leader(str(value))
+async def report_leader(finished_call: grpc.aio.Call, on_leader: LeaderCallback) -> None:
+    """Call `on_leader` if a gRPC call was forwarded."""
+    for key, value in await finished_call.trailing_metadata() or ():
+        if key == LEADER_KEY:
+            on_leader(str(value))

@@ -220,7 +220,7 @@ class NodeForwarder:
         if not address:
             raise NoLeader
         # A call that is still waiting for its connection cannot be told from one that was sent.
-        if call.idempotency is Idempotency.NOT_IDEMPOTENT or not self._connections.is_connected(address):
+        if call.idempotency is Idempotency.NOT_IDEMPOTENT or not self._connections.find_ready_connection(address):
             await self._check_leader_responds(address, wait_until_s)
 
         context.set_trailing_metadata(((LEADER_KEY, address),))

@@ -1,7 +1,7 @@
 """Counts the Python calls of one read and one write, because each new check is too cheap to show in a benchmark.
 
-The node is a whole daemon with TLS, and the caller has the token of a user. If a limit is exceeded, make the common
-case cheaper. Raise the limit only after `make bench CASES=requests`.
+The node is a whole daemon with TLS, and the caller has the token of a user. The Python client has limits of its own.
+If a limit is exceeded, make the common case cheaper. Raise the limit only after `make bench CASES=secure-requests`.
 """
 
 from __future__ import annotations
@@ -18,15 +18,18 @@ from types import FrameType
 import pytest
 
 from dev.harness.cluster import open_blocking_channel, use_test_certificate, without_test_certificate
-from quiesce import AsyncClient, create
+from quiesce import RID, AsyncClient, Client, create
 from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Create, GetRequest, Operation, WriteRequest
 from quiesce.v1.records_pb2_grpc import RecordsStub
+from tests.support.client.scripted_servers import ScriptedServers, cluster
 from tests.support.nodes.whole_node import run_node
 
+__all__ = ["cluster"]
+
 # About 5 % above the counts on Python 3.11. Later versions need no call for a comprehension.
-MAX_CALLS = {"read": 166, "read of 100 records": 378, "write": 275}
+MAX_CALLS = {"read": 174, "read of 100 records": 380, "write": 288}
+MAX_CLIENT_CALLS = {"read": 222, "write": 228}
 PACKAGES = {"quiesce_node", "quiesce", "quiesce_core"}
-# On a busy machine, few repetitions finish without a timer.
 REPETITIONS = 100
 
 
@@ -51,13 +54,19 @@ def is_product_frame(frame: FrameType | None) -> bool:
 
 
 def count_calls(send: Callable[[], object], calls: list[str]) -> Counter[str]:
-    """Return the calls of a cheap repetition. Timers add calls to some, and the cheapest may lack its last calls."""
+    """Return how often one request calls each function, without the calls that the node's timers make meanwhile.
+
+    On a busy machine, some timer fires during almost every repetition, but rarely the same one during all. So each
+    function is counted in its own cheap repetition. The very cheapest may lack the calls that follow the response.
+    """
     samples = []
     for _ in range(REPETITIONS):
         calls.clear()
         send()
-        samples.append(calls.copy())
-    return Counter(sorted(samples, key=len)[REPETITIONS // 20])
+        samples.append(Counter(calls.copy()))
+    functions = {function for sample in samples for function in sample}
+    counts = {function: sorted(sample[function] for sample in samples)[REPETITIONS // 20] for function in functions}
+    return +Counter(counts)
 
 
 async def test_python_calls_of_read_and_write_are_bounded(
@@ -85,3 +94,20 @@ async def test_python_calls_of_read_and_write_are_bounded(
                     send = partial(request, metadata=(("authorization", f"Bearer {token}"),), timeout=60)
                     counts = await asyncio.to_thread(count_calls, send, calls)
                     assert MAX_CALLS[name] / 2 < counts.total() <= MAX_CALLS[name], f"{name}: {counts}"
+
+
+async def test_python_calls_of_the_client_are_bounded(cluster: ScriptedServers, calls: list[str]) -> None:
+    def check_client() -> None:
+        with Client(cluster.addresses, timeout=60) as client:
+            database = client.database("d")
+            requests: dict[str, Callable[[], object]] = {
+                "read": partial(database.get_one, RID(9, 0)),
+                "write": partial(database.write, [create({}, class_name="P")]),
+            }
+            for name, send in requests.items():
+                counts = count_calls(send, calls)
+                assert MAX_CLIENT_CALLS[name] / 2 < counts.total() <= MAX_CLIENT_CALLS[name], f"{name}: {counts}"
+
+    # The scripted servers run in this thread, and their calls must not count.
+    sys.setprofile(None)
+    await asyncio.to_thread(check_client)

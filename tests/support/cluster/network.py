@@ -162,6 +162,9 @@ class _Call:
             self._listener.on_response(message)
         return message
 
+    async def trailing_metadata(self) -> tuple[()]:
+        return ()
+
     def cancel(self) -> None:
         self._task.cancel()
 

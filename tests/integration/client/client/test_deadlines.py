@@ -20,7 +20,7 @@ from quiesce.client.calls import CallDispatcher
 from quiesce.client.coordinator.calls import CoordinatorDispatcher
 from quiesce.errors import NoAnswer, OutcomeUnknown
 from quiesce.internal import methods_pb2 as internal_rpc
-from quiesce.records import create
+from quiesce.records import RID, create
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import Idempotency, RpcCall, RpcMethod
@@ -167,6 +167,25 @@ async def test_read_leaves_a_node_that_reports_that_it_cannot_serve(
     cluster.nodes[1].serving = SERVING_STATE_DRAINED
     for _ in range(3):
         await client.database("d").get([])
+
+
+async def test_requests_in_one_batch_end_at_their_own_deadlines(cluster: ScriptedServers) -> None:
+    may_answer = asyncio.Event()
+    async with asyncio.timeout(30), AsyncClient(cluster.addresses, timeout=60) as client:
+        database = client.database("d")
+        await database.get([])
+        for node in cluster.nodes:
+            node.before["Get"] = [may_answer.wait] * 10
+        patient, *impatient = [
+            asyncio.create_task(database.get_one(RID(9, 0), timeout=timeout_s)) for timeout_s in (60, 0.8, 0.4)
+        ]
+        for read in impatient:
+            with pytest.raises(NoAnswer):
+                await read
+        assert not patient.done()
+        may_answer.set()
+        assert await patient
+    assert sum(node.calls.count("Combine") for node in cluster.nodes) == 1
 
 
 @pytest.mark.parametrize("timeout_s", [1e12, math.inf])
