@@ -534,7 +534,7 @@ def _to_typed_error(
     detail = error.fields.get("detail", "")
     if isinstance(error, Unavailable) and detail.startswith(_NOT_CONNECTED):
         cause = _describe_connect_failure(detail, credentials)
-        error = Unavailable(**{**error.fields, "detail": f"{_NOT_CONNECTED}: {cause}"})
+        error = Unavailable(**{**error.fields, "detail": f"{_NOT_CONNECTED}: {cause}", "connect_error": cause})
         error.never_sent = True
     return error
 

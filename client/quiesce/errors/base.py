@@ -165,7 +165,10 @@ class QuiesceError(Exception):
 
     def message(self) -> str:
         """Return the message with the fields filled in."""
-        return _MessageFormatter().vformat(self.template, (), self.fields)
+        return _MessageFormatter().vformat(self._choose_template(), (), self.fields)
+
+    def _choose_template(self) -> str:
+        return self.template
 
     def describe_as_cause(self) -> str:
         """Return the message without "Nothing was changed", for an operation whose earlier steps did make changes."""

@@ -41,7 +41,7 @@ class NotAllowed(NotApplied, status=Status.PERMISSION_DENIED):
 
 
 class Unavailable(QuiesceError, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True):
-    """No server could be reached."""
+    """No server could be reached. If a connection failed before any timeout, `connect_error` contains the cause."""
 
     template = (
         "No response from {addresses} within {seconds:duration}: {detail}. Check that the cluster is running and that "
@@ -50,6 +50,15 @@ class Unavailable(QuiesceError, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, 
 
     # If true, no connection was established, so the request cannot have reached a node.
     never_sent: bool = False
+
+    def _choose_template(self) -> str:
+        if "connect_error" not in self.fields:
+            return self.template
+        # A duration would suggest that a timeout was too short.
+        return (
+            "Cannot connect to {addresses}: {connect_error}. Check that the server is running and that the address is "
+            "correct."
+        )
 
 
 class DeadlineExceeded(QuiesceError, status=Status.DEADLINE_EXCEEDED, scope=Scope.CLUSTER):

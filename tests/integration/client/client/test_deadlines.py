@@ -15,10 +15,11 @@ from typing import Any
 import grpc
 import pytest
 
+from dev.harness.cluster import free_ports
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.calls import CallDispatcher
 from quiesce.client.coordinator.calls import CoordinatorDispatcher
-from quiesce.errors import NoAnswer, OutcomeUnknown
+from quiesce.errors import NoAnswer, OutcomeUnknown, Unavailable
 from quiesce.internal import methods_pb2 as internal_rpc
 from quiesce.records import RID, create
 from quiesce.rpc import methods_pb2 as rpc
@@ -130,6 +131,14 @@ async def test_call_to_a_server_that_never_accepts_is_known_not_to_be_applied() 
         async with AsyncCoordinator(f"127.0.0.1:{port}", timeout=0.5) as coordinator:
             with pytest.raises(NoAnswer, match="within 500 ms: timed out"):
                 await coordinator.policies.delete("nightly")
+
+
+async def test_refused_connection_is_not_reported_as_a_timeout() -> None:
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    async with AsyncCoordinator(address) as coordinator:
+        with pytest.raises(Unavailable, match=rf"^Cannot connect to {address}: Connection refused\. Check") as caught:
+            await coordinator.backups.list()
+    assert caught.value.never_sent
 
 
 async def test_coordinator_that_fails_its_probe_is_left(servers: list[HangingServer]) -> None:
