@@ -13,7 +13,8 @@ from weakref import WeakKeyDictionary
 import grpc.aio
 
 from quiesce.client import AsyncClient
-from quiesce.client.sql.statements import StatementThread, execute_command, execute_query
+from quiesce.client.sql.queries import execute_query
+from quiesce.client.sql.statements import StatementThread, execute_command
 from quiesce.errors import DeadlineExceeded, MaxResponseBytesExceeded, NotAuthenticated, wrap_errors_after_change
 from quiesce.limits import HTTP_REQUESTS, HTTP_STATEMENT_S
 from quiesce.records import Document, RecordKind, encode_columns, encode_document

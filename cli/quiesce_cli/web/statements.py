@@ -15,7 +15,8 @@ from typing import Any
 
 from starlette.responses import Response
 
-from quiesce.client.sql.statements import StatementThread, execute_command, execute_query
+from quiesce.client.sql.queries import execute_query
+from quiesce.client.sql.statements import StatementThread, execute_command
 from quiesce.errors import InvalidRequest, StatementNotSupported, UnknownClass
 from quiesce.records import RID, RawRecord
 from quiesce.records.schema import Schema

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from quiesce.client import schema
@@ -362,18 +362,17 @@ class AsyncDatabase:
             1906
         """
         # Deferred, because the SQL engine is slow to import.
-        from quiesce.client.sql.statements import StatementThread, execute_query, split_parameters
-        from quiesce.sql.public_results import convert_rows
+        from quiesce.client.sql.queries import AsyncQuery
+        from quiesce.client.sql.statements import split_parameters
 
         values, named = split_parameters(parameters)
         options = StatementOptions.start(timeout, stale=stale, min_index=min_index)
-        # The SQL engine is synchronous, so it runs in a thread to avoid blocking the event loop.
-        thread = StatementThread()
-
-        def start_query() -> Generator[Row]:
-            return convert_rows(execute_query(self._raw, thread, self.name, statement, values, named, options))
-
-        async with contextlib.aclosing(thread.stream_rows(start_query)) as rows:
+        query = AsyncQuery(self._raw, self.name, statement, values, named, options)
+        if (short_result := await query.run_on_loop()) is not None:
+            for row in short_result:
+                yield row
+            return
+        async with contextlib.aclosing(query.run_in_thread()) as rows:
             async for row in rows:
                 yield row
 

@@ -45,7 +45,7 @@ class Literal:
 
     def __hash__(self) -> int:
         # The value may be an unhashable list or dict.
-        return hash(self.parameter)
+        return hash(self.value if type(self.value) in (int, str) else self.parameter)
 
     def __eq__(self, other: object) -> bool:
         # Equal subqueries and aggregates are computed only once, so 1, 1.0 and true must differ, unlike in Python.

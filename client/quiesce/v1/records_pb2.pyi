@@ -134,6 +134,7 @@ class GetRequest(_message.Message):
     MIN_INDEX_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     VIEW_FIELD_NUMBER: _builtins.int
+    DEFINITION_DIGEST_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     consistency: Global___ReadConsistency.ValueType
     min_index: _builtins.int
@@ -143,6 +144,10 @@ class GetRequest(_message.Message):
     view: _builtins.int
     """The id of an open view to read from. If set, `consistency` and `min_index` are ignored. If 0, the current state
     is read.
+    """
+    definition_digest: _builtins.bytes
+    """An optional `OpenViewResponse.definition_digest` from an earlier view. If the database definition has changed
+    since then, nothing is read.
     """
     @_builtins.property
     def ids(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecordId]: ...
@@ -155,10 +160,11 @@ class GetRequest(_message.Message):
         min_index: _builtins.int = ...,
         max_response_bytes: _builtins.int = ...,
         view: _builtins.int = ...,
+        definition_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "database", b"database", "ids", b"ids", "max_response_bytes", b"max_response_bytes", "min_index", b"min_index", "view", b"view"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "database", b"database", "definition_digest", b"definition_digest", "ids", b"ids", "max_response_bytes", b"max_response_bytes", "min_index", b"min_index", "view", b"view"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -338,11 +344,14 @@ class GetResponse(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
+    HAS_SAME_DEFINITION_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index at which the records were read. The response reflects no later entries. Writes in this entry itself
     may be missing, unless they were acknowledged before a linearizable read started, or `min_index` specifies the
     entry.
     """
+    has_same_definition: _builtins.bool
+    """True if the request specified a `definition_digest`, and it still matches."""
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]: ...
     @_builtins.property
@@ -353,10 +362,11 @@ class GetResponse(_message.Message):
         index: _builtins.int = ...,
         records: _abc.Iterable[Global___Record] | None = ...,
         missing: _abc.Iterable[Global___RecordId] | None = ...,
+        has_same_definition: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "missing", b"missing", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_same_definition", b"has_same_definition", "index", b"index", "missing", b"missing", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

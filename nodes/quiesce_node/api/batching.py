@@ -51,7 +51,7 @@ from quiesce_core.server.measurements import OK, ClientLatencies, get_cancellati
 from quiesce_core.server.shares import PRINCIPAL
 from quiesce_node.api.forwarding import NodeForwarder, should_forward
 from quiesce_node.api.validation import validate_get_request
-from quiesce_node.api.views import ReadScheduler, ViewProvider
+from quiesce_node.api.views import ReadScheduler, ViewProvider, get_records
 from quiesce_node.api.writes import WriteHandler, is_control_write, may_use_reserve, needs_restore_right
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer, build_outcome_error
@@ -358,7 +358,7 @@ def _read_records(view: StoreView, request: GetRequest, limit_bytes: int) -> Get
     validate_get_request(request)
     limit_bytes = min(limit_bytes, get_max_response_bytes(request))
     try:
-        response = view.get(request.database, request.ids, limit_bytes)
+        response = get_records(view, request, limit_bytes)
     except ReadTooLarge:
         raise MaxResponseBytesExceeded(limit=limit_bytes) from None
     if response.ByteSize() > limit_bytes + _PART_BYTES:

@@ -41,7 +41,15 @@ from quiesce_node.api.validation import (
     validate_ranges_request,
     validate_rid,
 )
-from quiesce_node.api.views import OpenViews, ReadScheduler, ViewProvider, get_online_database, send_stream_message
+from quiesce_node.api.views import (
+    OpenViews,
+    ReadScheduler,
+    ViewProvider,
+    get_online_database,
+    get_records,
+    has_other_definition,
+    send_stream_message,
+)
 from quiesce_node.api.writes import WriteHandler
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer
@@ -179,7 +187,7 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
         """Execute a get request, which is either a separate call or part of a `Combine` call."""
         validate_get_request(request)
         async with self._views.acquire_view(request, context) as view:
-            return await self._run_read(context, view, _get_records, request, inline=len(request.ids) <= _INLINE_READS)
+            return await self._run_read(context, view, get_records, request, inline=len(request.ids) <= _INLINE_READS)
 
     async def execute_lookup(self, request: records_pb2.LookupRequest, context: Context) -> records_pb2.LookupResponse:
         """Execute a lookup request, which is either a separate call or part of a `Combine` call."""
@@ -256,12 +264,8 @@ def _get_response_limit(request: Request) -> int:
     return min(get_max_response_bytes(request), READ_RESPONSE_BYTES)
 
 
-def _get_records(view: StoreView, request: records_pb2.GetRequest, max_bytes: int) -> records_pb2.GetResponse:
-    return view.get(request.database, request.ids, max_bytes)
-
-
 def _look_up_keys(view: StoreView, request: records_pb2.LookupRequest, max_bytes: int) -> records_pb2.LookupResponse:
-    if _has_other_definition(view, request):
+    if has_other_definition(view, request):
         return records_pb2.LookupResponse(index=view.index)
     matches = view.lookup(request.database, request.index_name, request.keys, request.limit, max_bytes)
     if max_bytes < _get_response_limit(request) and is_truncated_by_size(request, matches):
@@ -275,16 +279,11 @@ def _look_up_keys(view: StoreView, request: records_pb2.LookupRequest, max_bytes
 def _read_ranges(
     view: StoreView, request: records_pb2.ReadRangesRequest, max_bytes: int
 ) -> records_pb2.ReadRangesResponse:
-    if _has_other_definition(view, request):
+    if has_other_definition(view, request):
         return records_pb2.ReadRangesResponse(index=view.index)
     response = view.read_ranges(request, max_bytes)
     response.has_same_definition = bool(request.definition_digest)
     return response
-
-
-def _has_other_definition(view: StoreView, request: records_pb2.LookupRequest | records_pb2.ReadRangesRequest) -> bool:
-    """Return whether the request expects a different database definition from the one in the view."""
-    return bool(request.definition_digest) and request.definition_digest != view.get_schema(request.database).digest
 
 
 def _release_after_call_and_thread(slot: Slot, context: Context, thread: Future[Any] | None) -> None:

@@ -428,6 +428,23 @@ class SharedView:
             self._view.close()
 
 
+def has_other_definition(
+    view: StoreView, request: records_pb2.GetRequest | records_pb2.LookupRequest | records_pb2.ReadRangesRequest
+) -> bool:
+    """Return whether the request expects a different database definition from the one in the view."""
+    return bool(request.definition_digest) and request.definition_digest != view.get_schema(request.database).digest
+
+
+def get_records(view: StoreView, request: records_pb2.GetRequest, max_bytes: int) -> records_pb2.GetResponse:
+    """Execute a get request on a view. Nothing is read if the request expects another definition."""
+    if has_other_definition(view, request):
+        return records_pb2.GetResponse(index=view.index)
+    response = view.get(request.database, request.ids, max_bytes)
+    if request.definition_digest:
+        response.has_same_definition = True
+    return response
+
+
 def get_online_database(view: StoreView, name: str) -> databases_pb2.Database:
     """Return a database as readers see it, without the record clusters that a merge is still importing.
 

@@ -3,11 +3,13 @@
 `QUERIES=10000 SEED=7 make test-interop` runs more of them. Each thousand queries has a seed and records of its own.
 
 The queries read a copy in memory, without indexes. Each query whose plan an index changes also runs on a node with
-indexes, and so does a sample of the others. A query on a node takes five times as long.
+indexes, and so does a sample of the others. A query on a node takes five times as long. Finally, all queries of a seed
+run concurrently in an asynchronous client, where lookups use cached plans and share calls.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -20,6 +22,8 @@ import pytest
 
 from dev.harness.cluster import Cluster
 from dev.harness.orientdb.engine import EngineFailed, OrientDbEngine
+from quiesce import AsyncClient
+from quiesce.client.loop_thread import run_coroutine
 from quiesce.client.raw import unpack_records
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
 from quiesce.records import Row
@@ -44,6 +48,8 @@ QUERIES_PER_SEED = 1_000
 # Every nth query also runs on the node, even if it uses no index. 9 is coprime to the cycle of four generators, so
 # all of them are sampled.
 NODE_SAMPLE_STEP = 9
+CONCURRENT_QUERIES = 32
+REFUSALS = (InvalidStatement, StatementNotSupported, UnfitValue)
 MAX_REFUSED_SHARE = 0.05
 # More would mean that the documented differences hide too much. The share is about 5 %, but it depends on the records,
 # so a sample of one seed can reach 10 %.
@@ -54,8 +60,25 @@ def run_or_refuse(text: str, run_select: Callable[[Select], Iterable[SqlRow | Ro
     """Return the rows that Quiesce produces for a query, or None if it refuses the query."""
     try:
         return [format_row(row) for row in run_select(parse_statement(text))]  # type: ignore[arg-type]
-    except (InvalidStatement, StatementNotSupported, UnfitValue):
+    except REFUSALS:
         return None
+
+
+async def run_concurrently(addresses: str, database: str, texts: Iterable[str]) -> dict[str, list[str] | None]:
+    """Return the result of `run_or_refuse` for each query. They share one asynchronous client."""
+    results: dict[str, list[str] | None] = {}
+    remaining_texts = iter(texts)
+
+    async def run_queries() -> None:
+        for text in remaining_texts:
+            try:
+                results[text] = [format_row(row) async for row in client.database(database).query(text)]
+            except REFUSALS:
+                results[text] = None
+
+    async with AsyncClient(addresses, timeout=60) as client:
+        await asyncio.gather(*(run_queries() for _ in range(CONCURRENT_QUERIES)))
+    return results
 
 
 def uses_index(text: str, schema: Schema) -> bool:
@@ -98,6 +121,7 @@ def compare_queries(
         run_select = partial(run_query, memory)
         run_indexed = client.database(name).query
         schema = Schema(client.raw.get_definition(name))
+        rows_by_text: dict[str, list[str]] = {}
         for number in range(count):
             text = generators[number % len(generators)]()
             try:
@@ -106,6 +130,8 @@ def compare_queries(
                 engine_rows = None
             rows = run_or_refuse(text, run_select)
             # A refused query is not repeated: an index may skip the record whose value makes a scan fail.
+            if rows is not None:
+                rows_by_text[text] = rows
             runs_on_node = rows is not None and (number % NODE_SAMPLE_STEP == 0 or uses_index(text, schema))
             if runs_on_node and (indexed_rows := run_or_refuse(text, run_indexed)) != rows:
                 yield "different", f"seed {seed}: {text}\n  scan:  {rows}\n  index: {indexed_rows}"
@@ -113,6 +139,9 @@ def compare_queries(
             expected = [format_engine_row(row) for row in engine_rows or ()]
             verdict = judge_query(text, engine_rows, rows, run_select)
             yield verdict, f"seed {seed}: {text}\n  engine: {expected}\n  here:   {rows}"
+        for text, concurrent_rows in run_coroutine(run_concurrently(cluster.addresses, name, rows_by_text)).items():
+            if concurrent_rows != rows_by_text[text]:
+                yield "different", f"seed {seed}: {text}\n  scan:    {rows_by_text[text]}\n  asyncio: {concurrent_rows}"
 
 
 @pytest.mark.timeout(600 + QUERY_COUNT)

@@ -110,7 +110,8 @@ class DatabaseBase(Blocking[AsyncDatabase]):
     ) -> Iterator[Row]:
         """Run a SELECT or TRAVERSE in OrientDB's SQL, and iterate over its rows."""
         # Deferred, because the SQL engine is slow to import.
-        from quiesce.client.sql.statements import execute_query, split_parameters
+        from quiesce.client.sql.queries import execute_query
+        from quiesce.client.sql.statements import split_parameters
         from quiesce.sql.public_results import convert_rows
 
         values, named = split_parameters(parameters)

@@ -1,28 +1,39 @@
-"""A fast path for queries that need only one index read. It skips opening a view, which would cost more than the read.
+"""A fast path for queries that need only one read. It skips opening a view, which would cost more than the read.
 
 Such a query is planned with the database definition that was cached from an earlier view. The node serves the read only
 if that definition is still current, so the schema and the records are as consistent as they would be in a view.
+Otherwise the query restarts with a view, which replaces the cached definition, and with it all cached plans.
 """
 
 from __future__ import annotations
 
 import copy
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, TypeAlias
 
+from quiesce.client.connections import Connection
 from quiesce.errors import QuiesceError
 from quiesce.records.schema import Schema
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
+from quiesce.sql.reads.lookups import PlanCache
 from quiesce.sql.rows import SqlRow
-from quiesce.sql.syntax import ClassTarget, FunctionCall, MemberAccess, MethodCall, Select
+from quiesce.sql.syntax import ClassTarget, FunctionCall, MemberAccess, MethodCall, RecordTarget, Select
 from quiesce.sql.variables import walk_syntax_tree
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import Database
-from quiesce.v1.records_pb2 import LookupRequest, ReadRangesRequest
+from quiesce.v1.records_pb2 import GetRequest, LookupRequest, ReadRangesRequest
 
+# Sends a request to any serving node, with the method that its first argument selects, and returns the response.
+Send: TypeAlias = Callable[[Any, Any], Awaitable[Any]]
 # Rows are buffered until the query finishes, because a second read would force it to restart with a view.
 _MAX_ROWS = 1_000
 _MAX_ROW_BYTES = 4 << 20
+# The method for each kind of read. Where possible, it is the one that lets concurrent reads share a call.
+_METHODS: dict[type, Callable[[Connection], Any]] = {
+    GetRequest: lambda node: node.get,
+    LookupRequest: lambda node: node.lookup,
+    ReadRangesRequest: lambda node: node.records.ReadRanges,
+}
 
 
 class ViewNeeded(Exception):
@@ -30,24 +41,25 @@ class ViewNeeded(Exception):
 
 
 class KnownDefinition(NamedTuple):
-    """A database definition cached from an earlier view. Its record counts may be out of date."""
+    """A database definition cached from an earlier view, with its plans. Its record counts may be out of date."""
 
     schema: Schema
     digest: bytes
+    plans: PlanCache
 
     @classmethod
     def from_view(cls, database: Database, digest: bytes) -> KnownDefinition:
         """Copy a view's definition, because the statement that uses the view may modify the original."""
-        return cls(Schema(copy.deepcopy(database)), digest)
+        schema = Schema(copy.deepcopy(database))
+        return cls(schema, digest, PlanCache(schema))
 
 
 def may_need_one_read(select: Select) -> bool:
-    """Guess whether a single index read can satisfy a query. A wrong guess only costs time."""
+    """Guess whether a single read can satisfy a query. A wrong guess only costs time."""
+    has_condition_or_order = select.where is not None or bool(select.order_by)
     return (
-        isinstance(select.target, ClassTarget)
-        and (select.where is not None or bool(select.order_by))
-        and not any(_reads_other_records(node) for node in walk_syntax_tree(select) if node is not select)
-    )
+        isinstance(select.target, RecordTarget) or (isinstance(select.target, ClassTarget) and has_condition_or_order)
+    ) and not any(_reads_other_records(node) for node in walk_syntax_tree(select) if node is not select)
 
 
 def _reads_other_records(node: object) -> bool:
@@ -56,15 +68,24 @@ def _reads_other_records(node: object) -> bool:
     return isinstance(node, Select | MemberAccess)
 
 
-class SingleRead:
-    """A stand-in for NodeView that allows a single index read. Any other read raises ViewNeeded.
+async def send_single_read(send: Send, definition: KnownDefinition, request: Any) -> Any:
+    """Send a read that was planned with a cached definition, and return its response.
 
-    Args:
-        definition: the cached definition that the query is planned with.
-        send: sends a request to any serving node and returns the response.
+    Raises:
+        ViewNeeded: the definition is outdated.
     """
+    request.database = definition.schema.name
+    request.definition_digest = definition.digest
+    response = await send(_METHODS[type(request)], request)
+    if not response.has_same_definition:
+        raise ViewNeeded
+    return response
 
-    def __init__(self, definition: KnownDefinition, send: Callable[[Any, Any], Awaitable[Any]]) -> None:
+
+class SingleRead:
+    """A stand-in for NodeView that allows a single read. Any other read raises ViewNeeded."""
+
+    def __init__(self, definition: KnownDefinition, send: Send) -> None:
         self._definition = definition
         self._send = send
         self._has_sent = False
@@ -95,20 +116,16 @@ class SingleRead:
             raise ViewNeeded
         return rows
 
-    async def call_unary(self, select_method: Any, request: Any) -> Any:
-        """Send the query's one index read, and check that the cached definition is still current."""
-        if self._has_sent or not isinstance(request, LookupRequest | ReadRangesRequest):
+    async def call_unary(self, select_method: Any, request: Any) -> Any:  # noqa: ARG002
+        """Send the query's one read, and check that the cached definition is still current."""
+        if self._has_sent:
             raise ViewNeeded
         self._has_sent = True
-        request.database = self._definition.schema.name
-        request.definition_digest = self._definition.digest
         try:
-            response = await self._send(select_method, request)
+            response = await send_single_read(self._send, self._definition, request)
         except QuiesceError as error:
             self._call_error = error
             raise
-        if not response.has_same_definition:
-            raise ViewNeeded
         self._is_confirmed = True
         return response
 

@@ -1,7 +1,8 @@
 """Connects the SQL engine, `quiesce.sql`, which runs in the client process, to the cluster.
 
 The engine is synchronous. A blocking client runs it in the caller's thread, and an asynchronous client runs it in a
-worker thread (`StatementThread`). In both cases, the requests that it sends run in the client's event loop.
+worker thread (`StatementThread`), except for short lookups (`queries`). In both cases, the requests that it sends run
+in the client's event loop.
 
 All reads of a query go to one consistent view on one node (`NodeView`), except on the fast path in `single_reads`.
 """
@@ -17,7 +18,6 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iter
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import is_dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from quiesce import clocks
@@ -27,7 +27,7 @@ from quiesce.client.lifecycle import process
 from quiesce.client.results import WriteResult
 from quiesce.client.retries import RetryState, is_outcome_ambiguous
 from quiesce.client.sql.options import DEFAULT_OPTIONS, StatementOptions
-from quiesce.client.sql.single_reads import KnownDefinition, SingleRead, ViewNeeded, may_need_one_read
+from quiesce.client.sql.single_reads import KnownDefinition, SingleRead
 from quiesce.errors import (
     ClusterReplaced,
     DatabaseReplaced,
@@ -42,16 +42,13 @@ from quiesce.records import RID, RawRecord, arguments, encode_key
 from quiesce.records.schema import Schema
 from quiesce.rpc.method import Idempotency
 from quiesce.sql.database_access import DatabaseView, IndexPage, ScannedRecord
-from quiesce.sql.execution import StatementResult, WriteStatement, run_command, run_query
+from quiesce.sql.execution import StatementResult, WriteStatement, run_command
 from quiesce.sql.parsing.parameters import Parameters
 from quiesce.sql.parsing.parser import is_script, parse_script, parse_statement
-from quiesce.sql.reads.queries import QueryExecutor
 from quiesce.sql.record_writes import RecordWrite, build_operations
-from quiesce.sql.rows import SqlRow
 from quiesce.sql.scripts import check_script, run_script
-from quiesce.sql.syntax import Select
 from quiesce.v1 import records_pb2
-from quiesce.v1.databases_pb2 import Database, SchemaChange
+from quiesce.v1.databases_pb2 import Database, IndexDefinition, SchemaChange
 from quiesce.v1.records_pb2 import Operation
 
 if TYPE_CHECKING:
@@ -107,42 +104,6 @@ class StatementClient(Protocol):
 
     async def read_without_view(self, select_method: Any, request: Any, options: StatementOptions) -> Any:
         """Send the request of a query that needs only one read."""
-
-
-def execute_query(
-    client: StatementClient,
-    loop: CoroutineRunner,
-    database: str,
-    statement: str | Select,
-    values: Sequence[Any] = (),
-    named_values: Mapping[str, Any] | None = None,
-    options: StatementOptions = DEFAULT_OPTIONS,
-) -> Generator[SqlRow]:
-    """Parse a query and return a generator of its rows. See AsyncDatabase.query for the arguments and errors.
-
-    A query normally opens a view, which holds a consistent state of the database on one node across several reads. If
-    the schema is cached and one index read may be enough, the query first runs without a view, which is cheaper. If
-    that does not work, it restarts with a view.
-    """
-    access = ClientDatabase(client, loop, database, options)
-    select = parse_argument(statement, values, named_values)
-    # This generator is lazy: it opens a view only when it is iterated.
-    rows_from_view = run_query(access, select)
-    definition = client.definitions.get(database)
-    if definition is None or not isinstance(select, Select) or not may_need_one_read(select):
-        return rows_from_view
-
-    def try_single_read() -> Generator[SqlRow]:
-        read = SingleRead(definition, partial(client.read_without_view, options=options))
-        view = ClientView(definition.schema, read, loop)
-        rows: Iterable[SqlRow]
-        try:
-            rows = read.collect_rows(lambda: QueryExecutor(view).execute_select(select))
-        except ViewNeeded:
-            rows = rows_from_view
-        yield from rows
-
-    return try_single_read()
 
 
 def execute_command(
@@ -459,23 +420,15 @@ class ClientView(DatabaseView):
 
     def fetch_batch(self, rids: Sequence[RID]) -> list[RawRecord]:
         """Fetch records in one request, omitting any that do not exist. May raise ReadTooLarge."""
-        # OrientDB uses `#-1:-1` for a link without a target.
-        ids = [rid.to_proto() for rid in rids if rid.cluster >= 0 and rid.position >= 0]
-        if not ids:
+        request = build_get_request(rids)
+        if not request.ids:
             return []
-        request = records_pb2.GetRequest(ids=ids, max_response_bytes=MESSAGE_BYTES)
         response = self._loop.run(self._view.call_unary(lambda node: node.records.Get, request))
         return list(map(RawRecord.from_proto, response.records))
 
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[RawRecord] | None:
         """Return the distinct records that match the index keys, or None if a key has too many matches."""
-        request = records_pb2.LookupRequest(
-            index_name=index,
-            keys=map(encode_key, keys),
-            # A small limit lets the node serve the lookup without a worker thread.
-            limit=1 if self.schema.get_index(index).type.upper().startswith("UNIQUE") else MAX_LOOKUP_RECORDS,
-            max_response_bytes=MESSAGE_BYTES,
-        )
+        request = build_lookup_request(self.schema.get_index(index), keys)
         response = self._loop.run(self._view.call_unary(lambda node: node.records.Lookup, request))
         if any(match.truncated for match in response.matches):
             return None
@@ -533,6 +486,24 @@ class ClientView(DatabaseView):
                 yield response
         finally:
             self._loop.start(responses.aclose())
+
+
+def build_get_request(rids: Sequence[RID]) -> records_pb2.GetRequest:
+    """Return the request for the records with the given ids. It lacks the database."""
+    # OrientDB uses `#-1:-1` for a link without a target.
+    ids = [rid.to_proto() for rid in rids if rid.cluster >= 0 and rid.position >= 0]
+    return records_pb2.GetRequest(ids=ids, max_response_bytes=MESSAGE_BYTES)
+
+
+def build_lookup_request(index: IndexDefinition, keys: Sequence[Sequence[Any]]) -> records_pb2.LookupRequest:
+    """Return the request for the records with the given index keys. It lacks the database."""
+    return records_pb2.LookupRequest(
+        index_name=index.name,
+        keys=map(encode_key, keys),
+        # A small limit lets the node serve the lookup without a worker thread.
+        limit=1 if index.type.upper().startswith("UNIQUE") else MAX_LOOKUP_RECORDS,
+        max_response_bytes=MESSAGE_BYTES,
+    )
 
 
 def _group_ranges(ranges: Sequence[KeyInterval]) -> list[list[records_pb2.IndexRange]]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache, partial
+from functools import partial
 from typing import Any, TypeAlias
 
 from quiesce.errors import StatementNotSupported, UnfitValue
@@ -46,6 +46,8 @@ from quiesce.unicode import to_lower_case
 Evaluator: TypeAlias = Callable[[SqlRow], Any]
 # The smallest INTEGER and LONG, by magnitude. They are special because the magnitude alone needs a wider type.
 _SMALLEST_INTEGERS = {1 << 31: -(1 << 31), 1 << 63: Long(-(1 << 63))}
+# The variables that every query defines for its rows.
+ROW_VARIABLES: Mapping[str, syntax.Expression] = {syntax.CURRENT: syntax.Field("@this")}
 
 
 def read_clock_ms() -> int:
@@ -69,7 +71,7 @@ class EvaluationContext:
 
     def add_variables(self, lets: Iterable[syntax.QueryVariable] = ()) -> EvaluationContext:
         """Return a context that defines `$current` and the given LET variables."""
-        variables: dict[str, syntax.Expression] = {syntax.CURRENT: syntax.Field("@this")}
+        variables = dict(ROW_VARIABLES)
         for let in lets:
             variables[let.name] = _get_definition(let.expression, variables)
         return replace(self, variables=variables)
@@ -145,9 +147,9 @@ def compile_condition(condition: syntax.Expression | None, context: EvaluationCo
     """Return a function that tests whether a row matches a condition. Without a condition, every row matches."""
     if condition is None:
         return lambda _: True
-    evaluate = compile_expression(condition, context)
     if isinstance(condition, syntax.CONDITIONS):
-        return evaluate
+        return _compile_predicate(condition, context)
+    evaluate = compile_expression(condition, context)
 
     def test_value(row: SqlRow) -> bool:
         value = evaluate(row)
@@ -326,6 +328,8 @@ def get_current_record(row: SqlRow) -> Any:
 def _compile_predicate(expression: syntax.Expression, context: EvaluationContext) -> Evaluator:
     """Compile a logical operator, comparison or other condition into a function that returns a boolean for a row."""
     match expression:
+        case syntax.Comparison():
+            return _compile_comparison(expression, context)
         case syntax.And(operands):
             return _compile_junction(operands, context, decisive_result=False)
         case syntax.Or(operands):
@@ -344,8 +348,6 @@ def _compile_predicate(expression: syntax.Expression, context: EvaluationContext
             evaluate = compile_expression(operand, context)
             predicate = _compile_item_condition(condition, context)
             return lambda row: any_item_matches(evaluate(row), predicate, context)
-        case syntax.Comparison():
-            return _compile_comparison(expression, context)
     raise AssertionError(expression)
 
 
@@ -444,11 +446,16 @@ def _compile_collation(operands: Sequence[syntax.Expression], schema: Schema) ->
     """Return a function that takes a class name, and returns whether comparing these operands ignores case."""
     field_names = [operand.name for operand in operands if isinstance(operand, syntax.Field)]
 
-    @cache
+    # A plain dict, because creating a `functools.cache` takes longer than the rest of a lookup's condition.
+    results: dict[str | None, bool] = {}
+
     def ignores_case(class_name: str | None) -> bool:
-        # As in OrientDB, the first operand that is a declared property determines the collation.
-        declared = [name for name in field_names if class_name and schema.find_property(class_name, name)]
-        return bool(declared) and schema.ignores_case(class_name, declared[0])
+        if (result := results.get(class_name)) is None:
+            # As in OrientDB, the first operand that is a declared property determines the collation.
+            declared = [name for name in field_names if class_name and schema.find_property(class_name, name)]
+            result = bool(declared) and schema.ignores_case(class_name, declared[0])
+            results[class_name] = result
+        return result
 
     return ignores_case
 

@@ -68,19 +68,20 @@ class _CheckedProperty(NamedTuple):
 
 
 class RowDecoder:
-    """Decodes the records of one database for a statement."""
+    """Decodes the records of one database, for one version of its schema."""
 
     def __init__(self, schema: Schema) -> None:
-        self._schema = schema
+        self.schema = schema
         self._properties_by_cluster: dict[int, dict[str, _CheckedProperty]] = {}
 
-    def decode_row(self, record: RawRecord) -> RecordRow:
+    def decode_row(self, record: ScannedRecord) -> RecordRow:
         """Decode a whole record, and coerce any field that conflicts with its declared property type.
 
         Raises:
             InvalidDocument: the record body is damaged.
         """
-        row = RecordRow.from_record(record, self._schema.time_zone)
+        record = record if type(record) is RawRecord else RawRecord.from_proto(record)
+        row = RecordRow.from_record(record, self.schema.time_zone)
         if row.kind is not _DOCUMENT:
             return row
         document = row.document
@@ -110,7 +111,7 @@ class RowDecoder:
         """
         decode = choose_field_decoder(field_types, name)
         declared = self._get_properties(cluster_id).get(name)
-        zone = self._schema.time_zone
+        zone = self.schema.time_zone
         if declared is None and zone is UTC:
             return decode
 
@@ -128,14 +129,16 @@ class RowDecoder:
 
     def _get_properties(self, cluster_id: int) -> dict[str, _CheckedProperty]:
         if cluster_id not in self._properties_by_cluster:
-            owner = self._schema.owners.get(cluster_id)
-            properties = self._properties_by_cluster[cluster_id] = {}
-            for declared in self._schema.get_properties(owner.name).values() if owner else ():
+            owner = self.schema.owners.get(cluster_id)
+            properties = {}
+            for declared in self.schema.get_properties(owner.name).values() if owner else ():
                 has_items = declared.type.upper() in ("EMBEDDEDLIST", "EMBEDDEDSET")
                 type_name = (declared.linked_type if has_items else declared.type).upper()
                 if type_name in _FITTING_CLASSES:
                     plain_classes = frozenset[type]() if has_items else _FITTING_CLASSES[type_name] - {Float}
                     properties[declared.name] = _CheckedProperty(type_name, has_items, plain_classes)
+            # Store only the complete result, because threads share the decoder of a PlanCache.
+            self._properties_by_cluster[cluster_id] = properties
         return self._properties_by_cluster[cluster_id]
 
     def _convert_key(self, json_value: Any, type_name: str) -> Any:
@@ -146,7 +149,7 @@ class RowDecoder:
             return Float(value)
         # A DATE keeps its time of day, and a FLOAT may be too large for its type.
         target = {"DATE": "DATETIME", "FLOAT": "DOUBLE"}.get(type_name, type_name)
-        return convert(value, ValueType(target), self._schema.time_zone)
+        return convert(value, ValueType(target), self.schema.time_zone)
 
 
 class _LazyRow(RecordRow):

@@ -69,6 +69,9 @@ class Parameters:
 
 
 def _to_literal(parameter: str, value: Any) -> Expression:
+    # The usual keys need no conversion.
+    if type(value) is str or (type(value) is int and abs(value) < _INTEGER_BOUND):
+        return Literal(value, parameter)
     value = normalize_value(value)
     if type(value) in (list, tuple):
         # Use a ListLiteral, so that the planner can look up each item in an index.

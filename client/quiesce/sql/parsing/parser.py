@@ -9,17 +9,16 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import TypeAlias
 
-from lark import ParseTree, Token
+from lark import Token
 from lark.exceptions import UnexpectedCharacters, UnexpectedEOF, UnexpectedInput, UnexpectedToken
 
 from quiesce.errors import InvalidStatement, QuiesceError, StatementNotSupported
 from quiesce.sql.parsing.console_statements import ConsoleStatement
 from quiesce.sql.parsing.parameters import Parameters
-from quiesce.sql.parsing.syntax_builder import SyntaxBuilder, build_syntax_tree
 from quiesce.sql.parsing.tables import get_parser
+from quiesce.sql.parsing.templates import build_syntax_tree
 from quiesce.sql.schema_statements import SchemaStatement
 from quiesce.sql.syntax import ControlStatement, Explain, RecordStatement, Select
 
@@ -27,8 +26,6 @@ Statement: TypeAlias = Select | Explain | RecordStatement | ControlStatement | S
 
 # Maximum length of a statement. Anything longer is most likely data that was pasted by mistake.
 MAX_STATEMENT_CHARACTERS = 1 << 20
-# Longer statements usually contain inline data, so they are unlikely to be repeated.
-_MAX_CACHED_CHARACTERS = 2_000
 
 _USERS_HINT = "manage users with `quiesce users` in your shell"
 _FREEZE_HINT = "Quiesce takes backups without freezing the database"
@@ -124,12 +121,6 @@ _WORD = re.compile(r"\w+|\S")
 _COMMENT = re.compile(r"\s+|/\*.*?\*/|--[^\n]*", re.DOTALL)
 
 
-@lru_cache(maxsize=256)
-def _parse_with_cache(text: str) -> ParseTree:
-    """Parse a statement, with caching because programs repeat the same few statements with different parameters."""
-    return get_parser().parse(text)
-
-
 def parse_statement(text: str, *, line: int = 1, column: int = 1, parameters: Parameters | None = None) -> Statement:
     """Return the syntax tree of one statement. The text must not include the final semicolon.
 
@@ -177,8 +168,7 @@ def _parse_with_parameters(text: str, line: int, column: int, parameters: Parame
             line=1, column=1, found=f"{len(text)} characters", expected=f"at most {MAX_STATEMENT_CHARACTERS}"
         )
     try:
-        tree = _parse_with_cache(text) if len(text) <= _MAX_CACHED_CHARACTERS else get_parser().parse(text)
-        statement: Statement = build_syntax_tree(tree, SyntaxBuilder(parameters))
+        statement: Statement = build_syntax_tree(text, parameters)
     except UnexpectedInput as error:
         raise _translate_syntax_error(error, text, line, column) from None
     return statement

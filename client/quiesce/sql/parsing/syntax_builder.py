@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import reduce
 from typing import Any, TypeVar, cast
 
-from lark import ParseTree, Token
+from lark import Token
 
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue, WrongParameters
 from quiesce.records import RID, Long
@@ -58,8 +58,6 @@ _ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "b": "\b", "f": "\f"} | {sign: sign
 _OPERATOR_ALIASES = {"==": "=", "!=": "<>"}
 # More rows than any query can return, but small enough that SKIP + LIMIT fits in 63 bits.
 _MAX_ROW_COUNT = 1 << 61
-# All later stages walk the tree recursively, and must stay below Python's recursion limit.
-_MAX_SYNTAX_DEPTH = 150
 _ATTRIBUTES = ("@rid", "@class", "@version", "@this")
 
 
@@ -203,23 +201,12 @@ def _build_subscript(_: Any, base: syntax.Expression, key: syntax.Expression) ->
     return syntax.Subscript(base, key)
 
 
-def build_syntax_tree(node: ParseTree | Token, builder: SyntaxBuilder, depth: int = 0) -> Any:
-    """Convert a parse tree to a syntax tree, bottom-up and from left to right.
-
-    This is equivalent to lark's Transformer, but twice as fast.
-    """
-    # The grammar wraps every expression in an OR and an AND node. Skip them if they have only one operand.
-    while not isinstance(node, Token) and len(node.children) == 1 and node.data in ("or_", "and_"):
-        node = node.children[0]
-    if isinstance(node, Token):
-        return node
-    if depth > _MAX_SYNTAX_DEPTH:
-        raise InvalidStatement(line=1, column=1, found="an expression", expected="one that is nested less deeply")
-    return getattr(builder, node.data)(*[build_syntax_tree(child, builder, depth + 1) for child in node.children])
-
-
 class SyntaxBuilder:
-    """The rule methods that `build_syntax_tree` calls. Each receives the converted children of its grammar rule."""
+    """The rule methods that templates.py calls. Each receives the converted children of its grammar rule.
+
+    Statements share the results, so a method must return an immutable value that depends only on its arguments. The two
+    methods that bind parameters are the exception.
+    """
 
     def __init__(self, parameters: Parameters) -> None:
         self._parameters = parameters

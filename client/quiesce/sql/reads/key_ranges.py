@@ -275,7 +275,7 @@ class KeyRangeBuilder:
             raise _UnusableCondition(f"`{operator} null` may match null values")
         if not needs_order:
             return self._build_equal_ranges(index_field, value)
-        bounds = self._locate_constant(index_field, value, needs_order=True)
+        bounds = _locate_constant(index_field, value, self._schema, needs_order=True)
         key_range = {
             Comparator.LESS: KeyInterval(ALL_VALUES.begin, bounds.below_end),
             Comparator.LESS_OR_EQUAL: KeyInterval(ALL_VALUES.begin, bounds.equal.end),
@@ -287,13 +287,13 @@ class KeyRangeBuilder:
     def _build_equal_ranges(self, index_field: IndexField, value: Any) -> list[KeyInterval]:
         if value is None:
             return []
-        bounds = self._locate_constant(index_field, value, needs_order=False)
+        bounds = _locate_constant(index_field, value, self._schema, needs_order=False)
         return [bounds.equal, *bounds.exceptions]
 
     def _build_between_ranges(self, index_field: IndexField, low: Any, high: Any) -> list[KeyInterval]:
         self._check_field(index_field, needs_order=True)
-        first = self._locate_constant(index_field, low, needs_order=True)
-        last = self._locate_constant(index_field, high, needs_order=True)
+        first = _locate_constant(index_field, low, self._schema, needs_order=True)
+        last = _locate_constant(index_field, high, self._schema, needs_order=True)
         ranges = [KeyInterval(first.equal.begin, last.equal.end), *first.exceptions, *last.exceptions]
         if index_field.key_type in NUMBER_TYPES:
             for bound in (low, high):
@@ -316,21 +316,6 @@ class KeyRangeBuilder:
                 raise _UnusableCondition("its keys are case-folded, which changes their order")
         elif any(schema.ignores_case(subclass, name) for subclass in schema.get_subclass_names(self._class_name)):
             raise _UnusableCondition(f"{name} ignores case, but its keys do not")
-
-    def _locate_constant(self, index_field: IndexField, value: Any, *, needs_order: bool) -> _Bounds:
-        if value is _UNKNOWN:
-            return _build_exact_bounds(VALUE + b"?")
-        key_field = KeyField(index_field.key_type, to_lower_case(index_field.collate) == "ci")
-        try:
-            if get_type(value) not in SCALAR_TYPES:
-                raise ValueError  # noqa: TRY301  handled like a failed conversion
-            if key_field.key_type in NUMBER_TYPES:
-                return _locate_number(key_field, value)
-            if key_field.key_type in TIME_TYPES:
-                return _locate_time(key_field, value, self._schema)
-            return _locate_other_value(key_field, index_field.by, value, needs_order=needs_order)
-        except (ValueError, ArithmeticError):
-            raise _UnusableCondition(f"`{to_text(value)[:50]}` is not a key of type {key_field.key_type}") from None
 
     def _evaluate(self, expression: Expression, *, is_list: bool = False) -> Any:
         """Return the value of an operand that is the same for all rows."""
@@ -368,6 +353,36 @@ class KeyRangeBuilder:
         except (UnfitValue, StatementNotSupported):
             # Do not fail the query here, because a scan would fail only if some record reaches this operand.
             raise _UnusableCondition("the value cannot be computed") from None
+
+
+def find_exact_key(index_field: IndexField, value: Any, schema: Schema) -> bytes | None:
+    """Return the key of all values that equal a constant, or None if they do not share exactly one key.
+
+    KeyRangeBuilder must have accepted a comparison with `=` for this field, because the field is not checked again.
+    """
+    if value is None:
+        return None
+    try:
+        bounds = _locate_constant(index_field, value, schema, needs_order=False)
+    except _UnusableCondition:
+        return None
+    return bounds.equal.begin if is_single_value(bounds.equal) and not bounds.exceptions else None
+
+
+def _locate_constant(index_field: IndexField, value: Any, schema: Schema, *, needs_order: bool) -> _Bounds:
+    if value is _UNKNOWN:
+        return _build_exact_bounds(VALUE + b"?")
+    key_field = KeyField(index_field.key_type, to_lower_case(index_field.collate) == "ci")
+    try:
+        if get_type(value) not in SCALAR_TYPES:
+            raise ValueError  # noqa: TRY301  handled like a failed conversion
+        if key_field.key_type in NUMBER_TYPES:
+            return _locate_number(key_field, value)
+        if key_field.key_type in TIME_TYPES:
+            return _locate_time(key_field, value, schema)
+        return _locate_other_value(key_field, index_field.by, value, needs_order=needs_order)
+    except (ValueError, ArithmeticError):
+        raise _UnusableCondition(f"`{to_text(value)[:50]}` is not a key of type {key_field.key_type}") from None
 
 
 # --- locating constants in the key space. These functions raise ValueError or ArithmeticError if that is impossible.

@@ -6,7 +6,9 @@ Indexes are chosen later, by index_choice.py. This module does no I/O.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import TypeAlias
 
 from quiesce.errors import IndexNotInSnapshot, StatementNotSupported
@@ -160,14 +162,14 @@ RowSource: TypeAlias = (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class QueryPlan:
     """A query, and the source of its rows."""
 
     select: Select
     source: RowSource
 
-    @property
+    @cached_property
     def is_aggregating(self) -> bool:
         """Whether the query computes aggregates or groups."""
         return bool(self.select.group_by) or any(
@@ -196,6 +198,11 @@ class QueryPlan:
         if not limits or self.select.order_by or self.is_aggregating:
             return 0
         return self.select.skip + min(limits)
+
+    @property
+    def index_order(self) -> Sequence[Ordering]:
+        """The order in which it pays to read an index. That is only the case if a LIMIT can stop the read early."""
+        return self.source_order if self.needed_row_count else ()
 
     @property
     def source_order(self) -> list[Ordering]:
@@ -241,7 +248,7 @@ def plan_query(select: Select, schema: Schema) -> QueryPlan:
     if select.target is None:
         return QueryPlan(select, EmptyRow())
     count_source = _plan_count(select, schema)
-    return QueryPlan(select, count_source or _choose_source(select.target, select.where, schema))
+    return QueryPlan(select, count_source or choose_source(select.target, select.where, schema))
 
 
 def _plan_unwind(select: Select, schema: Schema) -> QueryPlan:
@@ -306,10 +313,10 @@ def _join_conjuncts(conditions: list[Expression]) -> Expression | None:
 
 def plan_target(target: Target, where: Expression | None, schema: Schema) -> QueryPlan:
     """Return a plan that finds a target's matching records, for example for UPDATE or DELETE."""
-    return QueryPlan(Select(target=target, where=where), _choose_source(target, where, schema))
+    return QueryPlan(Select(target=target, where=where), choose_source(target, where, schema))
 
 
-def _choose_source(target: Target, where: Expression | None, schema: Schema) -> RowSource:
+def choose_source(target: Target, where: Expression | None, schema: Schema) -> RowSource:
     """Return the row source for a FROM target. A class is read by id instead of scanned if WHERE fixes `@rid`."""
     match target:
         case ClassTarget(name):

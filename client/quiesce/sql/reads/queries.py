@@ -16,7 +16,7 @@ from operator import itemgetter
 from typing import Any, TypeAlias, TypeVar
 
 from quiesce.errors import StatementNotSupported, StatementTooLarge
-from quiesce.records import RID, Document, Long, RawRecord
+from quiesce.records import RID, Document, Long
 from quiesce.sql.database_access import DatabaseView, ScannedRecord, decode_index_key
 from quiesce.sql.expressions.aggregates import AggregateExtractor, RowGroup, group_rows
 from quiesce.sql.expressions.conversion import is_collection, list_items, to_hashable
@@ -219,8 +219,8 @@ class QueryExecutor:
         self._subquery_bytes = 0
         self._meter = SizeMeter()
         self._regexes = RegexMatcher()
-        self.links = LinkCache(view.get_batches, self._meter, view.schema)
         self._decoder = RowDecoder(view.schema)
+        self.links = LinkCache(view.get_batches, self._meter, self._decoder)
 
     def build_context(self, node: Any) -> EvaluationContext:
         """Run the subqueries within a syntax node, and return the context for evaluating its expressions."""
@@ -269,8 +269,7 @@ class QueryExecutor:
         if plan.expand_argument is not None:
             rows = self._expand_rows(rows, plan.expand_argument, context, expected_rows)
             select = replace(select, projections=())
-        compute_results = self._aggregate_rows if plan.is_aggregating else self._project_rows
-        return sort_and_limit_rows(compute_results(rows, select, context), select, self._limits, self._schema.time_zone)
+        return compute_results(plan, select, rows, context, self._limits)
 
     def read_matching_batches(self, plan: QueryPlan, context: EvaluationContext) -> Batches:
         """Yield the records that match the condition of a plan, in batches."""
@@ -304,26 +303,20 @@ class QueryExecutor:
                 records = self.links.select_matching(records, test_record)
             return list(map(build_row, records))
 
-        def decode_record(record: ScannedRecord) -> SqlRow:
-            return self._decoder.decode_row(record if type(record) is RawRecord else RawRecord.from_proto(record))
-
         if isinstance(source, ScanClass):
-            needed_row_count = plan.needed_row_count
-            # Index order is only useful if a LIMIT can stop the read early.
-            order_by = plan.source_order if needed_row_count else ()
-            choice = choose_indexes(source.name, where, order_by, self._schema, context)
+            choice = choose_indexes(source.name, where, plan.index_order, self._schema, context)
             if choice.filters or choice.order:
                 filter_index_records = partial(
-                    build_matching_rows, decode_record if decode_all else self._decoder.build_lazy_row
+                    build_matching_rows, self._decoder.decode_row if decode_all else self._decoder.build_lazy_row
                 )
-                reader = ClassReader(self._view, source.name, filter_index_records, needed_row_count)
+                reader = ClassReader(self._view, source.name, filter_index_records, plan.needed_row_count)
                 yield from reader.read_batches(choice, is_sorted=bool(plan.select.order_by))
                 return
             batches = self._view.scan(class_name=source.name, limit=_compute_scan_limit(plan))
         else:
             batches = self._view.scan(cluster=source.id, limit=_compute_scan_limit(plan))
 
-        build_result_row = decode_record if decode_all else choose_result_builder(plan, self._decoder)
+        build_result_row = self._decoder.decode_row if decode_all else choose_result_builder(plan, self._decoder)
         try:
             for batch in batches:
                 yield build_matching_rows(build_result_row, batch)
@@ -432,89 +425,105 @@ class QueryExecutor:
             items = (item for piece in path.read_pieces(batch) for item in _expand_piece(piece))
             yield from resolve_links(items, self.links, expected_rows)
 
-    def add_computed_size(self, row: SizedRow) -> SizedRow:
-        """Return the row, or a copy whose size is raised to cover the most recently computed values."""
-        if self._meter.computed_bytes <= row.size:
-            return row
-        resized_row = copy(row)
-        resized_row.size = self._meter.computed_bytes
-        return resized_row
 
-    def _project_rows(self, rows: Batches, select: Select, context: EvaluationContext) -> Iterator[KeyedRow]:
-        """Yield the result of each row, with its sort keys."""
-        if not select.projections and not select.order_by:
-            return ((row, []) for batch in rows for row in batch)
-        project = compile_projections(select.projections, context)
-        aliases = _collect_aliases(select)
-        orders = [compile_sort_value(_resolve_aliases(key.expression, aliases), context) for key in select.order_by]
+def compute_results(
+    plan: QueryPlan, select: Select, rows: Batches, context: EvaluationContext, limits: MemoryLimits
+) -> Iterator[SqlRow]:
+    """Project or aggregate the rows that match a query's condition, then sort and limit the result."""
+    if plan.is_aggregating:
+        results = _aggregate_rows(rows, select, context, limits)
+    else:
+        results = _project_rows(rows, select, context)
+    return sort_and_limit_rows(results, select, limits, context.schema.time_zone)
 
-        def compute_result(row: SqlRow) -> KeyedRow:
-            result = project(row)
-            keys = [make_sort_key(self._meter.count_value(order(row))) for order in orders]
-            return self.add_computed_size(result), keys
 
-        return (result for _, result in self.links.compute_for_each(rows, compute_result))
+def add_computed_size(meter: SizeMeter, row: SizedRow) -> SizedRow:
+    """Return the row, or a copy whose size is raised to cover the most recently computed values."""
+    if meter.computed_bytes <= row.size:
+        return row
+    resized_row = copy(row)
+    resized_row.size = meter.computed_bytes
+    return resized_row
 
-    def _aggregate_rows(self, rows: Batches, select: Select, context: EvaluationContext) -> Iterator[KeyedRow]:
-        """Run GROUP BY and the aggregate functions, and yield each group's result row with its sort keys.
 
-        For `SELECT sum(price) * 2 … GROUP BY city`, the steps are:
+def _project_rows(rows: Batches, select: Select, context: EvaluationContext) -> Iterator[KeyedRow]:
+    """Yield the result of each row, with its sort keys."""
+    if not select.projections and not select.order_by:
+        return ((row, []) for batch in rows for row in batch)
+    project = compile_projections(select.projections, context)
+    aliases = _collect_aliases(select)
+    orders = [compile_sort_value(_resolve_aliases(key.expression, aliases), context) for key in select.order_by]
 
-        1. `extractor` replaces `sum(price)` with an internal column, and remembers the call in `extractor.calls`.
-        2. Each input row provides its group key (`city`) and aggregate input (`price`), which `group_rows` accumulates.
-        3. The rest of the expression (`* 2`) is evaluated once per finished group.
+    def compute_result(row: SqlRow) -> KeyedRow:
+        result = project(row)
+        keys = [make_sort_key(context.meter.count_value(order(row))) for order in orders]
+        return add_computed_size(context.meter, result), keys
 
-        Steps 2 and 3 run through `self.links`, which fetches any linked records that the expressions read.
-        """
-        if not select.projections:
-            raise StatementNotSupported(what="GROUP BY without columns", instead=": list the columns after SELECT")
+    return (result for _, result in context.links.compute_for_each(rows, compute_result))
 
-        # The expressions that are evaluated once per group.
-        extractor = AggregateExtractor()
-        aliases = _collect_aliases(select)
-        columns = [
-            (get_column_name(projection), extractor.extract_aggregates(projection.expression))
-            for projection in select.projections
-        ]
-        ordering = [
-            extractor.extract_aggregates(_resolve_aliases(sort_key.expression, aliases)) for sort_key in select.order_by
-        ]
-        column_evaluators = [(name, compile_expression(expression, context)) for name, expression in columns]
-        sort_evaluators = [compile_sort_value(expression, context) for expression in ordering]
 
-        # The expressions that are evaluated for each input row.
-        group_key_evaluators = [
-            compile_expression(_resolve_aliases(expression, aliases), context) for expression in select.group_by
-        ]
-        input_evaluators = [_compile_aggregate_input(call.arguments[0], context) for call in extractor.calls]
-        aggregate_columns = [(to_lower_case(call.name), column) for call, column in extractor.calls.items()]
+def _aggregate_rows(
+    rows: Batches, select: Select, context: EvaluationContext, limits: MemoryLimits
+) -> Iterator[KeyedRow]:
+    """Run GROUP BY and the aggregate functions, and yield each group's result row with its sort keys.
 
-        # Returns its argument, after charging its size against the row's memory limit.
-        count_value = self._meter.count_value
-        zone = self._schema.time_zone
+    For `SELECT sum(price) * 2 … GROUP BY city`, the steps are:
 
-        def compute_keys_and_inputs(row: SqlRow) -> tuple[Any, list[Any]]:
-            group_key = [to_hashable(count_value(evaluate(row)), zone) for evaluate in group_key_evaluators]
-            return tuple(group_key), [evaluate(row) for evaluate in input_evaluators]
+    1. `extractor` replaces `sum(price)` with an internal column, and remembers the call in `extractor.calls`.
+    2. Each input row provides its group key (`city`) and aggregate input (`price`), which `group_rows` accumulates.
+    3. The rest of the expression (`* 2`) is evaluated once per finished group.
 
-        def compute_result(group: SqlRow) -> KeyedRow:
-            values = {name: count_value(evaluate(group)) for name, evaluate in column_evaluators}
-            sort_keys = [make_sort_key(count_value(evaluate(group))) for evaluate in sort_evaluators]
-            return ComputedRow(values, self._meter.computed_bytes), sort_keys
+    Steps 2 and 3 run through `context.links`, which fetches any linked records that the expressions read.
+    """
+    if not select.projections:
+        raise StatementNotSupported(what="GROUP BY without columns", instead=": list the columns after SELECT")
 
-        inputs = self.links.compute_for_each(rows, compute_keys_and_inputs)
-        groups = group_rows(inputs, aggregate_columns, self._limits.check, self.add_computed_size)
-        has_groups = False
-        for _, result in self.links.compute_for_each(split_into_batches(groups), compute_result):
-            has_groups = True
-            yield result
+    # The expressions that are evaluated once per group.
+    extractor = AggregateExtractor()
+    aliases = _collect_aliases(select)
+    columns = [
+        (get_column_name(projection), extractor.extract_aggregates(projection.expression))
+        for projection in select.projections
+    ]
+    ordering = [
+        extractor.extract_aggregates(_resolve_aliases(sort_key.expression, aliases)) for sort_key in select.order_by
+    ]
+    column_evaluators = [(name, compile_expression(expression, context)) for name, expression in columns]
+    sort_evaluators = [compile_sort_value(expression, context) for expression in ordering]
 
-        # As in OrientDB, a lone count() returns a row even if no record matches. Other aggregates return no row.
-        is_lone_count = len(columns) == 1 and [name for name, _ in aggregate_columns] == ["count"]
-        if is_lone_count and not has_groups and not select.group_by:
-            _, count_column = aggregate_columns[0]
-            empty_group = RowGroup(first=ComputedRow({}), results={count_column: Long(0)}, size=0)
-            yield self.links.compute_with_links(lambda: compute_result(empty_group))
+    # The expressions that are evaluated for each input row.
+    group_key_evaluators = [
+        compile_expression(_resolve_aliases(expression, aliases), context) for expression in select.group_by
+    ]
+    input_evaluators = [_compile_aggregate_input(call.arguments[0], context) for call in extractor.calls]
+    aggregate_columns = [(to_lower_case(call.name), column) for call, column in extractor.calls.items()]
+
+    # Returns its argument, after charging its size against the row's memory limit.
+    count_value = context.meter.count_value
+    zone = context.schema.time_zone
+
+    def compute_keys_and_inputs(row: SqlRow) -> tuple[Any, list[Any]]:
+        group_key = [to_hashable(count_value(evaluate(row)), zone) for evaluate in group_key_evaluators]
+        return tuple(group_key), [evaluate(row) for evaluate in input_evaluators]
+
+    def compute_result(group: SqlRow) -> KeyedRow:
+        values = {name: count_value(evaluate(group)) for name, evaluate in column_evaluators}
+        sort_keys = [make_sort_key(count_value(evaluate(group))) for evaluate in sort_evaluators]
+        return ComputedRow(values, context.meter.computed_bytes), sort_keys
+
+    inputs = context.links.compute_for_each(rows, compute_keys_and_inputs)
+    groups = group_rows(inputs, aggregate_columns, limits.check, partial(add_computed_size, context.meter))
+    has_groups = False
+    for _, result in context.links.compute_for_each(split_into_batches(groups), compute_result):
+        has_groups = True
+        yield result
+
+    # As in OrientDB, a lone count() returns a row even if no record matches. Other aggregates return no row.
+    is_lone_count = len(columns) == 1 and [name for name, _ in aggregate_columns] == ["count"]
+    if is_lone_count and not has_groups and not select.group_by:
+        _, count_column = aggregate_columns[0]
+        empty_group = RowGroup(first=ComputedRow({}), results={count_column: Long(0)}, size=0)
+        yield context.links.compute_with_links(lambda: compute_result(empty_group))
 
 
 def _drop_fields(row: SqlRow) -> SqlRow:

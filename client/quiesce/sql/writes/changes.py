@@ -34,7 +34,7 @@ from quiesce.sql.expressions.evaluation import EvaluationContext, compile_condit
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
 from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.reads.planner import plan_target
-from quiesce.sql.reads.queries import MemoryLimits, QueryExecutor
+from quiesce.sql.reads.queries import MemoryLimits, QueryExecutor, add_computed_size
 from quiesce.sql.record_writes import CONFLICTS, MAX_CONFLICT_RETRIES, RecordWrite, back_off_after_conflict
 from quiesce.sql.rows import ComputedRow, RecordRow, SqlRow
 from quiesce.sql.syntax import (
@@ -541,7 +541,7 @@ def _build_edges(statement: CreateEdge, class_name: str, queries: QueryExecutor)
 
     pairs = [{"out": source, "in": destination} for source in sources for destination in destinations]
     edges = MemoryLimits().collect_rows(
-        queries.add_computed_size(edge) for _, edge in queries.links.compute_for_each([pairs], build_edge)
+        add_computed_size(context.meter, edge) for _, edge in queries.links.compute_for_each([pairs], build_edge)
     )
     return [edge.document for edge in edges]
 
