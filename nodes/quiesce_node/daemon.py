@@ -100,6 +100,7 @@ from quiesce_node.membership.replacement import (
     serve_until_replaced,
     take_replacement_cause,
 )
+from quiesce_node.notifier import subscribe
 from quiesce_node.raft import Consensus, ConsensusOptions, StateTransferChecks
 from quiesce_node.raft.disk import mark_rollback_and_exit
 from quiesce_node.raft.options import HOLD_BYTES
@@ -584,6 +585,7 @@ class RunningNode:
             consensus=self._consensus,
             leadership=self._leadership,
             count_dropped_databases=lambda: self._state.store.state.dropped_databases,
+            state_changed=self._state.changed,
             change_log_limit_bytes=change_log_limit_bytes,
         )
 
@@ -769,8 +771,8 @@ class RunningNode:
             self._free_space.run(),
             self._disk_latency.run(),
             self._compactor.run(),
-            self._trimmer.run(),
-            self._workers.run(),
+            self._trimmer.run(self._state.changed),
+            self._workers.run(self._state.changed),
             self._scrubber.run(),
             self._replica_monitor.run(),
             self._address_reconciler.run(self._consensus, self._proposals),
@@ -780,7 +782,7 @@ class RunningNode:
             self._create_first_admin(),
             self._become_voter(),
             warn_while_leaderless(
-                lambda: self._consensus.get_status().leader_id,
+                self._consensus,
                 describe_members=lambda: format_members(self._consensus.peers.members),
                 require_within_s=self._config.require_leader_within,
             ),
@@ -904,12 +906,12 @@ async def run_until_first_completes(*coroutines: Coroutine[Any, Any, Any]) -> No
 
 
 async def warn_while_leaderless(
-    get_leader_id: Callable[[], int], *, describe_members: Callable[[], str], require_within_s: float
+    consensus: Consensus, *, describe_members: Callable[[], str], require_within_s: float
 ) -> None:
     """Log a warning every ten seconds while there is no leader. Run until cancelled.
 
     Args:
-        get_leader_id: returns the current leader's id, or 0 if there is none.
+        consensus: knows the leader.
         describe_members: formats the member list for messages.
         require_within_s: fail if no leader was ever seen within this time after startup. 0 disables the timeout.
 
@@ -919,16 +921,20 @@ async def warn_while_leaderless(
     started_at = warned_at = time.monotonic()
     known_leader = 0
     had_leader = False
-    while True:
-        now = time.monotonic()
-        current_leader = get_leader_id()
-        if current_leader != known_leader:
-            known_leader = current_leader
-            warned_at = now
-        had_leader = had_leader or current_leader != 0
-        if not current_leader and now - warned_at >= _WARNING_INTERVAL_S:
-            warned_at = now
-            _log.warning("no leader: too many nodes are unreachable or under repair", members=describe_members())
-        if not had_leader and require_within_s and now - started_at >= require_within_s:
-            raise PeersUnreachable(members=describe_members(), seconds=f"{require_within_s:g}")
-        await asyncio.sleep(_POLL_INTERVAL_S)
+    with subscribe(consensus.leader_changed, consensus.peers.changed) as changes:
+        while True:
+            now = time.monotonic()
+            status = consensus.get_status()
+            current_leader = status.leader_id
+            if current_leader != known_leader:
+                known_leader = current_leader
+                warned_at = now
+            had_leader = had_leader or current_leader != 0
+            if not current_leader and now - warned_at >= _WARNING_INTERVAL_S:
+                warned_at = now
+                _log.warning("no leader: too many nodes are unreachable or under repair", members=describe_members())
+            if not had_leader and require_within_s and now - started_at >= require_within_s:
+                raise PeersUnreachable(members=describe_members(), seconds=f"{require_within_s:g}")
+            # Only a voter is notified when it loses its leader, because a learner starts no election.
+            is_settled = current_leader and consensus.node_id in status.voters
+            await changes.wait(None if is_settled else _POLL_INTERVAL_S)

@@ -50,6 +50,7 @@ from quiesce_core.server.shares import PRINCIPAL, EvictableBlock
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, sum_checksums
 from quiesce_node.api.validation import validate_database_name
 from quiesce_node.api.views import ReadScheduler, send_stream_message
+from quiesce_node.notifier import Notifier, subscribe
 from quiesce_node.raft import Consensus
 from quiesce_node.raft.consensus import encode_protobuf_field
 from quiesce_node.serving.calls import ClientCalls
@@ -489,22 +490,26 @@ class ChangeLogTrimmer:
         disks = self._consensus.peers.get_voter_disk_states().values()
         return min([self._limit_bytes, *(disk.change_log_limit for disk in disks if disk.change_log_limit)])
 
-    async def run(self) -> None:
-        """Run until cancelled.
+    async def run(self, state_changed: Notifier) -> None:
+        """Run until cancelled. `state_changed` is notified when the change log is enabled.
 
         Raises:
             DamagedStore, DiskFailed: the change log cannot be read.
         """
-        while True:
-            await asyncio.sleep(_MAINTENANCE_INTERVAL_S)
-            if not self._refuses_writes():
-                self._accepted_writes_at_s = time.monotonic()
-            try:
-                await self._maintain_change_log()
-            except (DamagedStore, DiskFailed):
-                raise
-            except QuiesceError as error:
-                _log.info("change log maintenance failed", error=str(error))
+        with subscribe(state_changed) as changes:
+            while True:
+                while self._store.state.change_log is None:
+                    await changes.wait()
+                    self._accepted_writes_at_s = time.monotonic()
+                await asyncio.sleep(_MAINTENANCE_INTERVAL_S)
+                if not self._refuses_writes():
+                    self._accepted_writes_at_s = time.monotonic()
+                try:
+                    await self._maintain_change_log()
+                except (DamagedStore, DiskFailed):
+                    raise
+                except QuiesceError as error:
+                    _log.info("change log maintenance failed", error=str(error))
 
     async def _maintain_change_log(self) -> None:
         """Run one round of change log maintenance, if this node is the leader.

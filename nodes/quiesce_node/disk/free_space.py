@@ -20,6 +20,7 @@ from quiesce.errors import DiskFull, NotApplied
 from quiesce.text import format_node_ids, format_size
 from quiesce_node.disk.compactor import Compactor
 from quiesce_node.disk.watermark import Watermark
+from quiesce_node.notifier import Notifier, subscribe
 from quiesce_node.raft import Consensus
 from quiesce_node.raft.peers import DiskState
 from quiesce_node.serving.leadership import NodeLeadership
@@ -38,6 +39,7 @@ class FreeSpaceMonitor:
 
     Args:
         count_dropped_databases: returns how many databases were ever dropped in the applied state.
+        state_changed: notified when that number may have changed.
         change_log_limit_bytes: reported to the other nodes along with the disk state.
     """
 
@@ -50,6 +52,7 @@ class FreeSpaceMonitor:
         consensus: Consensus,
         leadership: NodeLeadership,
         count_dropped_databases: Callable[[], int],
+        state_changed: Notifier,
         change_log_limit_bytes: int = 0,
     ) -> None:
         """Set up the monitor that rejects writes when this node's disk is full, or too many other voters' disks are."""
@@ -59,6 +62,9 @@ class FreeSpaceMonitor:
         self._consensus = consensus
         self._leadership = leadership
         self._count_dropped_databases = count_dropped_databases
+        self._state_changed = state_changed
+        # Notified after each measurement of a disk that is nearly full, or was at the previous measurement.
+        self._space_low = Notifier()
         # Reported to the peers, because the lowest limit among the voters applies. 0 means that none is reported.
         self._change_log_limit_bytes = change_log_limit_bytes
         # Text for the DiskFull error that lists the voters whose full disks block a quorum. Empty if there are none.
@@ -71,9 +77,19 @@ class FreeSpaceMonitor:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._monitor_disk())
             tasks.create_task(self._step_down_while_full())
+            await self._exchange_disk_state_after_changes()
+
+    async def _exchange_disk_state_after_changes(self) -> None:
+        peers = self._consensus.peers
+        notifiers = (self._space_low, self._state_changed, self._consensus.leader_changed)
+        with subscribe(*notifiers, peers.changed, peers.disks_changed) as changes:
             while True:
                 self.exchange_disk_state()
-                await asyncio.sleep(_FAST_INTERVAL_S)
+                # Whether a full disk blocks writes also depends on who is reachable, which nothing announces.
+                has_full_peer = any(
+                    disk.disk_full or disk.reserve_exhausted for disk in peers.get_voter_disk_states().values()
+                )
+                await changes.wait(_FAST_INTERVAL_S if has_full_peer else None)
 
     @contextlib.contextmanager
     def admit_command(self, size_bytes: int, may_use_reserve: bool) -> Iterator[None]:
@@ -144,6 +160,7 @@ class FreeSpaceMonitor:
     async def _monitor_disk(self) -> None:
         watermark = self._watermark
         was_full = False
+        was_near = False
         while True:
             await asyncio.to_thread(self._measure_disk)
             if watermark.full != was_full:
@@ -153,6 +170,9 @@ class FreeSpaceMonitor:
                 self._leadership.update_election_priority()
                 self._log_disk_state()
             is_near = watermark.free < watermark.write_threshold + _NEAR_BYTES
+            if is_near or was_near or watermark.full:
+                self._space_low.notify()
+            was_near = is_near
             await asyncio.sleep(_FAST_INTERVAL_S if is_near else _SLOW_INTERVAL_S)
 
     def _measure_disk(self) -> None:
@@ -161,10 +181,13 @@ class FreeSpaceMonitor:
         self._compactor.adjust_ballast()
 
     async def _step_down_while_full(self) -> None:
-        while True:
-            if self._watermark.full and not await self._release_state_transfers():
-                await self._leadership.step_down(_CONSENSUS_TIMEOUT_S)
-            await asyncio.sleep(_SLOW_INTERVAL_S)
+        with subscribe(self._space_low) as measurements:
+            while True:
+                while not self._watermark.full:
+                    await measurements.wait()
+                if not await self._release_state_transfers():
+                    await self._leadership.step_down(_CONSENSUS_TIMEOUT_S)
+                await asyncio.sleep(_SLOW_INTERVAL_S)
 
     async def _release_state_transfers(self) -> bool:
         """Release outgoing checkpoints, if that frees enough space to resume writes. Return whether any were released.

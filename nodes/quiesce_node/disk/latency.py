@@ -15,6 +15,7 @@ from pathlib import Path
 import structlog
 
 from quiesce.v1.node_pb2 import DiskLatency
+from quiesce_node.notifier import subscribe
 from quiesce_node.raft import Consensus
 from quiesce_node.raft.timing import MovingAverage
 from quiesce_node.serving.control import ServingControl
@@ -50,6 +51,11 @@ class _DebouncedFlag:
         self._clear_after_s = clear_after_s
         self._differs_for_s = 0.0
 
+    @property
+    def is_clear(self) -> bool:
+        """Whether the flag is neither set nor about to be set."""
+        return not self.is_set and not self._differs_for_s
+
     def observe(self, value: bool) -> None:
         """Record a check result. Time is measured in checks, so it does not advance while the process is suspended."""
         self._differs_for_s = 0.0 if value == self.is_set else self._differs_for_s + _CHECK_INTERVAL_S
@@ -83,15 +89,28 @@ class DiskLatencyMonitor:
         self._hanging = _DebouncedFlag(_CHECK_INTERVAL_S, clear_after_s=0)
 
     async def run(self) -> None:
-        """Check the disk regularly. Runs until cancelled."""
+        """Check the disk regularly while it is used or suspect. Runs until cancelled."""
         clock = asyncio.get_running_loop().time
+        stepping_down: asyncio.Task[None] | None = None
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._step_down_while_slow())
-            while True:
-                due_at_s = clock() + _CHECK_INTERVAL_S
-                await asyncio.sleep(_CHECK_INTERVAL_S)
-                self._loop_lag.add_sample(clock() - due_at_s, clock())
-                self._check_disk()
+            with subscribe(self._consensus.fsync_timer.started, self._consensus.peers.disks_changed) as changes:
+                while True:
+                    due_at_s = clock() + _CHECK_INTERVAL_S
+                    await asyncio.sleep(_CHECK_INTERVAL_S)
+                    self._loop_lag.add_sample(clock() - due_at_s, clock())
+                    self._check_disk()
+                    if self._slower_than_peer.is_set and (stepping_down is None or stepping_down.done()):
+                        stepping_down = tasks.create_task(self._step_down())
+                    if self._is_at_rest():
+                        await changes.wait()
+
+    def _is_at_rest(self) -> bool:
+        """Return whether further checks can find nothing, until this node writes or a peer reports a new latency."""
+        peers = self._consensus.peers
+        slowest_ms = max(disk.fsync_ms for disk in (peers.disk_state, *peers.get_voter_disk_states().values()))
+        flags = (self._slower_than_peer, self._delays_reads, self._very_slow, self._hanging)
+        is_suspect = is_much_slower(slowest_ms, 0) or not all(flag.is_clear for flag in flags)
+        return not is_suspect and self._consensus.fsync_timer.idle_s > 0
 
     def get_status(self) -> DiskLatency:
         """Return the latest measurements and whether the disk is slow or hanging. Does no disk I/O."""
@@ -152,12 +171,9 @@ class DiskLatencyMonitor:
             return "its disk is slow"
         return ""
 
-    async def _step_down_while_slow(self) -> None:
-        while True:
-            await asyncio.sleep(_CHECK_INTERVAL_S)
-            if self._slower_than_peer.is_set:
-                await self._leadership.step_down(_STEP_DOWN_TIMEOUT_S)
-                await asyncio.sleep(_STEP_DOWN_PAUSE_S)
+    async def _step_down(self) -> None:
+        await self._leadership.step_down(_STEP_DOWN_TIMEOUT_S)
+        await asyncio.sleep(_STEP_DOWN_PAUSE_S)
 
 
 def _log_change(previous: DiskLatency, current: DiskLatency) -> None:

@@ -18,6 +18,7 @@ from quiesce.errors import DamagedStore, DiskFailed, DiskFull, IndexNotBuilt, Qu
 from quiesce.internal.v1.peer_pb2 import BuildIndex
 from quiesce_core.base.durable_files import remove_tree
 from quiesce_core.daemon.children import URGENT_NICE, ChildFailed, ChildProgram, run_child
+from quiesce_node.notifier import subscribe
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
@@ -34,7 +35,6 @@ SORTER = ChildProgram(
 # Without a retry limit, a sort that fills the disk would keep interrupting client writes.
 MAX_FAILED_SORTS = 3
 ERROR_BACKOFF_S = 1.0
-_POLL_INTERVAL_S = 0.1
 _PROPOSE_TIMEOUT_S = 10.0
 # The sorter is considered hung if it sends no report for this long.
 _SILENCE_S = 600.0
@@ -71,23 +71,24 @@ class IndexBuilder:
 
     async def run(self) -> None:
         """Build indexes until cancelled."""
-        while True:
-            try:
-                if self._directory.exists():
-                    await asyncio.to_thread(remove_tree, self._directory)
-                if self._consensus.is_leader and (builds := self._state.store.state.list_index_builds()):
-                    schema, index = builds[0]
-                    await self._attempt_build(schema.id, index.id, index.name)
-                else:
-                    await asyncio.sleep(_POLL_INTERVAL_S)
-            except (QuiesceError, ChildFailed, OSError) as error:
-                if _is_sort_failure(error):
-                    _log.warning("index sort failed", error=str(error))
-                else:
-                    _log.info("index build interrupted", error=str(error))
-                if isinstance(error, DamagedStore):
-                    self._on_damage(error)
-                await asyncio.sleep(ERROR_BACKOFF_S)
+        with subscribe(self._state.changed, self._consensus.leader_changed) as changes:
+            while True:
+                try:
+                    if self._directory.exists():
+                        await asyncio.to_thread(remove_tree, self._directory)
+                    if self._consensus.is_leader and (builds := self._state.store.state.list_index_builds()):
+                        schema, index = builds[0]
+                        await self._attempt_build(schema.id, index.id, index.name)
+                    else:
+                        await changes.wait()
+                except (QuiesceError, ChildFailed, OSError) as error:
+                    if _is_sort_failure(error):
+                        _log.warning("index sort failed", error=str(error))
+                    else:
+                        _log.info("index build interrupted", error=str(error))
+                    if isinstance(error, DamagedStore):
+                        self._on_damage(error)
+                    await asyncio.sleep(ERROR_BACKOFF_S)
 
     async def _attempt_build(self, database_id: int, index_id: int, name: str) -> None:
         """Build this index and any others that are queued. After too many failed sorts, mark it as failed instead."""

@@ -30,6 +30,7 @@ from quiesce_node.membership.checks import (
     check_voter_removal,
     is_active,
 )
+from quiesce_node.notifier import subscribe
 from quiesce_node.raft import Consensus, PeerProgress
 from quiesce_node.serving.leadership import NodeLeadership
 from quiesce_node.serving.proposals import Proposer, raise_on_failure
@@ -37,7 +38,7 @@ from quiesce_node.state import ReplicatedState, membership
 
 _TIMEOUT_S = 1.0
 _POLL_INTERVAL_S = 0.05
-_LEVEL_POLL_INTERVAL_S = 0.2
+_LEVEL_RETRY_S = 0.2
 _log = structlog.get_logger("members")
 
 
@@ -246,15 +247,22 @@ class ClusterMembers:
 
     async def raise_level_when_supported(self) -> None:
         """While this node is the leader, raise the cluster level as soon as all members support a higher one."""
-        while True:
-            current = self._state.membership
-            current_level = self._state.level
-            if current is not None and self._consensus.is_leader:
-                supported = self._consensus.peers.get_supported_levels()
-                level = compute_next_level(current_level, [node.node_id for node in current.nodes], supported)
-                if level is not None:
+        consensus = self._consensus
+        with subscribe(self._state.changed, consensus.leader_changed, consensus.peers.changed) as changes:
+            while True:
+                if (level := self._find_next_level()) is None:
+                    await changes.wait()
+                else:
                     await self._raise_level(node_pb2.ClusterLevel(level=level, version=__version__))
-            await asyncio.sleep(_LEVEL_POLL_INTERVAL_S)
+                    await asyncio.sleep(_LEVEL_RETRY_S)
+
+    def _find_next_level(self) -> int | None:
+        """Return the level to which this node should raise the cluster now, or None."""
+        current = self._state.membership
+        if current is None or not self._consensus.is_leader:
+            return None
+        supported = self._consensus.peers.get_supported_levels()
+        return compute_next_level(self._state.level, [node.node_id for node in current.nodes], supported)
 
     async def _raise_level(self, level: node_pb2.ClusterLevel) -> None:
         try:

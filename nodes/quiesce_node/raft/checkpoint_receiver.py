@@ -31,6 +31,7 @@ from quiesce.internal.v1.peer_pb2 import ReceivedState, StateChunk, StateInstall
 from quiesce.text import format_duration, format_size
 from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_core._native import describe_snapshot
+from quiesce_node.notifier import Notifier, subscribe
 from quiesce_node.raft.checkpoint_staging import CheckpointStagingArea, CheckpointWriter
 from quiesce_node.raft.options import DEFAULT_CHECKPOINT_RATE, ConsensusOptions, StateTransferChecks
 
@@ -116,6 +117,7 @@ class CheckpointReceiver:
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="quiesce-checkpoint")
         self._transfer: _IncomingTransfer | None = None
         self._watching: asyncio.Task[None] | None = None
+        self._offer_accepted = Notifier()
         self._receiving: asyncio.Task[None] | None = None
         self._installing: asyncio.Task[bool] | None = None
         self._shortage: _SpaceShortage | None = None
@@ -176,6 +178,7 @@ class CheckpointReceiver:
                 self._restart_transfer("the leader's log no longer reached the checkpoint, or its sender was removed")
             transfer = _IncomingTransfer(offer)
             self._transfer = transfer
+            self._offer_accepted.notify()
         # The saved copy of the offer has no checksum, so prefer the sender's.
         transfer.offer = offer
         try:
@@ -324,13 +327,16 @@ class CheckpointReceiver:
     async def _watch_transfer(self) -> None:
         """Measure and report the progress, and end a transfer that is over or hopeless. Runs until cancelled."""
         interval_s = min(_WATCH_INTERVAL_S, self._options.checkpoint_stall_s / 4)
-        while True:
-            await asyncio.sleep(interval_s)
-            if self._transfer is not None and self._installing is None:
-                self._measure_progress(self._transfer, interval_s)
-                self._end_transfer_if_due(self._transfer)
-            self._expire_shortage()
-            self._update_report()
+        with subscribe(self._offer_accepted) as offers:
+            while True:
+                await asyncio.sleep(interval_s)
+                if self._transfer is not None and self._installing is None:
+                    self._measure_progress(self._transfer, interval_s)
+                    self._end_transfer_if_due(self._transfer)
+                self._expire_shortage()
+                self._update_report()
+                if self.report is None:
+                    await offers.wait()
 
     def _measure_progress(self, transfer: _IncomingTransfer, interval_s: float) -> None:
         rate = transfer.new_bytes / interval_s

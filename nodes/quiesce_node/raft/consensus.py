@@ -22,7 +22,6 @@ import shutil
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from operator import itemgetter
@@ -47,6 +46,7 @@ from quiesce.internal.v1.peer_pb2 import Command, GetAcknowledgedResponse, LogEn
 from quiesce.limits import MEBIBYTE, MESSAGE_BYTES
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, NodeRole, StateTransferStatus
 from quiesce_core.server.shares import PRINCIPAL, SOLE_USER, CallerClass, Pool, Principal, Slot
+from quiesce_node.notifier import Notifier, subscribe
 from quiesce_node.raft.applier import Applier, Outcomes, StateMachine
 from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver, ReceiverPosition
 from quiesce_node.raft.checkpoint_sender import CheckpointSender
@@ -154,7 +154,8 @@ class Consensus:
         self._active_barriers = 0
         self.barrier_timer = BarrierTimer()
 
-        self._leader_change_event = asyncio.Event()
+        # Notified when this node's role, its term or the leader has changed.
+        self.leader_changed = Notifier()
         # The event loop time at which the link to each peer last failed.
         self._unreachable_at_s: dict[int, float] = {}
         # What each peer has last reported about the state transfer that it is receiving.
@@ -165,7 +166,6 @@ class Consensus:
             members=members,
             options=self._options,
             on_unreachable=self._on_unreachable,
-            is_writing_entries=lambda: self._options.monotonic() < self._thread.busy_until_s,
             on_refused=lambda peer: self._removal_watcher.record_refusal(peer),  # noqa: PLW0108 - it is created below
             get_first_log_index=lambda: self._node.status.first_index,
             get_transfer_report=lambda: self.state_receiver.report,
@@ -241,7 +241,7 @@ class Consensus:
         membership = self._state.membership if self._options.has_store else read_logged_membership(self._node.log)
         if membership is not None:
             self._update_membership(membership)
-        self.peers.start()
+        self.peers.start(self._thread)
         self._running = True
 
     def _recover_node(self) -> None:
@@ -578,7 +578,6 @@ class Consensus:
 
         self._post(request_transfer)
         while True:
-            self._leader_change_event.clear()
             # Read `requested` first: if it is set, the status already reflects the request.
             was_requested = requested
             status = node.status
@@ -599,9 +598,8 @@ class Consensus:
                 raise Unavailable(addresses=f"node {target}", seconds=elapsed_s, detail="the connection failed")
             if aborted or elapsed_s >= timeout_s:
                 raise DeadlineExceeded(operation="The leadership transfer", seconds=f"{elapsed_s:.3g}")
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._options.tick_ms / 1000):
-                    await self._leader_change_event.wait()
+            with subscribe(self.leader_changed) as changes:
+                await changes.wait(self._options.tick_ms / 1000)
 
     def set_priority(self, priority: int) -> None:
         """Set the election priority. If their logs are equal, a node does not vote for a lower-priority candidate."""
@@ -617,7 +615,7 @@ class Consensus:
         status = self._node.status
         role = NodeRole.Name(cast("NodeRole.ValueType", status.role)).removeprefix("NODE_ROLE_").lower()
         _log.info("leader changed", leader=status.leader, term=status.term, role=role)
-        self._leader_change_event.set()
+        self.leader_changed.notify()
 
     # --- state transfers
 

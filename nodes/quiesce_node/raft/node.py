@@ -27,6 +27,7 @@ from quiesce.internal.v1.peer_pb2 import Membership, ReplicaReport
 from quiesce.limits import MEBIBYTE
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NODE_ROLE_UNSPECIFIED, NodeRole, VoteDelay
 from quiesce_core._native import LightReady, RaftCore, Ready, Status, snapshot_members
+from quiesce_node.notifier import Notifier
 from quiesce_node.raft.applier import Applier, CheckpointMetadata, CommittedEntry
 from quiesce_node.raft.log import DurableLog, HardState, LogPosition, LogState, StoredEntry
 from quiesce_node.raft.log_cache import LogCache
@@ -799,6 +800,8 @@ class RaftThread:
         self.peer_bytes_dequeued = 0
         # While the thread processes events: the monotonic time by which it should have written their entries.
         self.busy_until_s = 0.0
+        # Notified when that may take longer than a tick.
+        self.large_write_started = Notifier()
         self._stopping = False
         self._thread: threading.Thread | None = None
 
@@ -845,7 +848,10 @@ class RaftThread:
                 except queue.Empty:
                     pass
                 if events:
-                    self.busy_until_s = clock() + min(size / _MIN_ENTRY_BYTES_PER_S, max_busy_s)
+                    busy_s = min(size / _MIN_ENTRY_BYTES_PER_S, max_busy_s)
+                    self.busy_until_s = clock() + busy_s
+                    if busy_s > tick_s:
+                        self.large_write_started.notify()
                     node.process_events(events)
                     self.busy_until_s = 0.0
 

@@ -52,11 +52,11 @@ class ConsensusOptions:
     The callbacks about free space have no defaults, because a forgotten one would let the log fill the disk.
     """
 
-    # Raft measures time in ticks of this length.
-    tick_ms: int = 50
-    heartbeat_ticks: int = 2
+    # Raft measures time in ticks of this length. Each tick wakes the Raft thread, even on an idle node.
+    tick_ms: int = 100
+    heartbeat_ticks: int = 1
     # A follower starts an election after not hearing from a leader for one to two times this many ticks.
-    election_ticks: int = 20
+    election_ticks: int = 10
 
     # Maximum number and size of the commands in one log entry. A larger command gets its own entry.
     entry_commands: int = 1024
@@ -138,7 +138,7 @@ class ConsensusOptions:
         the heartbeats down, because other nodes may still have the old timeout during a rolling restart.
         """
         tick_ms = min(self.tick_ms, timeout_ms // self.election_ticks)
-        return replace(self, tick_ms=tick_ms, election_ticks=timeout_ms // tick_ms)
+        return replace(self, tick_ms=tick_ms, election_ticks=round(timeout_ms / tick_ms))
 
     @property
     def peer_silence_s(self) -> float:

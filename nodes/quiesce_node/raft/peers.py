@@ -31,6 +31,7 @@ from quiesce.internal.v1.peer_pb2 import (
     StateOffer,
 )
 from quiesce.v1.node_pb2 import StateTransferStatus
+from quiesce_node.notifier import Notifier, subscribe
 from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver
 from quiesce_node.raft.node import PeerMessages, RaftThread
 from quiesce_node.raft.options import ConsensusOptions
@@ -70,7 +71,6 @@ class Peers:
             this node keeps advertising its own address as given here.
         on_unreachable: called with a peer's id when messages to it may have been lost.
         on_refused: called with the id of a peer that reports that this node was removed.
-        is_writing_entries: returns whether the Raft thread is busy with large entries, and not yet overdue.
     """
 
     def __init__(
@@ -82,7 +82,6 @@ class Peers:
         options: ConsensusOptions,
         on_unreachable: Callable[[int], None],
         on_refused: Callable[[int], None],
-        is_writing_entries: Callable[[], bool] = lambda: False,
         get_first_log_index: Callable[[], int] = lambda: 0,
         get_transfer_report: Callable[[], StateTransferStatus | None] = lambda: None,
     ) -> None:
@@ -107,7 +106,10 @@ class Peers:
         self._options = options
         self._on_unreachable = on_unreachable
         self._on_refused = on_refused
-        self._is_writing_entries = is_writing_entries
+        # Notified when the membership changes, a peer connects, or a peer sends a report about its store.
+        self.changed = Notifier()
+        # Notified when a member reports a different disk state.
+        self.disks_changed = Notifier()
         # What this node reports about its disk.
         self.disk_state = DiskState()
         # What the members have reported about their disks.
@@ -139,11 +141,11 @@ class Peers:
         """The client address of each member, including this node."""
         return {node: to_client_address(address) for node, address in self._members.items()}
 
-    def start(self) -> None:
-        """Open the links."""
+    def start(self, thread: RaftThread) -> None:
+        """Open the links, which carry the messages of `thread`."""
         self._running = True
         self._open_missing_links()
-        self._spawn_task(self._repeat_heartbeats_during_large_writes())
+        self._spawn_task(self._repeat_heartbeats_during_large_writes(thread))
 
     async def stop(self) -> None:
         """Close all links."""
@@ -160,17 +162,20 @@ class Peers:
             if (link := self._links.get(node)) is not None:
                 link.enqueue(message)
 
-    async def _repeat_heartbeats_during_large_writes(self) -> None:
+    async def _repeat_heartbeats_during_large_writes(self, thread: RaftThread) -> None:
         """Stand in for the Raft thread, which sends nothing while it copies and syncs large entries.
 
         Raft tolerates duplicates. The repetitions end once the write is overdue, so a leader whose disk hangs is still
         replaced.
         """
-        while True:
-            await asyncio.sleep(self._options.heartbeat_ticks * self._options.tick_ms / 1000)
-            if self._is_writing_entries():
-                for link in self._links.values():
-                    link.repeat_heartbeat()
+        with subscribe(thread.large_write_started) as large_writes:
+            while True:
+                await asyncio.sleep(self._options.heartbeat_ticks * self._options.tick_ms / 1000)
+                if self._options.monotonic() < thread.busy_until_s:
+                    for link in self._links.values():
+                        link.repeat_heartbeat()
+                else:
+                    await large_writes.wait()
 
     def is_down(self, node: int) -> bool:
         """Return whether a peer has stopped running, as opposed to being unreachable for a moment."""
@@ -199,6 +204,7 @@ class Peers:
                 # The member has moved to an address that the link is not using yet. The link is reopened below.
                 self._close_link(node)
         self._open_missing_links()
+        self.changed.notify()
 
     def report_disk_state(self, disk_state: DiskState) -> None:
         """Send this state with all further messages to the peers."""
@@ -235,8 +241,10 @@ class Peers:
         """
         if node in self.voters:
             self._clocks.record_peer_time(node, clock_ms)
-        if node in self._members:
-            self._disk_states[node] = disk_state or DiskState()
+        disk_state = disk_state or DiskState()
+        if node in self._members and disk_state != self._disk_states.get(node):
+            self._disk_states[node] = disk_state
+            self.disks_changed.notify()
         if not address or node == self._node_id:
             return
         link = self._links.get(node)
@@ -439,6 +447,7 @@ class PeerService:
         address = caller.from_address
         self._check_caller(caller)
         self._peers.callers[sender] = caller
+        self._peers.changed.notify()
         try:
             while True:
                 batch = await call.read_request(RaftBatch)
@@ -457,6 +466,7 @@ class PeerService:
                 self._peers.record_contact(sender, address, batch.clock_ms, disk_state)
                 if batch.HasField("replica"):
                     self._peers.replica_reports[sender] = batch.replica
+                    self._peers.changed.notify()
                     self._on_replica_report(sender, batch.replica)
                 transfer = batch.incoming_transfer if batch.HasField("incoming_transfer") else None
                 self._on_transfer_report(sender, transfer)

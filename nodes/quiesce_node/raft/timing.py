@@ -15,6 +15,7 @@ from prometheus_client.core import HistogramMetricFamily
 
 from quiesce.limits import MEBIBYTE
 from quiesce_core.server.measurements import BUCKETS_S
+from quiesce_node.notifier import Notifier
 
 _WINDOW_S = 5.0
 _MAX_SAMPLES = 256
@@ -52,12 +53,15 @@ class OperationTimer:
         self._total_s = 0.0
         # In seconds. Operations over 1 MiB are scaled to their time per MiB, so that bulk loads do not look slow.
         self.latency = MovingAverage()
+        # Notified when an operation has started.
+        self.started = Notifier()
 
     @contextlib.contextmanager
     def measure(self, size_bytes: int = 0) -> Iterator[None]:
         """Time the `with` block, which processes `size_bytes` bytes."""
         started_at_s = self._monotonic()
         self._started_at_s = started_at_s
+        self.started.notify()
         try:
             yield
         finally:

@@ -23,6 +23,7 @@ from quiesce.text import format_node_ids
 from quiesce.v1.node_pb2 import RepairStatus
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_node.data_directory import DataDirectory
+from quiesce_node.notifier import Notifier, subscribe
 from quiesce_node.raft import Consensus
 from quiesce_node.repair.comparison import ReplicaReports
 from quiesce_node.repair.history import RepairHistory, StoreDamage
@@ -33,7 +34,8 @@ from quiesce_node.state.divergence import list_diverged_members
 
 COMPARISON_INTERVAL_S = 60.0
 _MAX_LOG_SCRUB_INTERVAL_S = 600.0
-_POLL_INTERVAL_S = 0.2
+# How often the store is judged while any replica has a fault. Otherwise it is only judged after changes.
+_FAULT_POLL_INTERVAL_S = 0.2
 _OLD_STORE_POLL_INTERVAL_S = 5.0
 # The pause after each proposal, so that a refusal or a faulty report cannot flood the log.
 _PROPOSAL_PAUSE_S = 1.0
@@ -68,6 +70,8 @@ class ReplicaMonitor:
     _fault: str = ""
     # Why the repair of a faulty store has not started.
     _obstacle: str = ""
+    # Notified after each judgement of the store, which follows every change of the reports.
+    _judged: Notifier = field(default_factory=Notifier)
 
     def get_status(self) -> RepairStatus:
         """Return the result of the comparisons, and the recent repairs."""
@@ -147,9 +151,16 @@ class ReplicaMonitor:
             tasks.create_task(self._maintain_provenance())
             tasks.create_task(self._scrub_log_periodically())
             tasks.create_task(self._remove_old_store_when_expendable())
+            await self._judge_store_after_changes()
+
+    async def _judge_store_after_changes(self) -> None:
+        local_notifiers = (self.state.changed, self.state.provenance.changed, self.scrubber.changed)
+        with subscribe(*local_notifiers, self.consensus.leader_changed, self.consensus.peers.changed) as changes:
             while True:
                 self._judge_store()
-                await asyncio.sleep(_POLL_INTERVAL_S)
+                self._judged.notify()
+                # A fault needs repeated action, and some obstacles to a repair expire with time.
+                await changes.wait(_FAULT_POLL_INTERVAL_S if self._collect_reports().has_fault() else None)
 
     def _judge_store(self) -> None:
         """Check the store's health, report it to the peers, and start a repair if one is needed and possible."""
@@ -223,48 +234,56 @@ class ReplicaMonitor:
 
     async def _maintain_provenance(self) -> None:
         """Durably record with which stores this store has agreed, and with which it is tied."""
-        while True:
-            await asyncio.sleep(_POLL_INTERVAL_S)
-            replicas = self._collect_reports()
-            provenance = replicas.reports[self.state.node_id].provenance
-            if not (provenance.origins or provenance.ties or replicas.has_fault()):
-                continue
+        with subscribe(self._judged) as judgements:
+            while True:
+                try:
+                    await self._update_provenance()
+                except QuiesceError as error:
+                    _log.warning("could not update the store's provenance", error=error.message())
+                    await asyncio.sleep(_PROPOSAL_PAUSE_S)
+                else:
+                    await judgements.wait()
+
+    async def _update_provenance(self) -> None:
+        replicas = self._collect_reports()
+        provenance = replicas.reports[self.state.node_id].provenance
+        if provenance.origins or provenance.ties or replicas.has_fault():
             change = partial(record_comparisons, replicas, self.state.node_id, set(self.consensus.peers.members))
-            try:
-                await asyncio.to_thread(self.state.provenance.update, change)
-            except QuiesceError as error:
-                _log.warning("could not update the store's provenance", error=error.message())
-                await asyncio.sleep(_PROPOSAL_PAUSE_S)
+            await asyncio.to_thread(self.state.provenance.update, change)
 
     async def _propose_comparisons(self) -> None:
         """As the leader, propose a comparison each minute, and whenever a node asks for one."""
         due_at_s = time.monotonic() + COMPARISON_INTERVAL_S
-        while True:
-            await asyncio.sleep(_POLL_INTERVAL_S)
-            if not self.consensus.is_leader or len(self.consensus.peers.members) == 1:
-                continue
-            wanted_index = max(report.min_index for report in self._collect_reports().reports.values())
-            if max(self.state.digests, default=0) >= wanted_index and time.monotonic() < due_at_s:
-                continue
-            try:
-                await self.consensus.propose(Command(compare_replicas=CompareReplicas()), timeout_s=_PROPOSAL_TIMEOUT_S)
-                due_at_s = time.monotonic() + COMPARISON_INTERVAL_S
-            except QuiesceError as error:
-                _log.info("could not compare the replicas", error=error.message())
-            await asyncio.sleep(_PROPOSAL_PAUSE_S)
+        with subscribe(self._judged) as judgements:
+            while True:
+                if not self.consensus.is_leader or len(self.consensus.peers.members) == 1:
+                    await judgements.wait()
+                    continue
+                wanted_index = max(report.min_index for report in self._collect_reports().reports.values())
+                remaining_s = due_at_s - time.monotonic()
+                if max(self.state.digests, default=0) >= wanted_index and remaining_s > 0:
+                    await judgements.wait(remaining_s)
+                    continue
+                comparison = Command(compare_replicas=CompareReplicas())
+                try:
+                    await self.consensus.propose(comparison, timeout_s=_PROPOSAL_TIMEOUT_S)
+                    due_at_s = time.monotonic() + COMPARISON_INTERVAL_S
+                except QuiesceError as error:
+                    _log.info("could not compare the replicas", error=error.message())
+                await asyncio.sleep(_PROPOSAL_PAUSE_S)
 
     async def _record_verdicts(self) -> None:
         """Keep this node marked as diverged while its store is faulty, so that it neither serves reads nor leads."""
-        while True:
-            await asyncio.sleep(_POLL_INTERVAL_S)
-            if (verdict := self._build_verdict()) is None:
-                continue
-            try:
-                async with DaemonClient(self.list_addresses()) as client:
-                    await client.admin.record_verification(verdict)
-            except QuiesceError as error:
-                _log.warning("could not report this store's health to the cluster", error=error.message())
-            await asyncio.sleep(_PROPOSAL_PAUSE_S)
+        with subscribe(self._judged) as judgements:
+            while True:
+                while (verdict := self._build_verdict()) is None:
+                    await judgements.wait()
+                try:
+                    async with DaemonClient(self.list_addresses()) as client:
+                        await client.admin.record_verification(verdict)
+                except QuiesceError as error:
+                    _log.warning("could not report this store's health to the cluster", error=error.message())
+                await asyncio.sleep(_PROPOSAL_PAUSE_S)
 
     def _build_verdict(self) -> RecordVerificationRequest | None:
         """Return a request that marks this node as diverged or clears that mark, or None if no change is needed.

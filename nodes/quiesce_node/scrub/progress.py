@@ -78,11 +78,15 @@ class ScrubProgress(msgspec.Struct, frozen=True):
     position: ScrubPosition = ScrubPosition()
     is_index_damage: bool = False
 
-    def is_due(self, now_ms: int, period_ms: int) -> bool:
-        """Return whether a pass is in progress, or should start now."""
+    def compute_next_start_ms(self, period_ms: int) -> int:
+        """Return when the next pass should start."""
         is_trusted = self.completed_ms and not self.damage
         delay_ms = period_ms // 2 if is_trusted else min(period_ms // 4, _MAX_FIRST_DELAY_MS)
-        return bool(self.started_ms) or now_ms >= self.checked_from_ms + delay_ms
+        return self.checked_from_ms + delay_ms
+
+    def is_due(self, now_ms: int, period_ms: int) -> bool:
+        """Return whether a pass is in progress, or should start now."""
+        return bool(self.started_ms) or now_ms >= self.compute_next_start_ms(period_ms)
 
     def is_urgent(self, now_ms: int, period_ms: int) -> bool:
         """Return whether only a quarter of the period is left.

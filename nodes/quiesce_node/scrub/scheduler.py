@@ -24,6 +24,7 @@ from quiesce_core.base.durable_files import remove_tree, write_durably
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
 from quiesce_node.data_directory import DataDirectory, NodeIdentity
 from quiesce_node.disk.watermark import Watermark
+from quiesce_node.notifier import Notifier, subscribe
 from quiesce_node.scrub.progress import (
     DAMAGED_FILE,
     NORMAL_RATE,
@@ -41,7 +42,10 @@ from quiesce_node.worker.process import WorkerProgram, run_worker
 
 # The step duration is a trade-off: starting a worker takes a few tenths of a second, and a restart loses one step.
 STEP_S = 60.0
+# How often a pass that is due checks whether its obstacle is gone.
 POLL_S = 0.5
+# The longest pause between two looks at the wall clock, which can jump.
+MAX_IDLE_S = 10.0
 MAX_RETRY_PAUSE_S = 60.0
 _RESULT_LOST = "its last scrub result was lost while the node is marked as diverged"
 _log = structlog.get_logger("scrub")
@@ -115,6 +119,8 @@ class Scrubber:
         self._obstacle = ""
         # Why the last step produced no result. Empty if it succeeded.
         self._failure = ""
+        # Notified when the result of the scrub, or the state of the verification, may have changed.
+        self.changed = Notifier()
 
     def get_status(self) -> ScrubStatus:
         """Return the state of the scrub."""
@@ -135,16 +141,20 @@ class Scrubber:
         While `is_wanted` remains true, a result stays valid for one day. After that, the pass is repeated.
         """
         has_expired = self._verification is _Verification.FINISHED and clock_ms() - self._verified_ms > DAY_MS
+        previous_state = self._verification
         if not is_wanted:
             self._verification = _Verification.UNWANTED
         elif self._verification is _Verification.UNWANTED or has_expired:
             self._verification = _Verification.WANTED
+        if self._verification is not previous_state:
+            self.changed.notify()
 
     def record_damage(self) -> None:
         """Record damage that a state transfer has found, as if the scrub had found it."""
         self._forget_replaced_store()
         if not self._progress.damage:
             self._progress = self._progress.apply_report(ScrubReport(position=None, damage=DAMAGED_FILE), clock_ms())
+            self.changed.notify()
 
     def has_index_damage(self) -> bool:
         """Return whether the last pass found an index that does not match the records."""
@@ -157,16 +167,24 @@ class Scrubber:
 
     async def run(self) -> None:
         """Scrub until cancelled. A failure only delays the scrub, which then becomes overdue."""
-        while True:
-            try:
-                if not await self._advance_pass():
-                    await asyncio.sleep(POLL_S)
-            except QuiesceError as error:
-                self._obstacle = ""
-                # Keep the message out of the status, because it may contain paths and worker output.
-                self._failure = f"a scrub step failed with {error.reason}; see the node's log"
-                _log.warning("scrub step failed", error=error.message())
-                await asyncio.sleep(self._retry_pause_s)
+        with subscribe(self.changed, self._state.changed) as changes:
+            while True:
+                try:
+                    if not await self._advance_pass():
+                        await changes.wait(self._compute_pause_s())
+                except QuiesceError as error:
+                    self._obstacle = ""
+                    # Keep the message out of the status, because it may contain paths and worker output.
+                    self._failure = f"a scrub step failed with {error.reason}; see the node's log"
+                    _log.warning("scrub step failed", error=error.message())
+                    await asyncio.sleep(self._retry_pause_s)
+
+    def _compute_pause_s(self) -> float:
+        """Return how long it takes until a step may be able to run."""
+        if self._obstacle:
+            return POLL_S
+        remaining_ms = self._progress.compute_next_start_ms(self._period_ms) - clock_ms()
+        return min(remaining_ms / 1000, MAX_IDLE_S)
 
     def _forget_replaced_store(self) -> None:
         if self._progress.store_id != self._get_store_id():
@@ -247,6 +265,7 @@ class Scrubber:
             self._verified_ms = clock_ms()
         self._failure = ""
         self._progress = self._progress.apply_report(report, clock_ms())
+        self.changed.notify()
         if report.damage:
             _log.error("scrub found damage", damage=report.damage, remedy="see docs/runbooks/node-damaged.md")
         elif is_pass_finished:

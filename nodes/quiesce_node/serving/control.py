@@ -19,11 +19,13 @@ from quiesce.errors import QuiesceError
 from quiesce.internal.v1 import peer_pb2
 from quiesce.v1.node_pb2 import ReleaseLeaseRequest
 from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_node.notifier import Notifier, subscribe
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.gate import (
     CaughtUp,
     FellBehind,
+    GateState,
     LeaseEnded,
     LeaseGranted,
     ReadinessChanged,
@@ -36,7 +38,7 @@ from quiesce_node.serving.leadership import NodeLeadership
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.serving.readiness import ReadinessMonitor
 from quiesce_node.state import ReplicatedState
-from quiesce_node.store.metadata import NO_LEASES, Leases
+from quiesce_node.store.metadata import NO_LEASES
 
 _POLL_INTERVAL_S = 0.1
 # Kept short, because clients or a restore may be waiting for the node to start serving.
@@ -81,7 +83,8 @@ class ServingControl:
         self._proposals = proposals
         self._leadership = leadership
         self._set_health = set_health
-        self._wake = asyncio.Event()
+        # Notified when the gate has opened or closed, and when this node's drain has changed.
+        self._changed = Notifier()
         # Briefly set when the drained node changes, and when this node stops.
         self._drain_changed = asyncio.Event()
         self._tasks: asyncio.TaskGroup
@@ -93,13 +96,6 @@ class ServingControl:
 
     async def run(self) -> None:
         """Watch the lease, advance log time and transfer leadership when necessary. Runs until cancelled."""
-        loop = asyncio.get_running_loop()
-
-        def wake_watcher(_: Leases) -> None:
-            # Called on the applier thread.
-            loop.call_soon_threadsafe(self._wake.set)
-
-        self._state.on_lease_changed = wake_watcher
         async with asyncio.TaskGroup() as tasks:
             self._tasks = tasks
             self.refresh_lease()
@@ -130,33 +126,31 @@ class ServingControl:
         """Permanently reject new reads, because the daemon is stopping."""
         self._step_gate(Stopping())
         self._wake_drain_watchers()
-        self._wake.set()
+        self._changed.notify()
 
     async def _watch_lease(self) -> None:
-        """Update the gate and the health status, both periodically and whenever `_wake` is set."""
+        """Update the gate and the health status, both periodically and after each change."""
         reported_serving: bool | None = None
-        while True:
-            self.refresh_lease()
-            self._check_readiness()
-            self._step_gate(ServingTick())
-            if self._gate.is_open is not reported_serving:
-                reported_serving = self._gate.is_open
-                await self._set_health(reported_serving)
-            try:
-                async with asyncio.timeout(_POLL_INTERVAL_S):
-                    await self._wake.wait()
-            except TimeoutError:
-                continue
-            self._wake.clear()
+        with subscribe(self._changed, self._state.changed, self._consensus.leader_changed) as changes:
+            while True:
+                self.refresh_lease()
+                next_check_s = self._check_readiness()
+                self._step_gate(ServingTick())
+                if self._gate.is_open is not reported_serving:
+                    reported_serving = self._gate.is_open
+                    await self._set_health(reported_serving)
+                # During a drain, the gate needs ticks to notice the end of its grace period.
+                await changes.wait(_POLL_INTERVAL_S if self._gate.state is GateState.DRAINING else next_check_s)
 
-    def _check_readiness(self) -> None:
-        """Pass this node's readiness to the gate and to the other nodes."""
-        self.readiness.check()
+    def _check_readiness(self) -> float:
+        """Pass this node's readiness to the gate and to the other nodes. Return the seconds until the next check."""
+        next_check_s = self.readiness.check()
         problem = self.readiness.problem
         self._step_gate(ReadinessChanged(problem))
         peers = self._consensus.peers
         if peers.disk_state.not_ready != bool(problem):
             peers.report_disk_state(peers.disk_state._replace(not_ready=bool(problem)))
+        return next_check_s
 
     def refresh_lease(self) -> None:
         """Stop or resume serving client reads, to match the replicated state.
@@ -182,6 +176,7 @@ class ServingControl:
             return
 
         self._drain = drain
+        self._changed.notify()
         self._leadership.update_election_priority()
         if drain is None:
             hit_failpoint("node.lease.ended")
@@ -205,7 +200,7 @@ class ServingControl:
         for effect in effects:
             match effect:
                 case ServingEffect.START_SERVING | ServingEffect.STOP_SERVING:
-                    self._wake.set()
+                    self._changed.notify()
                 case ServingEffect.CANCEL_READS:
                     _log.info("cancelling reads that are still running", running=self._gate.running_reads)
                     self._cancel_reads()
@@ -225,7 +220,9 @@ class ServingControl:
             except QuiesceError as error:
                 _log.debug("not caught up yet", error=str(error))
                 await asyncio.sleep(_CATCH_UP_PAUSE_S)
-            else:
+                continue
+            # An obstacle may have appeared during the barrier. The gate ignored it, because it was still closed.
+            if not any(self._obstacles.values()):
                 # The newly applied entries may contain a lease.
                 self.refresh_lease()
                 self._check_readiness()
@@ -237,14 +234,20 @@ class ServingControl:
 
         Also check each time that the cluster can still spare a node that a backup has drained.
         """
-        while True:
-            if any(self.leases) and self._consensus.is_leader:
-                try:
-                    await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, advance_clock=peer_pb2.AdvanceClock())
-                    await self._end_backup_drain_if_degraded()
-                except QuiesceError as error:
-                    _log.info("could not update the leases", error=str(error))
-            await asyncio.sleep(self._compute_next_advance_delay_s())
+        with subscribe(self._state.changed) as changes:
+            while True:
+                while not any(self._state.store.state.leases):
+                    await changes.wait()
+                await asyncio.sleep(self._compute_next_advance_delay_s())
+                if any(self.leases) and self._consensus.is_leader:
+                    await self._advance_log_time()
+
+    async def _advance_log_time(self) -> None:
+        try:
+            await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, advance_clock=peer_pb2.AdvanceClock())
+            await self._end_backup_drain_if_degraded()
+        except QuiesceError as error:
+            _log.info("could not update the leases", error=str(error))
 
     async def _end_backup_drain_if_degraded(self) -> None:
         """Return the node that a backup has drained to service if another voter is not ready. The backup continues."""
@@ -259,7 +262,7 @@ class ServingControl:
 
     def _compute_next_advance_delay_s(self) -> float:
         """Return the seconds until the next advance, shortened if necessary so that a lease expires on time."""
-        expiries_ms = [lease.expires_ms for lease in self.leases if lease is not None]
+        expiries_ms = [lease.expires_ms for lease in self._state.store.state.leases if lease is not None]
         if not expiries_ms:
             return _ADVANCE_S
         remaining_s = (min(expiries_ms) - self._proposals.clock.now_ms()) / 1000
@@ -267,7 +270,9 @@ class ServingControl:
 
     async def _step_down_while_drained(self) -> None:
         """While this node is a drained leader, transfer leadership as soon as another node can take over."""
-        while True:
-            if self._drain is not None:
+        with subscribe(self._changed) as changes:
+            while True:
+                while self._drain is None:
+                    await changes.wait()
                 await self._leadership.step_down(_CONSENSUS_TIMEOUT_S)
-            await asyncio.sleep(_LEADERSHIP_TRANSFER_INTERVAL_S)
+                await asyncio.sleep(_LEADERSHIP_TRANSFER_INTERVAL_S)

@@ -24,6 +24,8 @@ LEADERLESS_ELECTION_TIMEOUTS = 5
 IDLE_BARRIER_INTERVAL_S = 2.0
 # The pause while reads are delayed or the node is not ready, so that a recovery is noticed soon.
 _RECOVERY_BARRIER_INTERVAL_S = 0.2
+# The pause between two checks while reads are delayed or the node is not ready.
+_MIN_CHECK_INTERVAL_S = 0.1
 _RATE_SAMPLE_INTERVAL_S = 1.0
 _RATE_SAMPLES = 10
 
@@ -36,11 +38,12 @@ class _MemberLag:
     started_s: float
     previous_duration_s: float = 0.0
 
-    def update(self, match_index: int, last_index: int, now_s: float) -> None:
+    def update(self, match_index: int, last_index: int, previous_check_s: float, now_s: float) -> None:
         if match_index >= self.target_index:
             self.previous_duration_s = now_s - self.started_s if match_index < last_index else 0.0
             self.target_index = last_index
-            self.started_s = now_s
+            # The missing entries may have been appended right after the previous check.
+            self.started_s = previous_check_s if match_index < last_index else now_s
 
     def compute_lag_s(self, now_s: float) -> float:
         return max(self.previous_duration_s, now_s - self.started_s)
@@ -69,22 +72,33 @@ class ReadinessMonitor:
         # A node that has only waited for its cluster to start cannot be flapping, so it is ready without a delay.
         self._has_been_on_time = False
         self._member_lags: dict[int, _MemberLag] = {}
+        self._checked_at_s = 0.0
         # Recent pairs of a time and the total size of the entries applied by then.
         self._applied_samples: deque[tuple[float, int]] = deque(maxlen=_RATE_SAMPLES)
 
-    def check(self) -> None:
-        """Update `problem` and the measurements, and start a read barrier if none has started lately."""
+    def check(self) -> float:
+        """Update `problem` and the measurements, and start a read barrier if none has started lately.
+
+        Return the seconds until the next check is due. Rare checks suffice while barriers are on time, because a late
+        barrier is timed from its start, and the limits are much longer than LATE_READ_S.
+        """
         now_s = time.monotonic()
         status = self._consensus.get_status()
         self._judge_barriers(status, now_s)
         self._update_member_lags(status, now_s)
+        self._checked_at_s = now_s
         if not self._applied_samples or now_s - self._applied_samples[-1][0] >= _RATE_SAMPLE_INTERVAL_S:
             self._applied_samples.append((now_s, self._consensus.applied_bytes))
 
         is_troubled = bool(self.problem) or self._late_since_s is not None
         interval_s = _RECOVERY_BARRIER_INTERVAL_S if is_troubled else IDLE_BARRIER_INTERVAL_S
-        if self._consensus.barrier_timer.idle_s >= interval_s:
+        next_barrier_s = interval_s - self._consensus.barrier_timer.idle_s
+        if next_barrier_s <= 0:
             self._consensus.start_read_barrier()
+            next_barrier_s = interval_s
+        if is_troubled:
+            return _MIN_CHECK_INTERVAL_S
+        return min(max(next_barrier_s, _MIN_CHECK_INTERVAL_S), LATE_READ_S)
 
     def _judge_barriers(self, status: ConsensusStatus, now_s: float) -> None:
         timer = self._consensus.barrier_timer
@@ -117,10 +131,11 @@ class ReadinessMonitor:
     def _update_member_lags(self, status: ConsensusStatus, now_s: float) -> None:
         # Only a leader has `peers`, so the measurements start afresh after each election.
         lags = {}
+        previous_check_s = max(self._checked_at_s, now_s - LATE_READ_S) if self._member_lags else now_s
         for node_id, peer in status.peers.items():
             if node_id != self._consensus.node_id:
                 lags[node_id] = self._member_lags.get(node_id) or _MemberLag(status.last_index, now_s)
-                lags[node_id].update(peer.match, status.last_index, now_s)
+                lags[node_id].update(peer.match, status.last_index, previous_check_s, now_s)
         self._member_lags = lags
 
     def find_lagging_members(self) -> dict[int, float]:

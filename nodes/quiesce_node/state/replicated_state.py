@@ -23,6 +23,7 @@ from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.schema.system import SYSTEM
+from quiesce_node.notifier import Notifier
 from quiesce_node.raft.applier import CheckpointMetadata, CommittedEntry
 from quiesce_node.state import change_log, membership
 from quiesce_node.state.commands import CommandPosition, apply_command, decode_commands
@@ -31,7 +32,7 @@ from quiesce_node.state.sessions import SESSION_NUMBER_BITS
 from quiesce_node.state.working import WorkingState
 from quiesce_node.store import keys
 from quiesce_node.store.engine import close_on_error
-from quiesce_node.store.metadata import NO_LEASES, Leases
+from quiesce_node.store.metadata import NO_LEASES
 from quiesce_node.store.provenance import ProvenanceFile
 from quiesce_node.store.store import Store, StoreFileSystem
 
@@ -90,8 +91,8 @@ class ReplicatedState:
         self.node_id = node_id
         self.hooks = hooks
 
-        # `ServingControl` subscribes here while it runs.
-        self.on_lease_changed: Callable[[Leases], None] = lambda _: None
+        # Notified when the metadata has changed (see `_get_metadata`), but not for writes of records.
+        self.changed = Notifier()
         # Measures the time spent applying each user's commands.
         self.stopwatch = UserStopwatch()
         # When the last client write was applied, on the monotonic clock. No replicated state depends on it.
@@ -113,8 +114,9 @@ class ReplicatedState:
         # Entries and bytes that were applied since the last sync of the store.
         self._unsynced_entries = 0
         self._unsynced_bytes = 0
-        # The last leases seen by the change notification, so that `on_lease_changed` is only called for changes.
-        self._notified_leases = self.store.state.leases
+        self._notified_metadata = self._get_metadata()
+        # The leases when checkpoints were last removed.
+        self._previous_leases = self.store.state.leases
         # Whether a checkpoint was taken since then. Its lease may begin and end within one batch of entries.
         self._has_new_checkpoint = False
 
@@ -225,7 +227,7 @@ class ReplicatedState:
         # The entries are durable in the Raft log, so syncing only bounds how much is reapplied after a power failure.
         if self._unsynced_entries >= SYNC_ENTRIES or self._unsynced_bytes >= SYNC_BYTES:
             self.sync_applied_entries()
-        self._notify_lease_change()
+        self._handle_metadata_changes()
         return outcomes
 
     def create_checkpoint(self, directory: Path, *, durable: bool = True) -> CheckpointMetadata:
@@ -256,7 +258,7 @@ class ReplicatedState:
             self._pending_checkpoint = None
             self.digests = {}
             self.installed_index = self.applied[0]
-        self._notify_lease_change()
+        self._handle_metadata_changes()
         self.checkpoints.remove_all_except(self._get_lease_epoch())
 
     def start_new_cluster(self, index: int, term: int, members: Membership) -> None:
@@ -277,7 +279,7 @@ class ReplicatedState:
             change_log.delete_change_log(self._working)
             self._working.set_applied(index, term)
             self._working.flush()
-        self._notify_lease_change()
+        self._handle_metadata_changes()
 
     def sync_applied_entries(self) -> int:
         """Make all applied entries durable, and return the last index. The Raft log is not needed up to that index.
@@ -386,15 +388,31 @@ class ReplicatedState:
         members = self._working.state.membership
         return (members is None or self.node_id in membership.list_voter_ids(members)) and self.hooks.may_verify()
 
-    def _notify_lease_change(self) -> None:
+    def _handle_metadata_changes(self) -> None:
+        """Remove the checkpoints of a lease that has ended, and wake the tasks that depend on the metadata."""
         leases = self.store.state.leases
-        has_changed = leases is not self._notified_leases
-        if has_changed or self._has_new_checkpoint:
+        if leases is not self._previous_leases or self._has_new_checkpoint:
+            self._previous_leases = leases
             self._has_new_checkpoint = False
             self.checkpoints.remove_all_except(self._get_lease_epoch())
-        if has_changed:
-            self._notified_leases = leases
-            self.on_lease_changed(leases)
+        if (metadata := self._get_metadata()) != self._notified_metadata:
+            self._notified_metadata = metadata
+            self.changed.notify()
+
+    def _get_metadata(self) -> tuple[object, ...]:
+        """Return the values whose changes `changed` announces."""
+        state = self.store.state
+        return (
+            state.leases,
+            state.membership,
+            state.level,
+            state.databases,
+            state.dropped_databases,
+            state.diverged,
+            state.change_log is None,
+            self.digests,
+            self.installed_index,
+        )
 
 
 class UserStopwatch:

@@ -17,6 +17,7 @@ from google.protobuf import json_format
 from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json
 from quiesce_core.snapshot.witnesses import UNKNOWN_ORIGIN
+from quiesce_node.notifier import Notifier
 from quiesce_node.store.store import Store, StoreFileSystem
 
 PROVENANCE_FILE = "PROVENANCE"
@@ -33,6 +34,8 @@ class ProvenanceFile:
         self._lock = threading.Lock()
         # Never modified in place.
         self.current = self._load()
+        # Notified when `update` has changed it.
+        self.changed = Notifier()
 
     def update(self, change: Callable[[Provenance], None]) -> None:
         """Let `change` modify a copy of the provenance. The result takes effect once it is durable."""
@@ -43,6 +46,7 @@ class ProvenanceFile:
             if provenance != self.current:
                 write_provenance(self._store.engine.directory, provenance, self._files)
                 self.current = provenance
+                self.changed.notify()
 
     def record_copy(self, checkpoint: Path, index: int) -> None:
         """Record, in this store and in its checkpoint, that both descend from this store's state at `index`."""

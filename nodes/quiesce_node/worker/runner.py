@@ -43,6 +43,7 @@ from quiesce_core.daemon.children import BACKUP_NICE
 from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies
 from quiesce_core.snapshot.manifest import ManifestPosition
 from quiesce_node.data_directory import DataDirectory
+from quiesce_node.notifier import Notifier, subscribe
 from quiesce_node.store import Store, StoreState, StoreView
 from quiesce_node.store.checkpoint_reader import read_cluster_tallies, read_snapshot_databases
 from quiesce_node.store.metadata import Leases
@@ -185,17 +186,17 @@ class CheckpointWorkers:
         if self.node_id not in state.diverged.named_at:
             self._digests = epoch, executor.submit(CheckpointDigests, state, store.open_view())
 
-    async def run(self) -> None:
+    async def run(self, leases_changed: Notifier) -> None:
         """Whenever the disk is full, delete a checkpoint that only verifies another replica's snapshot."""
-        while True:
-            await asyncio.sleep(_POLL_INTERVAL_S)
-            lease = self.get_leases().backup
-            if lease is None or lease.node_id == self.node_id:
-                continue
-            epoch = lease.epoch
-            if self.is_disk_full() and epoch in self.data.list_checkpoint_epochs():
-                _log.warning("disk full: deleting the checkpoint kept for replica verification", epoch=epoch)
-                await self.remove_checkpoint(epoch)
+        with subscribe(leases_changed) as changes:
+            while True:
+                await asyncio.sleep(_POLL_INTERVAL_S)
+                lease = self.get_leases().backup
+                if lease is None or lease.node_id == self.node_id:
+                    await changes.wait()
+                elif self.is_disk_full() and lease.epoch in self.data.list_checkpoint_epochs():
+                    _log.warning("disk full: deleting the checkpoint kept for replica verification", epoch=lease.epoch)
+                    await self.remove_checkpoint(lease.epoch)
 
     async def remove_checkpoint(self, epoch: int) -> None:
         """Stop any workers that are reading a checkpoint, and then remove it."""

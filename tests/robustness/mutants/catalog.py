@@ -974,8 +974,10 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "shortcut-checkpoint-outlives-its-lease",
         breaks="a lagging replica keeps the checkpoints of finished backups",
         kill="pytest tests/integration/nodes/state/test_state.py -k within_one_batch",
-        where="quiesce_node.state.replicated_state:ReplicatedState._notify_lease_change",
-        changes={"has_changed or self._has_new_checkpoint": "has_changed"},
+        where="quiesce_node.state.replicated_state:ReplicatedState._handle_metadata_changes",
+        changes={
+            "leases is not self._previous_leases or self._has_new_checkpoint": "leases is not self._previous_leases"
+        },
     ),
     Mutant(
         "shortcut-fork-hook-stalls-a-server",

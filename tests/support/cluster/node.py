@@ -170,10 +170,7 @@ class NodeServices(Services):
 
     async def _control_serving(self) -> None:
         self._state.hooks = replace(self._state.hooks, on_checkpoint=self._record_checkpoint)
-        try:
-            await self._control.run()
-        finally:
-            self._state.on_lease_changed = lambda _: None
+        await self._control.run()
 
     def _record_checkpoint(self, epoch: int, position: CheckpointPosition) -> None:
         self._data.record_log_position(position)

@@ -223,7 +223,12 @@ class RaftGroup:
         self.late = late
         self.failures: list[BaseException] = []
         # One slow fsync must not cost the leader its quorum. A single node has none to lose.
-        quick = {"tick_ms": 10, "election_ticks": 20 if size == 1 else 80, "on_fatal": self.failures.append}
+        quick = {
+            "tick_ms": 10,
+            "heartbeat_ticks": 2,
+            "election_ticks": 20 if size == 1 else 80,
+            "on_fatal": self.failures.append,
+        }
         self.options = build_consensus_options(**{**quick, **options})
         self.members = {node: free_address(node) for node in range(1, size + 1)}
         self.nodes: dict[int, RaftMember] = {}

@@ -8,6 +8,7 @@ from typing import Any
 from quiesce.errors import NoLeader, NotLeader, QuiesceError
 from quiesce.internal.v1.peer_pb2 import DivergedNodes
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, ReplicaLease, StateTransferStatus
+from quiesce_node.notifier import Notifier
 from quiesce_node.raft import ConsensusStatus, PeerProgress
 from quiesce_node.raft.peers import DiskState, Peers
 from quiesce_node.serving.leadership import NodeLeadership
@@ -22,6 +23,7 @@ class ScriptedConsensus:
 
     def __init__(self, voters: int = 3) -> None:
         self.leader_id = 1
+        self.leader_changed = Notifier()
         self.priority = 0
         self.commit_index = 0
         self.transfers: list[StateTransferStatus] = []
@@ -75,4 +77,5 @@ class ScriptedConsensus:
 
     async def transfer_leadership(self, target: int, **_: object) -> int:
         self.leader_id = target
+        self.leader_changed.notify()
         return target

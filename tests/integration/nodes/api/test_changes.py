@@ -426,7 +426,7 @@ async def test_leader_trims_to_the_smallest_limit_and_when_the_disk_is_full(
     trimmer = ChangeLogTrimmer(
         leader, replica.state.store, leader, limit_bytes=LIMIT_BYTES, refuses_writes=lambda: True
     )
-    running = asyncio.create_task(trimmer.run())
+    running = asyncio.create_task(trimmer.run(replica.state.changed))
     await leader.wait_for("advance_clock")
     assert len(replica.read_changes()) == 20
     leader.disk_states[2] = DiskState(change_log_limit=12 * size_bytes)

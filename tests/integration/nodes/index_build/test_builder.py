@@ -12,6 +12,7 @@ from quiesce.errors import DamagedStore, DiskFull, IndexNotBuilt, OutcomeUnknown
 from quiesce.internal.v1.peer_pb2 import BuildIndex
 from quiesce_node.daemon import run_until_first_completes
 from quiesce_node.index_build import builder
+from quiesce_node.notifier import Notifier
 from quiesce_node.store.engine import RECORDS
 from tests.support.nodes.damages import read_first_row, set_row
 from tests.support.nodes.entries import (
@@ -36,6 +37,7 @@ class Leader(Replica):
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
         self.fault: Callable[[], None] = lambda: None
+        self.leader_changed = Notifier()
         self.damages: list[QuiesceError] = []
 
     async def propose(self, build_index: BuildIndex, **_: object) -> None:

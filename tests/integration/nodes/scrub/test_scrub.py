@@ -218,6 +218,7 @@ def scrubbed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scrubb
     scrubbed = ScrubbedNode(tmp_path)
     monkeypatch.setattr(scheduler, "clock_ms", lambda: scrubbed.now_ms)
     monkeypatch.setattr(scheduler, "POLL_S", 0.02)
+    monkeypatch.setattr(scheduler, "MAX_IDLE_S", 0.02)
     yield scrubbed
     scrubbed.replica.state.close()
 

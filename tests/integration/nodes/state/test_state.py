@@ -368,14 +368,12 @@ def test_install_replaces_everything(tmp_path: Path) -> None:
     leader.write(create("Person", name="Ada"))
     follower = Replica(tmp_path / "follower", node_id=2)
     follower.apply_ok(new_database("stale"))
-    told: list[object] = []
-    follower.state.on_lease_changed = told.append
     made = leader.state.create_checkpoint(tmp_path / "sent")
     assert (made.index, made.term) == leader.state.applied == (2, 1)
     old = follower.state.store.open_view()
     follower.state.install_checkpoint(tmp_path / "sent")
     assert follower.state.applied == (2, 1)
-    assert told == [leader.state.store.state.leases]
+    assert follower.state.store.state.leases == leader.state.store.state.leases
     # An open view keeps reading the old store, whose directory is removed when the view closes.
     assert [database.name for database in old.list_databases()] == ["stale"]
     old.close()

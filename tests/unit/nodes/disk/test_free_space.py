@@ -23,6 +23,7 @@ from quiesce_node.config import parse_node_config
 from quiesce_node.disk.ballast import wait_for_free_space
 from quiesce_node.disk.free_space import FreeSpaceMonitor
 from quiesce_node.disk.watermark import SMALL_APPEND_BYTES, Watermark
+from quiesce_node.notifier import Notifier
 from quiesce_node.raft import PeerProgress
 from quiesce_node.raft.peers import DiskState
 from tests.support.nodes.scripted_consensus import ScriptedConsensus
@@ -81,6 +82,7 @@ def make_monitor(
         consensus=node,  # type: ignore[arg-type]
         compactor=Mock(list_blocking_state_transfers=lambda: list(node.transfers)),
         count_dropped_databases=lambda: 1,
+        state_changed=Notifier(),
     )
     return node, mark, watch
 

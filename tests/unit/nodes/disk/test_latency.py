@@ -91,6 +91,15 @@ async def test_single_stall_is_a_hang_but_no_slow_disk() -> None:
 
 
 @in_virtual_time
+async def test_hang_is_found_on_a_disk_that_was_idle() -> None:
+    node = MonitoredNode(1, 1, 1)
+    node.fsync_ms = 60_000
+    asyncio.get_running_loop().call_later(30, node.probe_disk)
+    await node.run_for(34)
+    assert node.obstacle == "its disk is not responding"
+
+
+@in_virtual_time
 async def test_node_that_a_backup_slows_refuses_no_read() -> None:
     node = MonitoredNode(700, 1, 1)
     node.leases = Leases(backup=ReplicaLease(node_id=1))

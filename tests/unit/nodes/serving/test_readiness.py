@@ -33,6 +33,8 @@ class IdleNode:
         self.peers = SimpleNamespace(disk_state=DiskState())
         self.barrier_timer = BarrierTimer()
         self.barrier_count = 0
+        self.check_count = 0
+        self._check_due_s = 0.0
         self._barrier_started_s: float | None = None
         consensus: Any = self
         self.monitor = ReadinessMonitor(consensus, election_timeout_s)
@@ -53,7 +55,9 @@ class IdleNode:
             if self._barrier_started_s is not None and self.now_s - self._barrier_started_s >= barrier_s:
                 self._barrier_started_s = None
                 self.barrier_timer.record_completion()
-            self.monitor.check()
+            if self.now_s + STEP_S / 2 >= self._check_due_s:
+                self.check_count += 1
+                self._check_due_s = self.now_s + self.monitor.check()
             readiness.add(not self.monitor.problem)
         return readiness
 
@@ -74,6 +78,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> IdleNode:
 def test_idle_node_is_ready_and_starts_few_barriers(node: IdleNode) -> None:
     assert node.run(60, PROMPT) == {True}
     assert 25 <= node.barrier_count <= 31
+    assert node.check_count <= 100
 
 
 @pytest.mark.parametrize("barrier_s", [1.5, 4, NEVER])
@@ -125,8 +130,19 @@ def test_leader_names_a_member_that_responds_but_stores_nothing(node: IdleNode) 
     assert [*node.monitor.find_lagging_members()] == [3]
 
     node.status = replace(node.status, peers=dict.fromkeys((2, 3), PeerProgress(119, active=True)))
-    node.run(STEP_S, PROMPT)
+    node.run(1, PROMPT)
     assert not node.monitor.find_lagging_members()
+
+
+@pytest.mark.parametrize("idle_s", [0.1, 0.5, 0.9])
+def test_lag_is_timed_from_the_write_although_checks_are_rare(node: IdleNode, idle_s: float) -> None:
+    node.status = ConsensusStatus(leader_id=1, last_index=100, peers={2: PeerProgress(100, active=True)})
+    node.run(2 + idle_s, PROMPT)
+    node.status = replace(node.status, last_index=101)
+    node.run(NOT_READY_AFTER_S - 1.1, PROMPT)
+    assert not node.monitor.find_lagging_members()
+    node.run(1.2, PROMPT)
+    assert [*node.monitor.find_lagging_members()] == [2]
 
 
 def test_leader_that_cannot_commit_waits_for_a_majority(node: IdleNode) -> None:

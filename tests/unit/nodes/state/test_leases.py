@@ -22,8 +22,6 @@ from tests.support.nodes.entries import (
 
 def test_one_lease_at_a_time(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    told: list[int | None] = []
-    replica.state.on_lease_changed = lambda leases: told.append(leases.backup and leases.backup.epoch)
     [outcome] = replica.apply_ok(acquire_backup_lease(2, ttl_ms=1000, time_ms=5000))
     lease = outcome.lease
     assert (lease.node_id, lease.epoch, lease.acquired_ms, lease.expires_ms) == (2, 1, 5000, 6000)
@@ -37,7 +35,6 @@ def test_one_lease_at_a_time(tmp_path: Path) -> None:
     assert replica.state.store.state.leases.backup == renewed.lease
     replica.apply_ok(release_backup_lease(1))
     assert replica.apply_ok(acquire_backup_lease(3))[0].lease.epoch == replica.state.applied[0]
-    assert told == [1, 1, None, replica.state.applied[0]]
 
 
 def test_previous_owner_is_fenced_by_the_epoch(tmp_path: Path) -> None:

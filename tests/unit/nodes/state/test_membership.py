@@ -140,12 +140,9 @@ def test_empty_change_is_refused(three: Replica) -> None:
 
 def test_the_lease_of_a_removed_node_ends_with_it(three: Replica) -> None:
     three.apply_ok(acquire_lease(2))
-    told: list[object] = []
-    three.state.on_lease_changed = told.append
     three.apply_ok(change(remove=3))
-    assert told == []
+    assert three.state.store.state.leases.maintenance is not None
     three.apply_ok(change(remove=2))
-    assert told == [(None, None)]
     assert three.state.store.state.leases.maintenance is None
     three.reopen()
     assert three.state.store.state.leases.maintenance is None
