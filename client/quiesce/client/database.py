@@ -363,11 +363,9 @@ class AsyncDatabase:
         """
         # Deferred, because the SQL engine is slow to import.
         from quiesce.client.sql.queries import AsyncQuery
-        from quiesce.client.sql.statements import split_parameters
 
-        values, named = split_parameters(parameters)
         options = StatementOptions.start(timeout, stale=stale, min_index=min_index)
-        query = AsyncQuery(self._raw, self.name, statement, values, named, options)
+        query = AsyncQuery(self._raw, self.name, statement, parameters, options)
         if (short_result := await query.run_on_loop()) is not None:
             for row in short_result:
                 yield row

@@ -23,9 +23,11 @@ from quiesce.client.sql.statements import (
     build_get_request,
     build_lookup_request,
     parse_argument,
+    split_parameters,
 )
 from quiesce.errors import QuiesceError, ReadTooLarge
 from quiesce.records import Row
+from quiesce.records.arguments import SqlParameters
 from quiesce.sql.execution import run_query
 from quiesce.sql.public_results import convert_row, convert_rows
 from quiesce.sql.reads.lookups import Lookup
@@ -34,10 +36,10 @@ from quiesce.sql.rows import SqlRow
 from quiesce.sql.syntax import Select
 from quiesce.v1.records_pb2 import Record
 
-# A statement within these limits is parsed on the event loop. That takes a few milliseconds at most, and only once.
+# A statement within these limits is parsed on the event loop. That takes up to 15 ms, but only the first time.
 _MAX_SHORT_CHARACTERS = 1_000
 _MAX_SHORT_VALUES = 256
-# The most work that a lookup may do on the event loop. For typical records, it takes about a millisecond.
+# The most work that a lookup may do on the event loop. That takes about 5 ms, and 30 ms for the worst records found.
 _MAX_LOOP_STEPS = 10_000
 
 
@@ -91,15 +93,13 @@ class AsyncQuery:
         client: StatementClient,
         database: str,
         statement: str | Select,
-        values: Sequence[Any],
-        named_values: Mapping[str, Any],
+        parameters: SqlParameters | None,
         options: StatementOptions,
     ) -> None:
         self._client = client
         self._database = database
         self._statement = statement
-        self._values = values
-        self._named_values = named_values
+        self._values, self._named_values = split_parameters(parameters)
         self._options = options
         # Runs the remaining steps, if the event loop has sent the read of a lookup.
         self._resume: Callable[[StatementThread], Iterable[SqlRow]] | None = None
@@ -114,6 +114,7 @@ class AsyncQuery:
         if not isinstance(select, Select):
             return None
         if (lookup := _bind_lookup(definition, select)) is None:
+            # Save the thread from parsing the statement again.
             self._statement = select
             return None
         try:

@@ -56,10 +56,13 @@ class KnownDefinition(NamedTuple):
 
 def may_need_one_read(select: Select) -> bool:
     """Guess whether a single read can satisfy a query. A wrong guess only costs time."""
-    has_condition_or_order = select.where is not None or bool(select.order_by)
-    return (
-        isinstance(select.target, RecordTarget) or (isinstance(select.target, ClassTarget) and has_condition_or_order)
-    ) and not any(_reads_other_records(node) for node in walk_syntax_tree(select) if node is not select)
+    if isinstance(select.target, RecordTarget):
+        may_be_short = len(select.target.ids) <= _MAX_ROWS
+    else:
+        may_be_short = isinstance(select.target, ClassTarget) and (select.where is not None or bool(select.order_by))
+    return may_be_short and not any(
+        _reads_other_records(node) for node in walk_syntax_tree(select) if node is not select
+    )
 
 
 def _reads_other_records(node: object) -> bool:

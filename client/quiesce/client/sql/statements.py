@@ -127,6 +127,8 @@ def split_parameters(parameters: arguments.SqlParameters | None) -> tuple[Sequen
     """Split the `parameters` argument into positional values (for `?`) and named values (for `:name`)."""
     if parameters is None:
         return (), {}
+    if isinstance(parameters, list | tuple):
+        return list(parameters), {}
     if isinstance(parameters, Mapping):
         return (), parameters
     # Sets are unordered. Strings and bytes are iterable, but are single values.

@@ -46,8 +46,6 @@ from quiesce.unicode import to_lower_case
 Evaluator: TypeAlias = Callable[[SqlRow], Any]
 # The smallest INTEGER and LONG, by magnitude. They are special because the magnitude alone needs a wider type.
 _SMALLEST_INTEGERS = {1 << 31: -(1 << 31), 1 << 63: Long(-(1 << 63))}
-# The variables that every query defines for its rows.
-ROW_VARIABLES: Mapping[str, syntax.Expression] = {syntax.CURRENT: syntax.Field("@this")}
 
 
 def read_clock_ms() -> int:
@@ -71,7 +69,7 @@ class EvaluationContext:
 
     def add_variables(self, lets: Iterable[syntax.QueryVariable] = ()) -> EvaluationContext:
         """Return a context that defines `$current` and the given LET variables."""
-        variables = dict(ROW_VARIABLES)
+        variables: dict[str, syntax.Expression] = {syntax.CURRENT: syntax.Field("@this")}
         for let in lets:
             variables[let.name] = _get_definition(let.expression, variables)
         return replace(self, variables=variables)
@@ -391,6 +389,11 @@ def _compile_comparison(expression: syntax.Comparison, context: EvaluationContex
     for IN with a constant list, and for comparing a field with a constant.
     """
     operator = expression.operator
+    if operator in SINGLE_VALUE_OPERATORS and isinstance(expression.right, syntax.Literal):
+        operand = expression.left
+        if isinstance(operand, syntax.Field) and operand.name.isidentifier():
+            return _compile_field_comparison(operand, COMPARISONS[operator], expression.right.value, context.schema)
+
     compile_operand = compile_single_value if operator in SINGLE_VALUE_OPERATORS else compile_expression
     left = compile_operand(expression.left, context)
     right = compile_operand(expression.right, context)
@@ -415,20 +418,25 @@ def _compile_comparison(expression: syntax.Comparison, context: EvaluationContex
             right_value = _lower_case_value(right_value)
         return test(left_value, right_value)
 
-    match expression.left, expression.right:
-        case syntax.Field(name), syntax.Literal() if name.isidentifier():
-            constant = right(ComputedRow({}))
-
-            # This is the most common filter in a scan. Reading the operands directly saves two calls per record.
-            def compare_field_with_constant(row: SqlRow) -> bool:
-                value = row.get(name)
-                # Case does not matter for two integers, so they skip the collation lookup.
-                if type(value) is type(constant) is int or not ignores_case(row.class_name):
-                    return test(value, constant)
-                return compare_with_collation(row)
-
-            return compare_field_with_constant
     return compare_with_collation
+
+
+def _compile_field_comparison(
+    operand: syntax.Field, test: Callable[[Any, Any], bool], value: Any, schema: Schema
+) -> Evaluator:
+    """Compile the most common filter, `field = constant` and the like, so that it needs no calls for its operands."""
+    name = operand.name
+    constant = localize_times(value, schema.time_zone)
+    ignores_case = _compile_collation((operand,), schema)
+
+    def compare_field_with_constant(row: SqlRow) -> bool:
+        field_value = row.get(name)
+        # Case does not matter for two integers, so they skip the collation lookup.
+        if type(field_value) is type(constant) is int or not ignores_case(row.class_name):
+            return test(field_value, constant)
+        return test(_lower_case_value(field_value), _lower_case_value(constant))
+
+    return compare_field_with_constant
 
 
 def _compile_between(operands: Sequence[syntax.Expression], context: EvaluationContext) -> Evaluator:

@@ -46,16 +46,11 @@ class LinkCache:
     """
 
     def __init__(
-        self,
-        get_batches: GetBatches,
-        meter: SizeMeter,
-        decoder: RowDecoder | None = None,
-        *,
-        cache_bytes: int = CACHE_BYTES,
+        self, get_batches: GetBatches, meter: SizeMeter, schema: Schema | None = None, *, cache_bytes: int = CACHE_BYTES
     ) -> None:
         self._get_batches = get_batches
         self._meter = meter
-        self._decoder = decoder or RowDecoder(Schema(Database()))
+        self._decoder = RowDecoder(schema or Schema(Database()))
         self._cache_bytes = cache_bytes
         self._records: dict[RID, RecordRow | None] = {}
         self._missing_rids: dict[RID, None] = {}

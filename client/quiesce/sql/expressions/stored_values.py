@@ -71,7 +71,7 @@ class RowDecoder:
     """Decodes the records of one database, for one version of its schema."""
 
     def __init__(self, schema: Schema) -> None:
-        self.schema = schema
+        self._schema = schema
         self._properties_by_cluster: dict[int, dict[str, _CheckedProperty]] = {}
 
     def decode_row(self, record: ScannedRecord) -> RecordRow:
@@ -81,7 +81,7 @@ class RowDecoder:
             InvalidDocument: the record body is damaged.
         """
         record = record if type(record) is RawRecord else RawRecord.from_proto(record)
-        row = RecordRow.from_record(record, self.schema.time_zone)
+        row = RecordRow.from_record(record, self._schema.time_zone)
         if row.kind is not _DOCUMENT:
             return row
         document = row.document
@@ -111,7 +111,7 @@ class RowDecoder:
         """
         decode = choose_field_decoder(field_types, name)
         declared = self._get_properties(cluster_id).get(name)
-        zone = self.schema.time_zone
+        zone = self._schema.time_zone
         if declared is None and zone is UTC:
             return decode
 
@@ -129,9 +129,9 @@ class RowDecoder:
 
     def _get_properties(self, cluster_id: int) -> dict[str, _CheckedProperty]:
         if cluster_id not in self._properties_by_cluster:
-            owner = self.schema.owners.get(cluster_id)
+            owner = self._schema.owners.get(cluster_id)
             properties = {}
-            for declared in self.schema.get_properties(owner.name).values() if owner else ():
+            for declared in self._schema.get_properties(owner.name).values() if owner else ():
                 has_items = declared.type.upper() in ("EMBEDDEDLIST", "EMBEDDEDSET")
                 type_name = (declared.linked_type if has_items else declared.type).upper()
                 if type_name in _FITTING_CLASSES:
@@ -149,7 +149,7 @@ class RowDecoder:
             return Float(value)
         # A DATE keeps its time of day, and a FLOAT may be too large for its type.
         target = {"DATE": "DATETIME", "FLOAT": "DOUBLE"}.get(type_name, type_name)
-        return convert(value, ValueType(target), self.schema.time_zone)
+        return convert(value, ValueType(target), self._schema.time_zone)
 
 
 class _LazyRow(RecordRow):

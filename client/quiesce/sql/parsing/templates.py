@@ -29,6 +29,7 @@ _MAX_SYNTAX_DEPTH = 150
 _PARAMETER_RULES = ("named_parameter", "next_parameter")
 # Finds the common forms of literals. It may be wrong, for example in a comment, so the parser confirms each match.
 _LITERAL = re.compile(
+    r"""(?=['"#0-9])"""  # Only makes the search faster.
     r"""((?<!\\)(?:'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+")|#[0-9]+:[0-9]+|(?<![\w$.])[0-9]++(?:\.[0-9]++)?(?![\w.]))""",
     re.DOTALL,
 )

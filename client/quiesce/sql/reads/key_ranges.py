@@ -22,6 +22,7 @@ from quiesce.indexing import (
     InvalidKeyValue,
     KeyField,
     KeyInterval,
+    decode_key,
     encode_key,
 )
 from quiesce.records.schema import Schema
@@ -355,18 +356,28 @@ class KeyRangeBuilder:
             raise _UnusableCondition("the value cannot be computed") from None
 
 
-def find_exact_key(index_field: IndexField, value: Any, schema: Schema) -> bytes | None:
-    """Return the key of all values that equal a constant, or None if they do not share exactly one key.
+def find_key_value(index_field: IndexField, value: Any, schema: Schema, max_bytes: int) -> Any:
+    """Return the value under which an index stores all values that equal a constant, in the form of `decode_key`.
 
-    KeyRangeBuilder must have accepted a comparison with `=` for this field, because the field is not checked again.
+    Return None if they do not share exactly one key of less than `max_bytes`. KeyRangeBuilder must have accepted `=`
+    for this field, because the field is not checked again.
     """
+    key_type = index_field.key_type
+    # The usual keys are their own values, so encoding and decoding them would only cost time.
+    if type(value) is int and key_type in INTEGERS and value.bit_length() < INTEGERS[key_type]:
+        return value
+    if type(value) is str and key_type == "STRING" and value.isascii() and len(value) < max_bytes // 4:
+        return value
     if value is None:
         return None
     try:
         bounds = _locate_constant(index_field, value, schema, needs_order=False)
     except _UnusableCondition:
         return None
-    return bounds.equal.begin if is_single_value(bounds.equal) and not bounds.exceptions else None
+    if not is_single_value(bounds.equal) or bounds.exceptions or len(bounds.equal.begin) >= max_bytes:
+        return None
+    (key_value,), _ = decode_key([KeyField(key_type)], bounds.equal.begin)
+    return key_value
 
 
 def _locate_constant(index_field: IndexField, value: Any, schema: Schema, *, needs_order: bool) -> _Bounds:

@@ -2,7 +2,7 @@
 
 A lookup is split into two steps without I/O, so that an event loop can send the read between them: `PlanCache.bind`
 computes the keys, and `Lookup.compute_rows` turns the records into rows. Neither step has SQL rules of its own. They
-call the same index choice, key encoding and evaluator as any other query.
+call the same index choice, key conversion and evaluator as any other query.
 
 The expressions of a lookup only compare fields with constants. Its running time is therefore known in advance: at
 most its *weight* times the size of its records.
@@ -11,26 +11,27 @@ most its *weight* times the size of its records.
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import date
 from decimal import Decimal
+from functools import partial
 from itertools import chain
 from operator import attrgetter, methodcaller
 from typing import Any, NamedTuple
 
-from quiesce.indexing import MAX_KEY_BYTES, KeyField, decode_key
+from quiesce.indexing import MAX_KEY_BYTES
 from quiesce.records import RID
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import ScannedRecord
 from quiesce.sql.expressions.aggregates import AGGREGATE_NAMES
-from quiesce.sql.expressions.evaluation import ROW_VARIABLES, EvaluationContext, compile_condition, compile_expression
+from quiesce.sql.expressions.evaluation import EvaluationContext, compile_condition, compile_expression
 from quiesce.sql.expressions.link_cache import LinkCache, find_no_records
 from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.reads.index_choice import choose_indexes, split_conjuncts
-from quiesce.sql.reads.key_ranges import KeyRangeBuilder, find_exact_key
-from quiesce.sql.reads.planner import EmptyRow, QueryPlan, ReadRecords, ScanClass, choose_source, plan_query
-from quiesce.sql.reads.queries import MemoryLimits, compute_results
+from quiesce.sql.reads.key_ranges import FRACTION_KEY_TYPES, KeyRangeBuilder, find_key_value
+from quiesce.sql.reads.planner import ReadRecords, ScanClass, choose_source, plan_query
+from quiesce.sql.reads.queries import Batches, MemoryLimits, compile_results
 from quiesce.sql.rows import ComputedRow, SizeMeter, SqlRow
 from quiesce.sql.syntax import (
     And,
@@ -67,8 +68,9 @@ _RECORD_STEPS = 4
 _SCALAR_TYPES = (int, float, Decimal, date)
 # MATCHES compiles a regular expression, and INSTANCEOF follows links.
 _COSTLY_OPERATORS = (Comparator.MATCHES, Comparator.INSTANCEOF)
-_LIMITS = MemoryLimits()
-_EMPTY_ROW = ComputedRow({})
+# Decoding a whole record of this size is no slower than extracting a few of its fields.
+_MAX_EAGER_BYTES = 1_000
+_decode_row = methodcaller("decode")
 # Returns the clauses of a query that a plan depends on completely, including their constants.
 _get_fixed_clauses = attrgetter(*(clause.name for clause in fields(Select) if clause.name not in ("target", "where")))
 
@@ -84,7 +86,8 @@ class _KeyPart(NamedTuple):
 class _LookupPlan:
     """What lookups share that differ only in their record ids, and in the constants of WHERE."""
 
-    results: QueryPlan
+    # Turns the matching records into the result.
+    compute_results: Callable[[Batches], Iterator[SqlRow]]
     # The weight of all clauses except WHERE.
     weight: float
     # The record clusters of the class. None if the target is a list of ids.
@@ -92,7 +95,6 @@ class _LookupPlan:
     # None if the records are read by id.
     index: IndexDefinition | None = None
     key_parts: Sequence[_KeyPart] = ()
-    key_fields: Sequence[KeyField] = ()
 
 
 @dataclass(slots=True)
@@ -106,6 +108,7 @@ class Lookup:
     _where: Expression | None
     _weight: float
     _decoder: RowDecoder
+    _context: EvaluationContext
 
     def takes_at_most(self, max_steps: int, batches: Iterable[Iterable[ScannedRecord]]) -> bool:
         """Return whether `compute_rows` needs at most `max_steps` for these records, of about a microsecond each."""
@@ -127,20 +130,22 @@ class Lookup:
             UnfitValue, InvalidDocument, ...: as for any query.
         """
         plan = self._plan
-        select = plan.results.select
         records_by_id = {(record.cluster, record.position): record for batch in batches for record in batch}
         if plan.cluster_ids is None:
             ids = [rid.parts for rid in self.rids if rid.parts in records_by_id]
         else:
             # As for any read of a class, the order is that of a scan. A superclass's index has entries for others too.
             ids = sorted([parts for parts in records_by_id if parts[0] in plan.cluster_ids])
-        build_row = self._decoder.build_lazy_row if select.projections else self._decoder.decode_row
-        context = _build_context(self._decoder)
-        rows: list[SqlRow] = [build_row(records_by_id[parts]) for parts in ids]
-        matching_rows = context.links.select_matching(rows, compile_condition(self._where, context))
-        return map(
-            methodcaller("decode"), compute_results(plan.results, select, iter([matching_rows]), context, _LIMITS)
-        )
+        rows: list[SqlRow] = [self._build_row(records_by_id[parts]) for parts in ids]
+        # The meter still holds the size of another statement's last row.
+        self._context.meter.computed_bytes = 0
+        matching_rows = self._context.links.select_matching(rows, compile_condition(self._where, self._context))
+        return map(_decode_row, plan.compute_results(iter([matching_rows])))
+
+    def _build_row(self, record: ScannedRecord) -> SqlRow:
+        if len(record.body) > _MAX_EAGER_BYTES:
+            return self._decoder.build_lazy_row(record)
+        return self._decoder.decode_row(record)
 
 
 class PlanCache:
@@ -149,6 +154,9 @@ class PlanCache:
     def __init__(self, schema: Schema) -> None:
         self.schema = schema
         self._decoder = RowDecoder(schema)
+        # All lookups can share one context, because they follow no links and do not read the clock.
+        meter = SizeMeter()
+        self._context = EvaluationContext(LinkCache(find_no_records, meter), meter, schema).add_variables()
         # None stands for queries that are not lookups, whatever their values.
         self._plans: dict[Hashable, _LookupPlan | None] = {}
 
@@ -185,7 +193,7 @@ class PlanCache:
             rids = source.ids
         if not keys and not rids:
             return None
-        return Lookup(plan.index, keys, rids, plan, select.where, weight + plan.weight, self._decoder)
+        return Lookup(plan.index, keys, rids, plan, select.where, weight + plan.weight, self._decoder, self._context)
 
     def _add_plan(self, cache_key: Hashable, select: Select, conjuncts: Sequence[Expression]) -> _LookupPlan | None:
         expressions = [column.expression for column in select.projections]
@@ -212,26 +220,28 @@ class PlanCache:
         names = set(map(_get_key_field_name, conjuncts))
         return "@rid" in names or any(
             self.schema.is_subclass(select.target.name, index.class_name)
-            and names.issuperset(index_field.name for index_field in index.fields)
+            # A fraction is read as a range, because several keys may equal it.
+            and all(part.name in names and part.key_type not in FRACTION_KEY_TYPES for part in index.fields)
             for index in self.schema.definition.indexes
         )
 
     def _build_plan(self, select: Select, conjuncts: Sequence[Expression], weight: float) -> _LookupPlan | None:
         """Plan a query with the general planner, and keep its choice if that is a read by ids or by complete keys."""
         query = plan_query(select, self.schema)
-        results = QueryPlan(replace(select, target=None, where=None), EmptyRow())
+        results = compile_results(
+            replace(select, target=None, where=None), self._context, MemoryLimits(), is_aggregating=query.is_aggregating
+        )
         if isinstance(query.source, ReadRecords):
             return _LookupPlan(results, weight, query.source.clusters)
         if not isinstance(query.source, ScanClass):
             return None
 
         class_name = query.source.name
-        context = _build_context(self._decoder)
-        filters = choose_indexes(class_name, select.where, query.index_order, self.schema, context).filters
+        filters = choose_indexes(class_name, select.where, query.index_order, self.schema, self._context).filters
         if len(filters) != 1 or not filters[0].has_whole_keys:
             return None
         index = filters[0].index
-        builder = KeyRangeBuilder(class_name, self.schema, context)
+        builder = KeyRangeBuilder(class_name, self.schema, self._context)
         key_parts = []
         for index_field in index.fields:
             positions = [
@@ -244,35 +254,34 @@ class PlanCache:
                 return None
             key_parts.append(_KeyPart(index_field, positions[0]))
         cluster_ids = frozenset(self.schema.list_cluster_ids(class_name))
-        key_fields = [KeyField(index_field.key_type) for index_field in index.fields]
-        return _LookupPlan(results, weight, cluster_ids, index, key_parts, key_fields)
+        return _LookupPlan(results, weight, cluster_ids, index, key_parts)
 
     def _compute_keys(self, plan: _LookupPlan, conjuncts: Sequence[Any]) -> list[Sequence[Any]]:
         """Return the keys that a statement reads. The list is empty if its values do not amount to a few exact keys."""
-        keys = {b""}
+        max_bytes = MAX_KEY_BYTES // len(plan.key_parts)
+        keys: list[Sequence[Any]] = [()]
         for index_field, position in plan.key_parts:
             comparison = conjuncts[position]
             operand = comparison.right
             is_list = comparison.operator is Comparator.IN and isinstance(operand, ListLiteral)
             constants = operand.items if is_list else (operand,)
-            field_keys = {find_exact_key(index_field, self._evaluate(constant), self.schema) for constant in constants}
-            if None in field_keys or len(keys) * len(field_keys) > _MAX_KEYS:
+            if len(keys) * len(constants) > _MAX_KEYS:
                 return []
-            keys = {prefix + key for prefix in keys for key in field_keys if key}
-        if any(len(key) >= MAX_KEY_BYTES for key in keys):
-            return []
-        return [decode_key(plan.key_fields, key)[0] for key in keys]
+            prefixes = keys
+            keys = []
+            for constant in constants:
+                value = find_key_value(index_field, self._evaluate(constant), self.schema, max_bytes)
+                if value is None:
+                    return []
+                keys += [(*prefix, value) for prefix in prefixes]
+        return list(dict.fromkeys(keys))
 
     def _evaluate(self, constant: Expression) -> Any:
         if isinstance(constant, Literal):
             return localize_times(constant.value, self.schema.time_zone)
-        return compile_expression(constant, _build_context(self._decoder))(_EMPTY_ROW)
-
-
-def _build_context(decoder: RowDecoder) -> EvaluationContext:
-    """Return a context that cannot read records, because a lookup follows no links."""
-    meter = SizeMeter()
-    return EvaluationContext(LinkCache(find_no_records, meter, decoder), meter, decoder.schema, variables=ROW_VARIABLES)
+        return self._context.links.compute_with_links(
+            partial(compile_expression(constant, self._context), ComputedRow({}))
+        )
 
 
 def _get_key_field_name(conjunct: Expression) -> str | None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
 from typing import TypeAlias
 
 from quiesce.errors import IndexNotInSnapshot, StatementNotSupported
@@ -162,14 +161,14 @@ RowSource: TypeAlias = (
 )
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class QueryPlan:
     """A query, and the source of its rows."""
 
     select: Select
     source: RowSource
 
-    @cached_property
+    @property
     def is_aggregating(self) -> bool:
         """Whether the query computes aggregates or groups."""
         return bool(self.select.group_by) or any(

@@ -219,8 +219,8 @@ class QueryExecutor:
         self._subquery_bytes = 0
         self._meter = SizeMeter()
         self._regexes = RegexMatcher()
+        self.links = LinkCache(view.get_batches, self._meter, view.schema)
         self._decoder = RowDecoder(view.schema)
-        self.links = LinkCache(view.get_batches, self._meter, self._decoder)
 
     def build_context(self, node: Any) -> EvaluationContext:
         """Run the subqueries within a syntax node, and return the context for evaluating its expressions."""
@@ -269,7 +269,7 @@ class QueryExecutor:
         if plan.expand_argument is not None:
             rows = self._expand_rows(rows, plan.expand_argument, context, expected_rows)
             select = replace(select, projections=())
-        return compute_results(plan, select, rows, context, self._limits)
+        return compile_results(select, context, self._limits, is_aggregating=plan.is_aggregating)(rows)
 
     def read_matching_batches(self, plan: QueryPlan, context: EvaluationContext) -> Batches:
         """Yield the records that match the condition of a plan, in batches."""
@@ -426,15 +426,16 @@ class QueryExecutor:
             yield from resolve_links(items, self.links, expected_rows)
 
 
-def compute_results(
-    plan: QueryPlan, select: Select, rows: Batches, context: EvaluationContext, limits: MemoryLimits
-) -> Iterator[SqlRow]:
-    """Project or aggregate the rows that match a query's condition, then sort and limit the result."""
-    if plan.is_aggregating:
-        results = _aggregate_rows(rows, select, context, limits)
+def compile_results(
+    select: Select, context: EvaluationContext, limits: MemoryLimits, *, is_aggregating: bool
+) -> Callable[[Batches], Iterator[SqlRow]]:
+    """Return a function that projects or aggregates the rows that match a query, then sorts and limits the result."""
+    compute_rows: Callable[[Batches], Iterator[KeyedRow]]
+    if is_aggregating:
+        compute_rows = partial(_aggregate_rows, select=select, context=context, limits=limits)
     else:
-        results = _project_rows(rows, select, context)
-    return sort_and_limit_rows(results, select, limits, context.schema.time_zone)
+        compute_rows = _compile_keyed_projection(select, context)
+    return lambda rows: sort_and_limit_rows(compute_rows(rows), select, limits, context.schema.time_zone)
 
 
 def add_computed_size(meter: SizeMeter, row: SizedRow) -> SizedRow:
@@ -446,10 +447,10 @@ def add_computed_size(meter: SizeMeter, row: SizedRow) -> SizedRow:
     return resized_row
 
 
-def _project_rows(rows: Batches, select: Select, context: EvaluationContext) -> Iterator[KeyedRow]:
-    """Yield the result of each row, with its sort keys."""
+def _compile_keyed_projection(select: Select, context: EvaluationContext) -> Callable[[Batches], Iterator[KeyedRow]]:
+    """Return a function that yields the result of each row, with its sort keys."""
     if not select.projections and not select.order_by:
-        return ((row, []) for batch in rows for row in batch)
+        return lambda rows: ((row, []) for batch in rows for row in batch)
     project = compile_projections(select.projections, context)
     aliases = _collect_aliases(select)
     orders = [compile_sort_value(_resolve_aliases(key.expression, aliases), context) for key in select.order_by]
@@ -459,7 +460,7 @@ def _project_rows(rows: Batches, select: Select, context: EvaluationContext) -> 
         keys = [make_sort_key(context.meter.count_value(order(row))) for order in orders]
         return add_computed_size(context.meter, result), keys
 
-    return (result for _, result in context.links.compute_for_each(rows, compute_result))
+    return lambda rows: map(itemgetter(1), context.links.compute_for_each(rows, compute_result))
 
 
 def _aggregate_rows(

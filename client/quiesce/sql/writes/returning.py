@@ -13,7 +13,6 @@ from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.expressions.aggregates import has_aggregate
 from quiesce.sql.expressions.evaluation import EvaluationContext
 from quiesce.sql.expressions.link_cache import LinkCache
-from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.reads.queries import MemoryLimits, compile_projections
 from quiesce.sql.reads.scans import list_result_fields
 from quiesce.sql.record_writes import RecordWrite
@@ -39,7 +38,7 @@ class ReturnedRows:
         # Links must show the state after the change. Open that second view lazily, since most statements follow none.
         open_view = cache(lambda: self._cleanup.enter_context(database.open_view()))
         self._meter = SizeMeter()
-        self._links = LinkCache(lambda rids: open_view().get_batches(rids), self._meter, RowDecoder(schema))
+        self._links = LinkCache(lambda rids: open_view().get_batches(rids), self._meter, schema)
         context = EvaluationContext(self._links, self._meter, schema, now_ms=now_ms).add_variables()
         self._project = compile_projections(returning.projections, context)
         # None if the result needs whole records.

@@ -16,7 +16,7 @@ import pytest
 
 from quiesce import RID, create
 from quiesce.client.sql.statements import StatementThread
-from quiesce.errors import QuiesceError, UnknownClass, UnknownDatabase
+from quiesce.errors import DeadlineExceeded, QuiesceError, UnknownClass, UnknownDatabase
 from tests.support.client.strategies import typed
 from tests.support.cluster.in_process import InProcessCluster
 
@@ -130,6 +130,7 @@ async def test_cached_plan_gives_the_rows_of_the_general_executor_for_any_value(
         3, "3", 3.0, 3.5, None, True, 1 << 40, "name3", "NAME3", "b", Decimal(3), date(2026, 1, 2), "2026-01-02",
         datetime(2026, 1, 2, tzinfo=UTC), [], [4, 3, 3], [3, None], ["name1", "Name2"], [[3]], shop.rids[3],
         [shop.rids[4], shop.rids[3], shop.rids[4], RID(6, 999)], RID(-1, -1), "x" * 20_000, 6,
+        "näme3", "\ud800", "\0", -(1 << 31), 1 << 31,
     ]  # fmt: skip
     statements = [
         "SELECT FROM Item WHERE id = ?",
@@ -231,6 +232,13 @@ async def test_key_with_more_records_than_one_response_holds_is_read_from_a_view
     with mock.patch("quiesce.client.sql.statements.MAX_LOOKUP_RECORDS", 5):
         assert len(await shop.query("SELECT FROM Item WHERE name = 'many'")) == 9
     assert shop.responses["OpenView"] == 1
+
+
+async def test_lookup_ends_at_its_timeout(shop: Shop, threads: mock.Mock) -> None:
+    with pytest.raises(DeadlineExceeded):
+        # The node waits for a log index that it never reaches.
+        await anext(shop.database.query(BY_ID, [1], stale=True, min_index=1 << 40, timeout=0.2))
+    assert not threads.called
 
 
 async def test_cancelled_lookups_do_not_affect_the_others_in_their_call(shop: Shop) -> None:

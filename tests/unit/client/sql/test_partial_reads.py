@@ -221,7 +221,7 @@ def test_neighbors_are_fetched_in_full_batches(cache_bytes: int) -> None:
     view = database.hold_view()
     fetch_batch = view.fetch_batch = Mock(wraps=view.fetch_batch)
     executor = QueryExecutor(view)
-    executor.links = LinkCache(view.get_batches, SizeMeter(), RowDecoder(view.schema), cache_bytes=cache_bytes)
+    executor.links = LinkCache(view.get_batches, SizeMeter(), view.schema, cache_bytes=cache_bytes)
     rows = executor.execute_select(parse_statement(f"traverse out() from {HUB} maxdepth 1"))
     assert [row["n"] for row in rows] == list(range(300))
     # The hub, its edges and its neighbors.
