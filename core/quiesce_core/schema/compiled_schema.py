@@ -7,7 +7,7 @@ case-insensitive.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Set
+from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -16,7 +16,7 @@ from quiesce.indexing import IndexPlan, check_usable, is_updated_by_writes, plan
 from quiesce.records.schema import Schema
 from quiesce.records.types import EDGE_FIELD_PREFIXES, ENGINE_CLUSTERS
 from quiesce.unicode import to_lower_case
-from quiesce.v1.databases_pb2 import ClassDefinition, Database, DatabaseState, IndexDefinition
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, DatabaseState, IndexDefinition, VersionFloor
 from quiesce_core.schema.bodies import FieldReader, make_field_reader
 from quiesce_core.schema.changes import collect_ancestors, measure_definition_bytes
 from quiesce_core.schema.constraints import Constraint, compile_constraints
@@ -77,6 +77,16 @@ class CompiledSchema(Schema):
     def digest(self) -> bytes:
         """A hash of the definition, which includes the id of the database. It is never stored."""
         return hashlib.sha256(self.definition.SerializeToString(deterministic=True)).digest()
+
+    @cached_property
+    def declared_class_names(self) -> frozenset[str]:
+        """The names of the classes, in the capitalization in which they were declared."""
+        return frozenset(definition.name for definition in self.classes.values())
+
+    @cached_property
+    def version_floors(self) -> Mapping[int, VersionFloor]:
+        """The definition's version floors by record cluster id. Every write needs them, and protobuf maps are slow."""
+        return dict(self.definition.version_floors)
 
     @cached_property
     def cluster_labels(self) -> dict[int, tuple[str, bool]]:

@@ -23,7 +23,7 @@ import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from operator import itemgetter
 from pathlib import Path
 from typing import TypeVar, cast
@@ -794,11 +794,15 @@ def _resolve_future(future: asyncio.Future[Result], result: Result) -> None:
 
 def encode_protobuf_field(field_number: int, data: bytes) -> bytes:
     """Encode `data` as a length-delimited protobuf field. `field_number` must be below 16, to fit a one-byte tag."""
-    length = len(data)
+    return _encode_field_header(field_number, len(data)) + data
+
+
+@lru_cache(maxsize=4096)
+def _encode_field_header(field_number: int, length: int) -> bytes:
     # The tag with wire type 2 (length-delimited) is followed by the length as a varint.
     header = bytearray((field_number << 3 | 2,))
     while length > 0x7F:
         header.append(length & 0x7F | 0x80)
         length >>= 7
     header.append(length)
-    return bytes(header) + data
+    return bytes(header)

@@ -195,7 +195,8 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
     # A throttling error is not stored in the session, so the client can resend the same write.
     working.user_work.check_limit(command)
 
-    earlier_outcome = working.sessions.find_earlier_outcome(request) if request.session_id else None
+    has_session = bool(request.session_id)
+    earlier_outcome = working.sessions.find_earlier_outcome(request) if has_session else None
     if earlier_outcome is not None:
         working.user_work.add_work(command, price_repeated_outcome(len(earlier_outcome.write.written)))
         check_same_request(request, earlier_outcome.request_digest)
@@ -230,7 +231,7 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
             gc.enable()
 
     working.user_work.add_work(command, budget.recurring_work)
-    if request.session_id:
+    if has_session:
         working.sessions.store_outcome(request, encoded, outcome, working.state.log_time_ms)
         return _mark_final_if_outcome_query(request, outcome)
     return outcome
@@ -242,7 +243,7 @@ def _mark_final_if_outcome_query(request: WriteRequest, stored_outcome: Outcome)
     A settling request has no operations, and asks for the outcome of an earlier write. It can also fail for its own
     reasons, such as an expired token. Without the mark, the client could not tell which of the two requests failed.
     """
-    if not request.operations and stored_outcome.HasField("failure"):
+    if stored_outcome.HasField("failure") and not request.operations:
         stored_outcome.failure.fields[FINAL_OUTCOME_FIELD] = "true"
     return stored_outcome
 
@@ -454,14 +455,16 @@ def decode_commands(data: bytes, log_index: int, node_id: int) -> Sequence[Comma
         if received.ByteSize() != entry.ByteSize():
             problem = _describe_unknown_field(received)
 
-    for command in entry.commands:
+    # Each pass over a repeated field would create a new Python object for each command.
+    commands = entry.commands[:]
+    for command in commands:
         if level_problem := levels.describe_unsupported_level(command):
             problem = level_problem
         if command.WhichOneof("command") is None and problem is None:
             problem = "a command is of an unknown kind"
     if problem is not None:
         raise UpgradeRequired(node_id=node_id, index=log_index, detail=problem)
-    return entry.commands
+    return commands
 
 
 def encode_rejecting_unknown_fields(request: Message) -> bytes:

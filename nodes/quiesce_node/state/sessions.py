@@ -31,6 +31,8 @@ MAX_SESSIONS = SESSIONS
 # A session id is the index of the entry that opened it, followed by the command number in this many low bits.
 SESSION_NUMBER_BITS = 16
 _DIGEST_BYTES = 16
+# The tag and the length of `request_digest` in an encoded `Outcome`. Appending the field is cheaper than setting it.
+_DIGEST_FIELD_HEADER = Outcome(request_digest=bytes(_DIGEST_BYTES)).SerializeToString()[:-_DIGEST_BYTES]
 
 
 @dataclass(slots=True)
@@ -61,10 +63,17 @@ def encode_canonical(request: WriteRequest) -> bytes:
     """
     # Leave out `acknowledged_through`, which a retry may advance, and two ids that do not change the write's effect.
     # They are cleared in place and then restored, because copying a large request is expensive.
-    cleared_values = request.acknowledged_through, request.database_id, request.statement_id
-    request.acknowledged_through = request.database_id = request.statement_id = 0
+    acknowledged_through = request.acknowledged_through
+    ids = request.database_id, request.statement_id
+    if acknowledged_through:
+        request.acknowledged_through = 0
+    if any(ids):
+        request.database_id = request.statement_id = 0
     encoded = request.SerializeToString(deterministic=True)
-    request.acknowledged_through, request.database_id, request.statement_id = cleared_values
+    if acknowledged_through:
+        request.acknowledged_through = acknowledged_through
+    if any(ids):
+        request.database_id, request.statement_id = ids
     return encoded
 
 
@@ -159,15 +168,16 @@ class Sessions:
             InvalidRequest: the request has no sequence number.
         """
         session = self._sessions.get(request.session_id)
+        sequence = request.sequence
         if session is None:
             raise SessionExpired(session_id=request.session_id)
-        if request.sequence == 0:
+        if sequence == 0:
             raise InvalidRequest(detail="a write in a session needs a sequence number of 1 or higher")
-        if request.sequence in session.outcome_sizes:
-            encoded = self._pending.get(META, keys.outcome_key(request.session_id, request.sequence))
+        if sequence in session.outcome_sizes:
+            encoded = self._pending.get(META, keys.outcome_key(request.session_id, sequence))
             return Outcome.FromString(encoded or b"")
-        if request.sequence <= session.discarded_through:
-            raise OutcomeForgotten(session_id=request.session_id, sequence=request.sequence)
+        if sequence <= session.discarded_through:
+            raise OutcomeForgotten(session_id=request.session_id, sequence=sequence)
         return None
 
     def store_outcome(self, request: WriteRequest, encoded: bytes, outcome: Outcome, now_ms: int) -> None:
@@ -183,12 +193,11 @@ class Sessions:
         share = self._shares[session.owner]
         self._sessions.move_to_end(session_id)
         share.sessions.move_to_end(session_id)
+        stored_row = session.last_used_ms, session.discarded_through
         session.last_used_ms = now_ms
 
         key = keys.outcome_key(session_id, sequence)
-        outcome.request_digest = compute_request_digest(encoded)
-        value = outcome.SerializeToString(deterministic=True)
-        outcome.ClearField("request_digest")
+        value = outcome.SerializeToString(deterministic=True) + _DIGEST_FIELD_HEADER + compute_request_digest(encoded)
         self._changes[key] = value
         session.outcome_sizes[sequence] = len(value)
         self._count_outcomes(share, 1, len(value))
@@ -199,7 +208,9 @@ class Sessions:
             self._discard_outcomes_through(session_id, session, acknowledged)
         if len(session.outcome_sizes) > MAX_OUTCOMES:
             self._discard_outcomes_through(session_id, session, min(session.outcome_sizes))
-        self._store_session(session_id, session)
+        # The writes of one batch share their time and their acknowledgement, so most of them leave the row as it is.
+        if (now_ms, session.discarded_through) != stored_row:
+            self._store_session(session_id, session)
 
         # Enforce the cluster-wide limits at the expense of the heaviest user.
         while self._outcome_count > OUTCOMES or self._outcome_bytes > OUTCOMES_BYTES:

@@ -203,7 +203,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a write that is sent twice is applied twice",
         kill="pytest tests/unit/nodes/state/test_sessions.py -k retry_gets_the_first",
         where="quiesce_node.state.sessions:Sessions.find_earlier_outcome",
-        changes={"request.sequence in session.outcome_sizes": "False"},
+        changes={"sequence in session.outcome_sizes": "False"},
     ),
     # Power cuts. The simulation replaces these functions. Only the tests of `_SYNC_AUDIT` run without root.
     Mutant(

@@ -84,18 +84,14 @@ def apply_write_request(
     # A client can specify the id (0 accepts any), to detect that another database has taken over the name.
     if request.database_id not in (0, schema.id):
         raise DatabaseReplaced(database=schema.name)
-    budget.pay_for_request(len(request.operations), len(encoded))
+    operations = request.operations
+    budget.pay_for_request(len(operations), len(encoded))
     response.index = log_index
 
     draft = WriteDraft(write_set, schema, log_index, budget)
-    graph = GraphWriter(draft)
     try:
-        if not _try_native_creates(draft, graph, request, encoded, response):
-            applier = _WriteApplier(draft, graph, response)
-            applier.assign_final_ids(request)
-            for operation in request.operations:
-                applier.apply(operation)
-        graph.finish()
+        if not _try_native_creates(draft, operations, encoded, response):
+            _WriteApplier(draft, response).apply_operations(operations)
     except UneditableBody as error:
         detail = f"{error}. Only an `unsafe` operation can write or delete it"
         raise InvalidDocument(where="a vertex or an edge", detail=detail) from None
@@ -103,7 +99,7 @@ def apply_write_request(
 
 
 def _try_native_creates(
-    draft: WriteDraft, graph: GraphWriter, request: WriteRequest, encoded: bytes, response: WriteResponse
+    draft: WriteDraft, operations: Sequence[Operation], encoded: bytes, response: WriteResponse
 ) -> bool:
     """Try the native fast path, for a request that only creates documents of one class without indexes or constraints.
 
@@ -115,11 +111,9 @@ def _try_native_creates(
     """
     write_set = draft.write_set
     schema = draft.schema
-    operations = request.operations
     database_id = schema.id
     class_name = operations[0].create.class_name if operations else ""
-    definition = schema.find_class(class_name)
-    if definition is None or definition.name != class_name:
+    if class_name not in schema.declared_class_names:
         return False
     plan = schema.get_class_plan(class_name)
     # Leave to the general path: indexes or constraints (`read_fields`), abstract classes, and unfinished imports.
@@ -141,7 +135,8 @@ def _try_native_creates(
         return False
     records, encoded_response, edge_end_keys = created
     draft.budget.pay_for_class(plan.prices)
-    if plan.is_in_graph:
+    graph = GraphWriter(draft) if plan.is_in_graph else None
+    if graph is not None:
         graph.prepare_plain_creates(plan, records, edge_end_keys, encoded)
 
     write_set.records.update(records)
@@ -153,15 +148,17 @@ def _try_native_creates(
     last_page = (next_position - 1) >> PAGE_SHIFT
     for page in range(first_page, last_page + 1):
         write_set.pages[RECORD.pack(database_id, cluster, page)] = draft.stamp
+    if graph is not None:
+        graph.finish()
     return True
 
 
 class _WriteApplier:
     """Executes the operations of one write in order, and adds one record to `response.written` for each."""
 
-    def __init__(self, draft: WriteDraft, graph: GraphWriter, response: WriteResponse) -> None:
+    def __init__(self, draft: WriteDraft, response: WriteResponse) -> None:
         self.draft = draft
-        self.graph = graph
+        self._graph: GraphWriter | None = None
         self.response = response
         self.write_set = draft.write_set
         self.schema = draft.schema
@@ -169,12 +166,27 @@ class _WriteApplier:
         # Maps the temporary id of each new record to its final record id.
         self.final_ids: dict[str, RID] = {}
 
-    def assign_final_ids(self, request: WriteRequest) -> None:
+    @property
+    def graph(self) -> GraphWriter:
+        """The graph rules. They are set up on first use, because most writes touch no vertex or edge."""
+        if self._graph is None:
+            self._graph = GraphWriter(self.draft)
+        return self._graph
+
+    def apply_operations(self, operations: Sequence[Operation]) -> None:
+        """Execute the operations, and then update the links of the vertices that they have affected."""
+        self.assign_final_ids(operations)
+        for operation in operations:
+            self.apply(operation)
+        if self._graph is not None:
+            self._graph.finish()
+
+    def assign_final_ids(self, operations: Sequence[Operation]) -> None:
         """Assign record ids to all temporary ids in advance, because an operation may link to a later record."""
-        if not any(operation.create.temporary_id for operation in request.operations):
+        if not any(operation.create.temporary_id for operation in operations):
             return
         created_counts: Counter[int] = Counter()
-        for create in (operation.create for operation in request.operations if operation.HasField("create")):
+        for create in (operation.create for operation in operations if operation.HasField("create")):
             by_class = create.WhichOneof("place") == "class_name"
             cluster = self.draft.get_class_plan(create.class_name).default_cluster if by_class else create.cluster
             if cluster is None:

@@ -23,11 +23,18 @@ class WriteDraft:
         self.write_set = write_set
         self.schema = schema
         self.budget = budget
-        self.indexes = IndexChanges()
+        self._indexes: IndexChanges | None = None
         self.stamp = keys.STAMP.pack(log_index)
-        self.version_floors = schema.definition.version_floors
+        self.version_floors = schema.version_floors
         # The highest version that this request has written or deleted, by record cluster.
         self.highest_versions: dict[int, int] = {}
+
+    @property
+    def indexes(self) -> IndexChanges:
+        """The changes of index entries. They are set up on first use, so that a class without indexes pays nothing."""
+        if self._indexes is None:
+            self._indexes = IndexChanges()
+        return self._indexes
 
     def get_class_plan(self, class_name: str) -> ClassPlan:
         """Return the compiled plan of a class, and charge the budget for it."""
@@ -155,6 +162,6 @@ class WriteDraft:
         """Add index entries and metadata to the write set, after the last record change. Raises DuplicateKey."""
         for cluster, version in self.highest_versions.items():
             self.write_set.raise_highest_version(self.schema.id, cluster, version)
-        if self.schema.definition.indexes:
-            self.indexes.apply_to(self.write_set)
+        if self._indexes is not None:
+            self._indexes.apply_to(self.write_set)
         self.write_set.finish()
