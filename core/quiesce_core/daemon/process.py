@@ -8,6 +8,7 @@ import ctypes
 import faulthandler
 import logging
 import os
+import re
 import signal
 import socket
 import sys
@@ -190,6 +191,7 @@ _TRIM_CHECK_INTERVAL_S = 1.0
 # Trim only after this much growth. Releasing less is not worth the cost of allocating it again.
 _GROWTH_BYTES = 48 << 20
 _PROC_STATUS = Path("/proc/self/status")
+_RESIDENT_KIB = re.compile(rb"^RssAnon:\s*(\d+)", re.MULTILINE)
 
 
 class HeapTrimmer:
@@ -225,9 +227,8 @@ def read_resident_bytes(status_file: Path = _PROC_STATUS) -> int:
     """Return this process's resident memory in bytes, excluding mapped files, or 0 if it is unavailable."""
     # Running out of file descriptors must not crash the daemon here.
     with contextlib.suppress(OSError):
-        for line in status_file.read_text().splitlines():
-            if line.startswith("RssAnon:"):
-                return int(line.split()[1]) * 1024
+        if match := _RESIDENT_KIB.search(status_file.read_bytes()):
+            return int(match[1]) * 1024
     return 0
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import structlog
@@ -63,6 +64,9 @@ class DiskState(NamedTuple):
     not_ready: bool = False
 
 
+_get_disk_fields = attrgetter(*DiskState._fields)
+
+
 class Peers:
     """The links to the other nodes, and the latest clock, disk and store reports received from them.
 
@@ -112,6 +116,8 @@ class Peers:
         self.disks_changed = Notifier()
         # What this node reports about its disk.
         self.disk_state = DiskState()
+        # The same as an encoded RaftBatch. Decoding it for each heartbeat is faster than setting its fields.
+        self._encoded_disk_state = b""
         # What the members have reported about their disks.
         self._disk_states: dict[int, DiskState] = {}
         # What this node reports about its store.
@@ -208,7 +214,9 @@ class Peers:
 
     def report_disk_state(self, disk_state: DiskState) -> None:
         """Send this state with all further messages to the peers."""
-        self.disk_state = disk_state
+        if disk_state != self.disk_state:
+            self.disk_state = disk_state
+            self._encoded_disk_state = RaftBatch(**disk_state._asdict()).SerializeToString()
 
     def report_replica(self, report: ReplicaReport) -> None:
         """Send a report to all peers, unless it equals the last one."""
@@ -335,12 +343,12 @@ class Peers:
 
     def _build_batch(self) -> RaftBatch:
         """Return a batch without messages, which contains what this node currently reports about itself."""
-        return RaftBatch(
-            clock_ms=int(self._options.clock() * 1000),
-            first_log_index=self._get_first_log_index(),
-            incoming_transfer=self._get_transfer_report(),
-            **self.disk_state._asdict(),
-        )
+        batch = RaftBatch.FromString(self._encoded_disk_state)
+        batch.clock_ms = int(self._options.clock() * 1000)
+        batch.first_log_index = self._get_first_log_index()
+        if (transfer := self._get_transfer_report()) is not None:
+            batch.incoming_transfer.CopyFrom(transfer)
+        return batch
 
     def _close_link(self, node: int) -> None:
         if (link := self._links.pop(node, None)) is not None:
@@ -453,16 +461,7 @@ class PeerService:
                 batch = await call.read_request(RaftBatch)
                 # The sender may have been removed since its last message.
                 self._check_caller(caller)
-                disk_state = DiskState(
-                    batch.disk_full,
-                    batch.refuses_writes,
-                    batch.dropped_databases,
-                    batch.reserve_exhausted,
-                    batch.change_log_limit,
-                    batch.fsync_ms,
-                    batch.disk_slow,
-                    batch.not_ready,
-                )
+                disk_state = DiskState._make(_get_disk_fields(batch))
                 self._peers.record_contact(sender, address, batch.clock_ms, disk_state)
                 if batch.HasField("replica"):
                     self._peers.replica_reports[sender] = batch.replica
