@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 _MAX_BATCHED_REQUEST_BYTES = 4 << 10
 # Limiting the batch size keeps several calls in flight: the node works on one batch while this process handles the
 # responses to another.
-_MAX_BATCH_REQUESTS = 32
+_MAX_BATCH_REQUESTS = 64
 # The longest time that a request waits for the previous batch to complete.
 LINGER_S = 0.005
 
