@@ -596,7 +596,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "probe-ignores-the-read-delay",
         breaks="a client returns to a lagging node after every delayed read",
         kill="pytest tests/integration/client/client/test_client.py -k reads_are_late",
-        where="quiesce.client.calls:Discovery._is_usable",
+        where="quiesce.client.discovery:Discovery.is_usable",
         changes={"is_prompt": "True"},
     ),
     Mutant(
@@ -947,7 +947,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a former leader continues its retention",
         kill=f"{_STALE_CACHE} -k deletion",
         where="quiesce_coordinator.upkeep.pruner:Pruner._fence_deletion",
-        changes={"check_allowed()": "pass"},
+        changes={"self._check_is_leader()": "pass"},
     ),
     Mutant(
         "shortcut-validation-is-never-shared",
@@ -975,9 +975,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a lagging replica keeps the checkpoints of finished backups",
         kill="pytest tests/integration/nodes/state/test_state.py -k within_one_batch",
         where="quiesce_node.state.replicated_state:ReplicatedState._handle_metadata_changes",
-        changes={
-            "leases is not self._previous_leases or self._has_new_checkpoint": "leases is not self._previous_leases"
-        },
+        changes={"leases is not self._previous_leases or self._has_new_checkpoint": "leases != self._previous_leases"},
     ),
     Mutant(
         "shortcut-fork-hook-stalls-a-server",
