@@ -21,6 +21,7 @@ import inspect
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, contextmanager, nullcontext
+from types import SimpleNamespace
 from typing import Any, Protocol, TypeVar, cast
 
 import grpc
@@ -156,6 +157,7 @@ class Intake:
         self._translate_error = translate_error
         self._wrap_handler = wrap_handler
         self._hook_builders = hook_builders
+        self._services: list[_LimitedHandlers] = []
 
     @property
     def as_server(self) -> grpc.aio.Server:
@@ -164,7 +166,15 @@ class Intake:
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
         """Register a service's handlers behind the admission checks. Called by generated code."""
-        self._server.add_generic_rpc_handlers(tuple(_LimitedHandlers(self, handler) for handler in handlers))
+        services = [_LimitedHandlers(self, handler) for handler in handlers]
+        self._services += services
+        self._server.add_generic_rpc_handlers(services)
+
+    def get_handler(self, method: str) -> grpc.RpcMethodHandler[Any, Any]:
+        """Return the wrapped handler of a method whose service has been registered."""
+        details: Any = SimpleNamespace(method=method)
+        (handler,) = filter(None, (service.service(details) for service in self._services))
+        return cast("grpc.RpcMethodHandler[Any, Any]", handler)
 
     def add_registered_method_handlers(self, service: str, handlers: Any) -> None:
         """Do nothing, like `grpc.aio.Server`. Called by generated code."""

@@ -11,6 +11,7 @@ requests and suspect connections use separate pools, which keeps the main pool a
 from __future__ import annotations
 
 import asyncio
+import heapq
 from typing import Any
 
 from quiesce.limits import (
@@ -30,13 +31,54 @@ RECEIVE_TIMEOUT_S = 30.0
 SLOT_TIMEOUT_S = 5.0
 # How long a connection stays suspect after a late request.
 SUSPECT_S = 5.0
+# How many waiting calls are woken when a permit becomes free. See `_ConnectionPermits`.
+_WOKEN_PER_PERMIT = 4
 
 
-class _ConnectionPermits(asyncio.Semaphore):
-    """Limits how many of a connection's calls compete for receive slots, so that a user's connections take turns."""
+class _ConnectionPermits:
+    """Limits how many of a connection's calls compete for receive slots, so that a user's connections take turns.
 
-    # The number of calls that hold a permit, are waiting for one, or are late.
-    call_count = 0
+    A semaphore would hand a free permit to one waiter, which uses it only in the next iteration of the event loop. Once
+    calls were waiting, only two could proceed in each iteration, and the queue would never empty (a lock convoy). Most
+    requests have already arrived, and return their permit without a pause. A free permit therefore goes to whichever
+    call runs first, and several waiters are woken to try.
+    """
+
+    __slots__ = ("_arrivals", "_waiters", "call_count", "free")
+
+    def __init__(self) -> None:
+        self.free = RECEIVE_SLOTS_PER_CONNECTION
+        # The number of calls that hold a permit, are waiting for one, or are late.
+        self.call_count = 0
+        self._arrivals = 0
+        # A heap by order of arrival, so that a call which was woken in vain keeps its place.
+        self._waiters: list[tuple[int, asyncio.Future[None]]] = []
+
+    async def wait_until_free(self) -> None:
+        self._arrivals += 1
+        arrival = self._arrivals
+        while not self.free:
+            woken = asyncio.get_running_loop().create_future()
+            heapq.heappush(self._waiters, (arrival, woken))
+            try:
+                await woken
+            except asyncio.CancelledError:
+                self._waiters = [waiter for waiter in self._waiters if waiter[1] is not woken]
+                heapq.heapify(self._waiters)
+                # This call may have been woken for a permit, which would otherwise stay unused.
+                self._wake_waiters()
+                raise
+
+    def release(self) -> None:
+        self.free += 1
+        if self._waiters:
+            self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
+        for _ in range(min(_WOKEN_PER_PERMIT, len(self._waiters)) if self.free else 0):
+            _, woken = heapq.heappop(self._waiters)
+            if not woken.cancelled():
+                woken.set_result(None)
 
 
 class _PendingRead:
@@ -78,7 +120,7 @@ class RequestReader:
             ServerOverloaded: no slot became free in time.
         """
         if (permits := self._permits.get(call.slot.connection)) is None:
-            permits = self._permits[call.slot.connection] = _ConnectionPermits(RECEIVE_SLOTS_PER_CONNECTION)
+            permits = self._permits[call.slot.connection] = _ConnectionPermits()
         permits.call_count += 1
         reading = None
         try:
@@ -100,18 +142,17 @@ class RequestReader:
         """
         loop = asyncio.get_running_loop()
         principal = call.slot.principal
-        deadline_s = loop.time() + SLOT_TIMEOUT_S
-        if permits.call_count <= RECEIVE_SLOTS_PER_CONNECTION:
-            # A permit is certainly free, so skip the cost of setting up a timeout.
-            await permits.acquire()
-        else:
+        now_s = loop.time()
+        deadline_s = now_s + SLOT_TIMEOUT_S
+        if not permits.free:
             try:
                 async with asyncio.timeout_at(deadline_s):
-                    await permits.acquire()
+                    await permits.wait_until_free()
             except TimeoutError:
                 raise self.prompt.refuse(principal) from None
+            now_s = loop.time()
+        permits.free -= 1
 
-        now_s = loop.time()
         is_suspect = self._suspect_until.get(call.slot.connection, 0.0) > now_s
         pool = self.suspect if is_suspect else self.prompt
         if (slot := pool.try_acquire(principal)) is None:

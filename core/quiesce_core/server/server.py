@@ -8,10 +8,11 @@ import os
 import re
 import resource
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import grpc.aio
+import structlog
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1._async import HealthServicer
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
@@ -22,7 +23,7 @@ from quiesce.errors import AddressInUse, AddressNotLocal, CannotListen, ServiceN
 from quiesce.limits import CONNECTIONS, OPEN_CALLS, RESERVED_FILES, SERVER_OPTIONS
 from quiesce.rpc.error_status import abort_call, to_grpc_status
 from quiesce_core.base.network import WILDCARD_HOSTS
-from quiesce_core.server import tls
+from quiesce_core.server import completion_queue, tls
 from quiesce_core.server.access import Authorizer
 from quiesce_core.server.admission import Intake, ServerPools
 from quiesce_core.server.calls import Context
@@ -31,6 +32,7 @@ from quiesce_core.server.shares import AdmissionController, Pool
 
 _PUBLIC_METHOD = re.compile(r"/(?P<service>quiesce\.v1\.[A-Za-z]{1,40})/\w+")
 _NOT_LOCAL_ERRNOS = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+_log = structlog.get_logger("server")
 
 
 def open_listening_socket(address: str) -> socket.socket:
@@ -142,6 +144,8 @@ class RpcServer:
 
         # A gRPC server cannot be started a second time.
         self.is_stopped = False
+        # Serves the most frequent methods, if `use_completion_queue` has succeeded.
+        self.queue_server: completion_queue.CompletionQueueServer | None = None
         self._port: int | None = None
         self._reauthorize_task: asyncio.Task[None] | None = None
         self._health = HealthServicer()
@@ -149,6 +153,18 @@ class RpcServer:
     def create_intake(self, calls: Pool, **options: Any) -> Intake:
         """Return an intake for services that need their own pool of calls. `options` are passed to `Intake`."""
         return Intake(self._server, self.pools, calls, authorizer=self.authorizer, requests=self.requests, **options)
+
+    async def use_completion_queue(self, handlers: Mapping[str, grpc.RpcMethodHandler[Any, Any]]) -> None:
+        """Serve these registered methods through `completion_queue.py`, if grpcio allows it. Call before `start`."""
+        if problem := await completion_queue.check_interface():
+            _log.warning(
+                "grpcio's completion queue is unusable, so single requests take several times more processor time",
+                grpcio=grpc.__version__,
+                error=problem,
+                hint="Install the version of grpcio that Quiesce requires.",
+            )
+            return
+        self.queue_server = completion_queue.CompletionQueueServer(self._server, handlers)
 
     async def set_serving(self, service: str, serving: bool) -> None:
         """Set the health status of `service`. The empty name refers to the whole server."""
@@ -191,6 +207,8 @@ class RpcServer:
         self._server.add_generic_rpc_handlers((_OtherDaemonHandler(names),))
         port = self.listen()
         await self._server.start()
+        if self.queue_server is not None:
+            self.queue_server.start()
         if self.authorizer is not None:
             self._reauthorize_task = asyncio.create_task(self.authorizer.reauthorize_streams())
         return port
@@ -201,6 +219,8 @@ class RpcServer:
             self._reauthorize_task.cancel()
         await self._health.enter_graceful_shutdown()
         await self._server.stop(grace_s)
+        if self.queue_server is not None:
+            await self.queue_server.stop()
         self.is_stopped = True
 
 

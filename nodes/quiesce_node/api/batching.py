@@ -1,12 +1,11 @@
-"""Executes `Combine` calls, in which a client batches several independent requests, called parts.
+"""Executes batches of independent requests: the parts of a `Combine` call, or small calls that arrived together.
 
-Clients batch requests because each gRPC call costs about 400 microseconds at each end. A bidirectional stream would
-be cheaper, but gRPC buffers a complete message for each open stream before any limit applies.
-
-The small writes of a call share one log entry, and its small reads share one read barrier and one view, so they have
+The small writes of a batch share one log entry, and its small reads share one read barrier and one view, so they have
 very little overhead. Every other request is executed as if it were a separate call.
 
-A follower executes the reads itself, and forwards each group of writes to the leader in a `Combine` call of its own.
+The Python client sends `Combine` calls because each gRPC call costs it about 400 microseconds. A bidirectional stream
+would be cheaper, but gRPC buffers a complete message for each open stream before any limit applies. A follower executes
+the reads of such a call itself, and forwards each group of writes to the leader in a `Combine` call of its own.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any, TypeVar, overload
 
 import structlog
 
@@ -39,38 +38,43 @@ from quiesce.v1.records_pb2 import (
     Error,
     GetRequest,
     GetResponse,
-    LookupMatch,
     LookupRequest,
     LookupResponse,
     WriteRequest,
+    WriteResponse,
 )
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context, get_remaining_timeout_s
 from quiesce_core.server.measurements import OK, ClientLatencies, get_cancellation_code, is_client_request
 from quiesce_core.server.shares import PRINCIPAL
+from quiesce_node.api.concurrent_calls import CallBatcher
 from quiesce_node.api.forwarding import NodeForwarder, should_forward
-from quiesce_node.api.validation import validate_get_request
-from quiesce_node.api.views import ReadScheduler, ViewProvider, get_records
+from quiesce_node.api.validation import validate_get_request, validate_lookup_request
+from quiesce_node.api.views import ReadScheduler, ViewProvider, get_records, is_truncated_by_size, look_up_keys
 from quiesce_node.api.writes import WriteHandler, is_control_write, may_use_reserve, needs_restore_right
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer, build_outcome_error
 from quiesce_node.store import StoreView
-from quiesce_node.store.view import LOOKUP_LIMIT
 
 Part = CombineResponse.Part
-Request = TypeVar("Request", GetRequest, WriteRequest, CombineRequest.Part)
+ReadRequest = GetRequest | LookupRequest
+ReadResponse = GetResponse | LookupResponse
+Request = TypeVar("Request")
 # The protobuf tags and lengths around one part of a response.
 _PART_BYTES = 16
-# A larger write gets its own log entry, so that it does not delay the small writes.
-_SMALL_WRITE_BYTES = 8 << 10
-# The batched reads of a call block the event loop, so their total number of records is limited.
-_MAX_BATCHED_RECORDS = 256
+# A larger request gets its own log entry or view, so that it does not delay the small requests.
+_SMALL_REQUEST_BYTES = 8 << 10
+# The batched reads of a call block the event loop, so their total number of record ids and index keys is limited.
+_MAX_BATCHED_KEYS = 256
+# A separate call with more record ids or index keys is not batched. It would save little, and if its response turned
+# out to be too large for a batch, it would be read twice.
+_MAX_BATCHED_CALL_KEYS = 16
 _log = structlog.get_logger("records")
 
 
 class BatchExecutor:
-    """Executes the requests in `Combine` calls. Each request gets its own response or error.
+    """Executes batches of requests. Each request gets its own response or error.
 
     `get` and `lookup` handle the reads that cannot be batched.
     """
@@ -99,6 +103,29 @@ class BatchExecutor:
         self._proposals = proposals
         self._latencies = latencies
         self._open_requests = calls.create_pool("combined_requests", OPEN_BATCHED_REQUESTS)
+        self._read_batcher = CallBatcher(self._execute_reads, self._open_requests)
+        self._write_batcher = CallBatcher(self._execute_writes, self._open_requests)
+
+    @overload
+    async def try_read_in_batch(self, request: GetRequest, context: Context) -> GetResponse | None: ...
+    @overload
+    async def try_read_in_batch(self, request: LookupRequest, context: Context) -> LookupResponse | None: ...
+    async def try_read_in_batch(self, request: ReadRequest, context: Context) -> ReadResponse | None:
+        """Execute a `Get` or `Lookup` call together with concurrent ones. Return None if it must run by itself."""
+        if not _can_share_view(request, max_keys=_MAX_BATCHED_CALL_KEYS):
+            return None
+        self._calls.check_cluster_id(context)
+        try:
+            return await self._read_batcher.execute_in_batch(request, context)
+        except MaxResponseBytesExceeded:
+            return None
+
+    async def try_write_in_batch(self, request: WriteRequest, context: Context) -> WriteResponse | None:
+        """Execute an admitted `Write` call together with concurrent ones. Return None if it must run by itself."""
+        # A write that is accepted on a full disk must not be refused because of the others.
+        if not _is_small_write(request) or may_use_reserve(request):
+            return None
+        return await self._write_batcher.execute_in_batch(request, context)
 
     async def execute(self, request: CombineRequest, context: Context) -> AsyncIterator[CombineResponse]:
         """Execute the requests of a call concurrently, and yield their responses in order of completion.
@@ -135,30 +162,28 @@ class BatchExecutor:
     ) -> Iterator[Awaitable[CombineResponse]]:
         """Yield one awaitable for each group of requests. It executes the group and returns its responses.
 
-        The small writes form one group, and the gets that can share a view form another. Every other request is a
-        group by itself. `limit_bytes` is the maximum response size per request.
+        The small writes form one group. So do the gets that can share a view, and the lookups that can. Every other
+        request is a group by itself. `limit_bytes` is the maximum response size per request.
         """
-        writes: dict[int, WriteRequest] = {}
-        gets: dict[int, GetRequest] = {}
-        record_count = 0
+        groups: dict[str, dict[int, Any]] = {"write": {}, "get": {}, "lookup": {}}
+        key_count = 0
         for part_index, part in enumerate(parts):
-            match part.WhichOneof("request"):
-                case "write" if _is_small_write(part.write):
-                    writes[part_index] = part.write
-                case "get" if (
-                    _reads_current_state(part.get) and record_count + len(part.get.ids) <= _MAX_BATCHED_RECORDS
-                ):
-                    gets[part_index] = part.get
-                    record_count += len(part.get.ids)
-                case kind:
-                    yield self._execute_group(
-                        kind or "", {part_index: part}, self._execute_single_request, limit_bytes, context
-                    )
+            kind = part.WhichOneof("request")
+            request = getattr(part, kind) if kind else None
+            if kind == "write" and _is_small_write(request):
+                groups[kind][part_index] = request
+            elif kind in ("get", "lookup") and _can_share_view(request, max_keys=_MAX_BATCHED_KEYS - key_count):
+                groups[kind][part_index] = request
+                key_count += _count_keys(request)
+            else:
+                yield self._execute_group(
+                    kind or "", {part_index: part}, self._execute_single_request, limit_bytes, context
+                )
 
-        if writes:
-            yield self._execute_group("write", writes, self._execute_writes, limit_bytes, context)
-        if gets:
-            yield self._execute_group("get", gets, self._execute_gets, limit_bytes, context)
+        for kind, requests in groups.items():
+            if requests:
+                handler: Any = self._add_write_parts if kind == "write" else self._add_read_parts
+                yield self._execute_group(kind, requests, handler, limit_bytes, context)
 
     async def _execute_group(
         self,
@@ -220,57 +245,81 @@ class BatchExecutor:
         if abandoned_count := request_count - len(response.parts):
             counts.count_requests(get_cancellation_code(context), seconds, abandoned_count)
 
-    async def _execute_writes(
+    async def _add_write_parts(
         self, writes: dict[int, WriteRequest], response: CombineResponse, limit_bytes: int, context: Context
     ) -> None:
-        """Validate small writes, propose the valid ones as one log entry, and add all results to `response`.
+        outcomes = await self._execute_writes(list(writes.values()), context)
+        for part_index, outcome in zip(writes, outcomes, strict=True):
+            if isinstance(outcome, Exception):
+                _add_error_part(response, part_index, outcome)
+            elif outcome.ByteSize() > limit_bytes:
+                _add_error_part(response, part_index, MaxResponseBytesExceeded(limit=limit_bytes))
+            else:
+                response.parts.add(place=part_index).write.CopyFrom(outcome)
+
+    async def _add_read_parts(
+        self, reads: dict[int, ReadRequest], response: CombineResponse, limit_bytes: int, context: Context
+    ) -> None:
+        """Execute reads on one shared view. If that takes too long for the event loop, execute the rest separately."""
+        outcomes = await self._execute_reads(list(reads.values()), context, min(limit_bytes, BATCHED_RESPONSE_BYTES))
+        for part_index, outcome in zip(reads, outcomes, strict=False):
+            if isinstance(outcome, GetResponse):
+                response.parts.add(place=part_index).get.CopyFrom(outcome)
+            elif isinstance(outcome, LookupResponse):
+                response.parts.add(place=part_index).lookup.CopyFrom(outcome)
+            else:
+                _add_error_part(response, part_index, outcome)
+
+        for part_index in list(reads)[len(outcomes) :]:
+            read = reads[part_index]
+            part = CombineRequest.Part(get=read) if isinstance(read, GetRequest) else CombineRequest.Part(lookup=read)
+            try:
+                await self._execute_single_request({part_index: part}, response, limit_bytes, context)
+            except QuiesceError as error:
+                _add_error_part(response, part_index, error)
+
+    async def _execute_writes(
+        self, writes: Sequence[WriteRequest], context: Context
+    ) -> Sequence[WriteResponse | Exception]:
+        """Validate small writes, propose the valid ones as one log entry, and return the outcome of each write.
 
         The writes are independent, so an invalid or failed write gets an error without affecting the others.
         """
         self._writes.admit_call(context)
         # Validation checks who owns each session, so catch up with the log if the newest one is not applied here yet.
-        await self._reads.wait_for_session(max(request.session_id for request in writes.values()), context)
+        await self._reads.wait_for_session(max(request.session_id for request in writes), context)
 
+        outcomes: dict[int, WriteResponse | Exception] = {}
         encoded_writes: dict[int, bytes] = {}
-        for part_index, request in writes.items():
+        for index, request in enumerate(writes):
             try:
-                encoded_writes[part_index] = self._writes.validate_and_encode(request)
+                encoded_writes[index] = self._writes.validate_and_encode(request)
             except Exception as error:  # noqa: BLE001  one bad write must not fail the others
-                _add_error_part(response, part_index, error)
-        if not encoded_writes:
-            return
+                outcomes[index] = error
 
-        outcomes = await self._proposals.propose_writes(
-            list(encoded_writes.values()),
-            # The entry is accepted on a full disk, or treated as a coordinator's write, only if every write qualifies.
-            may_use_reserve=all(map(may_use_reserve, writes.values())),
-            is_control=all(map(is_control_write, writes.values())),
-            timeout_s=get_remaining_timeout_s(context),
-        )
-        for part_index, outcome in zip(encoded_writes, outcomes, strict=True):
-            if outcome.HasField("failure"):
-                _add_error_part(response, part_index, build_outcome_error(outcome))
-            elif outcome.write.ByteSize() > limit_bytes:
-                _add_error_part(response, part_index, MaxResponseBytesExceeded(limit=limit_bytes))
-            else:
-                response.parts.add(place=part_index).write.CopyFrom(outcome.write)
+        if encoded_writes:
+            applied = await self._proposals.propose_writes(
+                list(encoded_writes.values()),
+                # The entry is accepted on a full disk, or treated as a coordinator's, only if every write qualifies.
+                may_use_reserve=all(map(may_use_reserve, writes)),
+                is_control=all(map(is_control_write, writes)),
+                timeout_s=get_remaining_timeout_s(context),
+            )
+            for index, outcome in zip(encoded_writes, applied, strict=True):
+                outcomes[index] = build_outcome_error(outcome) if outcome.HasField("failure") else outcome.write
+        return [outcomes[index] for index in range(len(writes))]
 
-    async def _execute_gets(
-        self, gets: dict[int, GetRequest], response: CombineResponse, limit_bytes: int, context: Context
-    ) -> None:
-        """Execute gets on one shared view. If that takes too long for the event loop, execute the rest separately."""
+    async def _execute_reads(
+        self, reads: Sequence[ReadRequest], context: Context, limit_bytes: int = BATCHED_RESPONSE_BYTES
+    ) -> Sequence[ReadResponse | Exception]:
+        """Execute reads in order on one view, and return their outcomes. Stop early if the view reaches its time limit.
+
+        The outcome of a read whose response would exceed `limit_bytes` is MaxResponseBytesExceeded.
+        """
         async with self._calls.admit_read(context) as timeout_s:
             with await self._reads.open_view(READ_CONSISTENCY_LINEARIZABLE, timeout_s, for_user_data=True) as view:
-                async with self._scheduler.run_inline(view, len(gets)):
-                    _add_get_parts(view, gets, response, min(limit_bytes, BATCHED_RESPONSE_BYTES))
-
-        unanswered_indexes = list(gets)[len(response.parts) :]
-        for part_index in unanswered_indexes:
-            parts = {part_index: CombineRequest.Part(get=gets[part_index])}
-            try:
-                await self._execute_single_request(parts, response, limit_bytes, context)
-            except QuiesceError as error:
-                _add_error_part(response, part_index, error)
+                async with self._scheduler.run_inline(view, len(reads)):
+                    return list(_generate_read_outcomes(view, reads, limit_bytes))
 
     async def _execute_single_request(
         self, parts: dict[int, CombineRequest.Part], response: CombineResponse, limit_bytes: int, context: Context
@@ -328,37 +377,49 @@ async def _forward_writes(
 
 def _is_small_write(request: WriteRequest) -> bool:
     """Return whether a write can share a log entry. Writes that need the `restore` right are handled separately."""
-    return request.ByteSize() <= _SMALL_WRITE_BYTES and not needs_restore_right(request)
+    return request.ByteSize() <= _SMALL_REQUEST_BYTES and not needs_restore_right(request)
 
 
-def _reads_current_state(request: GetRequest) -> bool:
-    """Return whether a get reads the current state of user data, so that it can share a view."""
-    if request.database == SYSTEM:
+def _count_keys(request: ReadRequest) -> int:
+    """Return the number of record ids or index keys in a read."""
+    return len(request.ids if isinstance(request, GetRequest) else request.keys)
+
+
+def _can_share_view(request: ReadRequest, *, max_keys: int) -> bool:
+    """Return whether a read is small, and asks for the current state of user data."""
+    if request.database == SYSTEM or request.consistency == READ_CONSISTENCY_STALE or request.min_index or request.view:
         return False
-    return request.consistency != READ_CONSISTENCY_STALE and not request.min_index and not request.view
+    return _count_keys(request) <= max_keys and request.ByteSize() <= _SMALL_REQUEST_BYTES
 
 
-def _add_get_parts(view: StoreView, gets: dict[int, GetRequest], response: CombineResponse, limit_bytes: int) -> None:
-    """Execute gets in order and add their results to `response`. Stop early if the view reaches its time limit."""
-    for part_index, request in gets.items():
+def _generate_read_outcomes(
+    view: StoreView, reads: Sequence[ReadRequest], limit_bytes: int
+) -> Iterator[ReadResponse | Exception]:
+    for request in reads:
+        outcome: ReadResponse | Exception
         try:
-            get_response = _read_records(view, request, limit_bytes)
+            outcome = _read_records(view, request, limit_bytes)
         except Exception as error:
             if isinstance(error, QuiesceError) and error.scope is Scope.NODE:
                 # The problem is with this node rather than the request, so it affects the whole group.
                 raise
-            if view.is_out_of_time():
-                return
-            _add_error_part(response, part_index, error)
-        else:
-            response.parts.add(place=part_index).get.CopyFrom(get_response)
+            outcome = error
+        # A read that ran out of time has failed or is incomplete, although it might succeed by itself.
+        if view.is_out_of_time():
+            return
+        yield outcome
 
 
-def _read_records(view: StoreView, request: GetRequest, limit_bytes: int) -> GetResponse:
-    validate_get_request(request)
+def _read_records(view: StoreView, request: ReadRequest, limit_bytes: int) -> ReadResponse:
     limit_bytes = min(limit_bytes, get_max_response_bytes(request))
+    response: ReadResponse
     try:
-        response = get_records(view, request, limit_bytes)
+        if isinstance(request, GetRequest):
+            validate_get_request(request)
+            response = get_records(view, request, limit_bytes)
+        else:
+            validate_lookup_request(request)
+            response = look_up_keys(view, request, limit_bytes)
     except ReadTooLarge:
         raise MaxResponseBytesExceeded(limit=limit_bytes) from None
     if response.ByteSize() > limit_bytes + _PART_BYTES:
@@ -376,11 +437,6 @@ def _add_error_part(response: CombineResponse, part_index: int, exception: Excep
     response.parts.add(place=part_index).error.CopyFrom(
         Error(reason=error.reason, metadata=error.fields, retryable=error.retryable, message=error.message())
     )
-
-
-def is_truncated_by_size(request: LookupRequest, matches: Iterable[LookupMatch]) -> bool:
-    """Return whether the size limit stopped a lookup before it reached the requested number of records."""
-    return any(match.truncated and len(match.records) < (request.limit or LOOKUP_LIMIT) for match in matches)
 
 
 def _count_client_requests(kind: str, requests: Iterable[Request]) -> int:

@@ -30,8 +30,7 @@ from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.shares import PRINCIPAL, Slot
-from quiesce_node.api.batching import BatchExecutor, is_truncated_by_size
-from quiesce_node.api.call_groups import CallGrouper
+from quiesce_node.api.batching import BatchExecutor
 from quiesce_node.api.databases import strip_definition_if_too_large
 from quiesce_node.api.forwarding import NodeForwarder
 from quiesce_node.api.validation import (
@@ -47,7 +46,9 @@ from quiesce_node.api.views import (
     ViewProvider,
     get_online_database,
     get_records,
+    get_response_limit,
     has_other_definition,
+    look_up_keys,
     send_stream_message,
 )
 from quiesce_node.api.writes import WriteHandler
@@ -101,7 +102,6 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
         self._scan_stall_s = scan_stall_s
         self._views = OpenViews(calls, reads, scheduler, stall_s=scan_stall_s)
         self._large_slots = calls.create_pool("large_responses", LARGE_RESPONSES)
-        self._grouper = CallGrouper()
         self.writes = WriteHandler(calls, reads, proposals, authorizer)
         self._batch_executor = BatchExecutor(
             calls,
@@ -117,13 +117,13 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
 
     async def Get(self, request: records_pb2.GetRequest, context: Context) -> records_pb2.GetResponse:
         """Read records by id, all at the same log index."""
-        with await self._grouper.wait_for_group(request):
-            return await self.execute_get(request, context)
+        response = await self._batch_executor.try_read_in_batch(request, context)
+        return response or await self.execute_get(request, context)
 
     async def Lookup(self, request: records_pb2.LookupRequest, context: Context) -> records_pb2.LookupResponse:
         """Look up records by index key."""
-        with await self._grouper.wait_for_group(request):
-            return await self.execute_lookup(request, context)
+        response = await self._batch_executor.try_read_in_batch(request, context)
+        return response or await self.execute_lookup(request, context)
 
     async def ReadRanges(
         self, request: records_pb2.ReadRangesRequest, context: Context
@@ -162,16 +162,15 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
         self, request: records_pb2.CombineRequest, context: Context
     ) -> AsyncIterator[records_pb2.CombineResponse]:
         """Execute independent requests concurrently, and stream their responses in order of completion."""
-        with await self._grouper.wait_for_group(request):
-            async for response in self._batch_executor.execute(request, context):
-                yield response
+        async for response in self._batch_executor.execute(request, context):
+            yield response
 
     async def Write(self, request: records_pb2.WriteRequest, context: Context) -> records_pb2.WriteResponse:
         """Execute a batch of operations."""
         # A follower admits the call in order to forward it.
         self._proposals.check_accepts_writes()
-        with await self._grouper.wait_for_group(request):
-            return await self.writes.execute(request, context)
+        response = await self._batch_executor.try_write_in_batch(request, context)
+        return response or await self.writes.execute(request, context)
 
     async def OpenSession(
         self, request: records_pb2.OpenSessionRequest, context: Context
@@ -194,7 +193,7 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
         validate_lookup_request(request)
         async with self._views.acquire_view(request, context) as view:
             inline = 0 < len(request.keys) * request.limit <= _INLINE_READS and request.ByteSize() <= _INLINE_BYTES
-            return await self._run_read(context, view, _look_up_keys, request, inline=inline)
+            return await self._run_read(context, view, look_up_keys, request, inline=inline)
 
     async def _read_scanned_database(self, view: StoreView, name: str) -> databases_pb2.Database:
         with close_on_error(view.close):
@@ -221,7 +220,7 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
         """
         thread_read: Future[Response] | None = None
         slot: Slot | None = None
-        limit = _get_response_limit(request)
+        limit = get_response_limit(request)
 
         def read_in_thread() -> Response:
             view.limit_time(READ_CPU_S)
@@ -258,22 +257,6 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
                 thread_read.add_done_callback(lambda _: view.close())
             if slot is not None:
                 _release_after_call_and_thread(slot, context, thread_read)
-
-
-def _get_response_limit(request: Request) -> int:
-    return min(get_max_response_bytes(request), READ_RESPONSE_BYTES)
-
-
-def _look_up_keys(view: StoreView, request: records_pb2.LookupRequest, max_bytes: int) -> records_pb2.LookupResponse:
-    if has_other_definition(view, request):
-        return records_pb2.LookupResponse(index=view.index)
-    matches = view.lookup(request.database, request.index_name, request.keys, request.limit, max_bytes)
-    if max_bytes < _get_response_limit(request) and is_truncated_by_size(request, matches):
-        # Only the lower limit for inline reads truncated the result, so make `_run_read` retry in a thread.
-        raise ReadTooLarge(records=len(matches), limit=max_bytes)
-    return records_pb2.LookupResponse(
-        index=view.index, matches=matches, has_same_definition=bool(request.definition_digest)
-    )
 
 
 def _read_ranges(

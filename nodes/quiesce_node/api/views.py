@@ -14,7 +14,7 @@ import itertools
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import Executor, Future
 from typing import Any, NoReturn, TypeVar
 
@@ -24,12 +24,13 @@ from quiesce.errors import (
     DeadlineExceeded,
     MaxResponseBytesExceeded,
     QuiesceError,
+    ReadTooLarge,
     ScanStalled,
     SessionExpired,
     ViewClosed,
 )
 from quiesce.internal.v1.peer_pb2 import Outcome
-from quiesce.limits import VIEW_S
+from quiesce.limits import READ_RESPONSE_BYTES, VIEW_S
 from quiesce.records.changes import WatchToken
 from quiesce.v1 import changes_pb2, databases_pb2, records_pb2
 from quiesce_core.schema.system import SYSTEM
@@ -45,6 +46,7 @@ from quiesce_node.state import ReplicatedState
 from quiesce_node.state.sessions import check_same_request
 from quiesce_node.store import StoreView
 from quiesce_node.store.engine import INDEXES, RECORDS
+from quiesce_node.store.view import LOOKUP_LIMIT
 
 ReadRequest = (
     records_pb2.GetRequest
@@ -443,6 +445,32 @@ def get_records(view: StoreView, request: records_pb2.GetRequest, max_bytes: int
     if request.definition_digest:
         response.has_same_definition = True
     return response
+
+
+def get_response_limit(request: ReadRequest) -> int:
+    """Return the size in bytes up to which a read may return records."""
+    return min(get_max_response_bytes(request), READ_RESPONSE_BYTES)
+
+
+def look_up_keys(view: StoreView, request: records_pb2.LookupRequest, max_bytes: int) -> records_pb2.LookupResponse:
+    """Execute a lookup request on a view. Nothing is read if the request expects another definition.
+
+    Raises:
+        ReadTooLarge: the result exceeds `max_bytes`, but the request itself allows more.
+    """
+    if has_other_definition(view, request):
+        return records_pb2.LookupResponse(index=view.index)
+    matches = view.lookup(request.database, request.index_name, request.keys, request.limit, max_bytes)
+    if max_bytes < get_response_limit(request) and is_truncated_by_size(request, matches):
+        raise ReadTooLarge(records=len(matches), limit=max_bytes)
+    return records_pb2.LookupResponse(
+        index=view.index, matches=matches, has_same_definition=bool(request.definition_digest)
+    )
+
+
+def is_truncated_by_size(request: records_pb2.LookupRequest, matches: Iterable[records_pb2.LookupMatch]) -> bool:
+    """Return whether the size limit stopped a lookup before it reached the requested number of records."""
+    return any(match.truncated and len(match.records) < (request.limit or LOOKUP_LIMIT) for match in matches)
 
 
 def get_online_database(view: StoreView, name: str) -> databases_pb2.Database:

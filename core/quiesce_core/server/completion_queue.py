@@ -1,0 +1,300 @@
+"""Serves the most frequent methods of a `grpc.aio` server from a completion queue of their own, on the same port.
+
+`grpc.aio` accepts one call at a time, and gives each call several tasks, futures and thread hops. That costs several
+times as much as a small read. Here the event loop takes all waiting calls from the queue at once, so they reach their
+handlers in the same iteration of the loop, and can be executed as a batch.
+
+This module replaces only the transport. It runs the handlers that `Intake` has wrapped for `grpc.aio`, and gives them a
+context that behaves like gRPC's own. All rules for a call are therefore the same code in both cases.
+
+**This is the only module that may use grpcio's private server interface.** `check_interface` tries that interface
+before a daemon relies on it. See docs/decisions/0209-frequent-calls-bypass-grpc-aio.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import gc
+import importlib
+import secrets
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from typing import Any, cast
+
+import grpc
+import grpc.aio
+import structlog
+
+from quiesce.rpc.credentials import Metadata
+
+# How many calls of one method are accepted in one iteration of the event loop. This bounds the length of an iteration,
+# and thereby the delay of Raft's heartbeats during a flood. Further calls wait in gRPC's backlog.
+_CALLS_PER_ITERATION = 128
+# gRPC represents a missing deadline by the largest possible time, in Unix seconds.
+_NO_DEADLINE_S = 1e15
+_NO_FLAGS = 0
+_CHECK_TIMEOUT_S = 10.0
+_log = structlog.get_logger("server")
+
+
+class CompletionQueueServer:
+    """Takes over some methods of `server`, which must not have been started yet.
+
+    Call `start` after the server has started, and `stop` after it has stopped.
+
+    Args:
+        server: provides the port, TLS and the connections, and continues to serve all other methods.
+        handlers: the handlers by `/package.Service/Method`. Each must read its request with `context.read`.
+
+    Attributes:
+        accepted_calls: the number of calls so far, by method.
+    """
+
+    def __init__(self, server: grpc.aio.Server, handlers: Mapping[str, grpc.RpcMethodHandler[Any, Any]]) -> None:
+        # Imported here, so that a grpcio without this module merely fails `check_interface`.
+        self.core: Any = importlib.import_module("grpc._cython.cygrpc")
+        # The server of gRPC's core is a C attribute, which only the garbage collector reveals.
+        attributes = gc.get_referents(cast("Any", server)._server)  # noqa: SLF001
+        (self._server,) = (attribute for attribute in attributes if isinstance(attribute, self.core.Server))
+        self._queue = self.core.CompletionQueue()
+        self._server.register_completion_queue(self._queue)
+        for method in handlers:
+            self._server.register_method(method)
+
+        self.accepted_calls = dict.fromkeys(handlers, 0)
+        self.loop = asyncio.get_running_loop()
+        self.open_calls: set[_QueueCall] = set()
+        self._handlers = handlers
+        # Each call starts with a copy of these variables, so that it never inherits the identity of another caller.
+        self._variables = contextvars.copy_context()
+        # One entry for each further call that gRPC is to be asked for.
+        self._wanted_methods = list(handlers) * _CALLS_PER_ITERATION
+        # The queue is watched either by the event loop, or by the thread. The loop releases this to hand over.
+        self._thread_turn = threading.Semaphore(0)
+        self._has_handled_events = False
+        self._shut_down = self.loop.create_future()
+
+    def start(self) -> None:
+        """Start accepting calls."""
+        threading.Thread(target=self._wait_for_events, name="quiesce-calls", daemon=True).start()
+        self._run_iteration()
+
+    async def stop(self) -> None:
+        """Release the queue. No call uses it any more, because a server stops only after all its calls have ended."""
+        self._queue.shutdown()
+        await self._shut_down
+
+    def _wait_for_events(self) -> None:
+        """Wake the event loop when an event arrives while it is not watching the queue. Runs in the thread."""
+        while True:
+            self._thread_turn.acquire()
+            event = self._queue.poll()
+            if event.completion_type == self.core.CompletionType.queue_shutdown:
+                self.loop.call_soon_threadsafe(self._shut_down.set_result, None)
+                return
+            self.loop.call_soon_threadsafe(self._run_iteration, event)
+            # The server could not stop while this variable refers to a call.
+            del event
+
+    def _run_iteration(self, first_event: Any = None) -> None:
+        """Handle all waiting events. Repeat that in each iteration of the event loop, until one finds nothing to do."""
+        try:
+            if first_event is not None:
+                self._handle_event(first_event)
+            self._request_calls()
+            self.handle_waiting_events()
+        finally:
+            if self._has_handled_events:
+                self._has_handled_events = False
+                self.loop.call_soon(self._run_iteration)
+            else:
+                self._thread_turn.release()
+
+    def _request_calls(self) -> None:
+        # The ValueError means that the server is stopping.
+        with contextlib.suppress(ValueError):
+            for method in self._wanted_methods:
+                self._server.request_registered_call(self._queue, self._queue, method, method)
+        self._wanted_methods.clear()
+
+    def handle_waiting_events(self) -> None:
+        """Handle the events that are in the queue now, without waiting."""
+        while (event := self._queue.poll(0)).tag is not None:
+            self._handle_event(event)
+
+    def _handle_event(self, event: Any) -> None:
+        """Accept a call, whose tag is its method, or report a finished operation to the callback in its tag."""
+        self._has_handled_events = True
+        tag = event.tag
+        if type(tag) is not str:
+            tag(event)
+        elif event.success:
+            self._wanted_methods.append(tag)
+            self.accepted_calls[tag] += 1
+            self.open_calls.add(_QueueCall(self, event, self._handlers[tag], self._variables.copy()))
+
+
+class _QueueCall:
+    """Runs the handler of one call, and implements the parts of `grpc.aio.ServicerContext` that handlers use."""
+
+    __slots__ = (
+        "_call", "_code", "_deadline_s", "_details", "_done_callbacks", "_handler", "_has_sent_headers", "_metadata",
+        "_peer", "_server", "_trailing_metadata", "task",
+    )  # fmt: skip
+
+    def __init__(self, server: CompletionQueueServer, event: Any, handler: Any, variables: contextvars.Context) -> None:
+        self._server = server
+        self._handler = handler
+        self._call = event.call
+        self._peer: str = event.call.peer().decode(errors="replace")
+        self._metadata: Metadata = event.invocation_metadata
+        self._code = grpc.StatusCode.OK
+        self._details = ""
+        self._trailing_metadata: Metadata = ()
+        self._has_sent_headers = False
+        self._done_callbacks: list[Callable[[Any], object]] = []
+
+        # gRPC converts the deadline to the wall clock on each access, so a later jump of that clock is harmless.
+        unix_deadline_s: float = event.call_details.deadline
+        self._deadline_s = None
+        if unix_deadline_s < _NO_DEADLINE_S:
+            self._deadline_s = time.monotonic() + unix_deadline_s - time.clock_gettime(time.CLOCK_REALTIME)
+        self.task = server.loop.create_task(self._run_handler(), context=variables)
+
+    def invocation_metadata(self) -> Metadata:
+        return self._metadata
+
+    def peer(self) -> str:
+        return self._peer
+
+    def time_remaining(self) -> float | None:
+        return None if self._deadline_s is None else max(self._deadline_s - time.monotonic(), 0)
+
+    def code(self) -> grpc.StatusCode | None:
+        return None if self._code is grpc.StatusCode.OK else self._code
+
+    def trailing_metadata(self) -> Metadata:
+        return self._trailing_metadata
+
+    def set_trailing_metadata(self, metadata: Metadata) -> None:
+        self._trailing_metadata = metadata
+
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
+        self._done_callbacks.append(callback)
+
+    async def abort(self, code: grpc.StatusCode, details: str, trailing_metadata: Metadata) -> None:
+        self._code = code
+        self._details = details
+        self._trailing_metadata = trailing_metadata
+        raise grpc.aio.AbortError
+
+    async def read(self) -> Any:
+        operation = self._server.core.ReceiveMessageOperation(_NO_FLAGS)
+        await self._start_operations([operation])
+        message = operation.message()
+        return grpc.aio.EOF if message is None else self._handler.request_deserializer(message)
+
+    async def write(self, message: Any) -> None:
+        if not await self._start_operations(self._build_send_operations(message)):
+            raise asyncio.CancelledError
+
+    def _start_operations(self, operations: list[Any]) -> asyncio.Future[bool]:
+        """Start operations on the call. The result is False if they failed, which means that the call has ended."""
+        finished = self._server.loop.create_future()
+        self._call.start_server_batch(operations, lambda event: finished.done() or finished.set_result(event.success))
+        # A small request has arrived together with its call, so the task can usually continue without a pause.
+        self._server.handle_waiting_events()
+        return finished
+
+    def _build_send_operations(self, message: Any) -> list[Any]:
+        """Return the operations that send the headers, unless they have been sent, and `message`, unless it is None."""
+        core = self._server.core
+        operations = []
+        if message is not None:
+            operations.append(core.SendMessageOperation(self._handler.response_serializer(message), _NO_FLAGS))
+        if not self._has_sent_headers:
+            self._has_sent_headers = True
+            operations.append(core.SendInitialMetadataOperation(None, _NO_FLAGS))
+        return operations
+
+    async def _run_handler(self) -> None:
+        """Run the handler, and send its response and status. A caller that leaves cancels this task."""
+        core = self._server.core
+        self._call.start_server_batch([core.ReceiveCloseOnServerOperation(_NO_FLAGS)], self._cancel_handler)
+        handler = self._handler.stream_unary or self._handler.stream_stream
+        try:
+            operations = self._build_send_operations(await handler(None, self))
+        except grpc.aio.AbortError:
+            operations = self._build_send_operations(None)
+        except asyncio.CancelledError:
+            self._code = grpc.StatusCode.CANCELLED
+            operations = self._build_send_operations(None)
+        except Exception as error:  # noqa: BLE001  reported to the caller, as `grpc.aio` does
+            _log.exception("unexpected error")
+            self._code = grpc.StatusCode.UNKNOWN
+            self._details = f"Unexpected {type(error)}: {error}"
+            operations = self._build_send_operations(None)
+
+        code_number = self._code.value[0]
+        operations.append(
+            core.SendStatusFromServerOperation(self._trailing_metadata, code_number, self._details, _NO_FLAGS)
+        )
+        self._call.start_server_batch(operations, self._finish)
+
+    def _cancel_handler(self, _event: Any) -> None:
+        """Cancel the handler when the call has ended. Normally the handler has returned by then."""
+        self.task.cancel()
+
+    def _finish(self, _event: Any) -> None:
+        """Release the call's resources, once its response has been sent or its caller has left."""
+        # The server cannot stop while a call is referenced, and a traceback may keep this object alive.
+        self._call = None
+        self._server.open_calls.remove(self)
+        for callback in self._done_callbacks:
+            callback(self)
+        self._done_callbacks.clear()
+
+
+async def check_interface() -> str:
+    """Make a call through a temporary `CompletionQueueServer`. Return why that failed, or "" if it worked."""
+    try:
+        await _make_test_call()
+    except Exception as error:  # noqa: BLE001  a changed interface can fail in any way
+        return f"{type(error).__name__}: {error}"
+    return ""
+
+
+async def _make_test_call() -> None:
+    method = "/quiesce.Check/Echo"
+    request = b"request"
+    header = ("check", "header")
+
+    async def echo(_: object, context: Any) -> Any:
+        if context.time_remaining() is not None and header in context.invocation_metadata():
+            context.set_trailing_metadata((header,))
+        return await context.read()
+
+    # An abstract socket needs neither a writable directory nor a network interface.
+    address = f"unix-abstract:quiesce-{secrets.token_hex(16)}"
+    server = grpc.aio.server()  # noqa: TID251
+    handler = grpc.stream_unary_rpc_method_handler(echo, request_deserializer=bytes, response_serializer=bytes)
+    queue_server = CompletionQueueServer(server, {method: handler})
+    if sys.platform == "linux":
+        server.add_insecure_port(address)
+    else:
+        address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    await server.start()
+    queue_server.start()
+    try:
+        async with grpc.aio.insecure_channel(address, options=[("grpc.enable_http_proxy", 0)]) as channel:  # noqa: TID251
+            call: Any = channel.unary_unary(method)(request, metadata=(header,), timeout=_CHECK_TIMEOUT_S)
+            if await call != request or header not in tuple(await call.trailing_metadata()):
+                raise ValueError("the request, its metadata or its deadline was not passed on correctly")
+    finally:
+        async with asyncio.timeout(_CHECK_TIMEOUT_S):
+            await server.stop(None)
+            await queue_server.stop()

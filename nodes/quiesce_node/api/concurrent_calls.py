@@ -1,0 +1,111 @@
+"""Executes small calls as one batch if they arrive in the same iteration of the event loop.
+
+A client that does not combine its requests thereby gets most of the savings of `Combine` (`batching.py`). No call waits
+for others: under load, the completion queue delivers many calls at once by itself.
+
+Each call has already been admitted and authorized by itself. A batch contains the calls of one caller, so that it is
+charged, paced and recorded in the change log under the right user.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from itertools import zip_longest
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from quiesce.errors import QuiesceError
+from quiesce.limits import BATCHED_REQUESTS
+from quiesce_core.server.access import CALLER, Caller
+from quiesce_core.server.calls import Context, get_remaining_timeout_s
+from quiesce_core.server.shares import PRINCIPAL, Pool
+
+Request = TypeVar("Request")
+Response = TypeVar("Response")
+# The caller, and the remaining seconds of its calls, rounded to a tenth.
+_BatchKey = tuple[Caller | None, float]
+
+
+class _Call(NamedTuple):
+    request: Any
+    context: Context
+    timeout_s: float
+    result: asyncio.Future[Any]
+
+
+@dataclass(slots=True)
+class _Batch:
+    calls: list[_Call] = field(default_factory=list)
+    task: asyncio.Task[None] | None = None
+
+
+class CallBatcher(Generic[Request, Response]):
+    """Collects concurrent calls of one kind into batches.
+
+    Args:
+        execute: returns a response or an error for each request, in order. It may leave out the last requests.
+        open_requests: a running batch is charged to this pool, because it keeps the requests of cancelled calls too.
+    """
+
+    def __init__(
+        self,
+        execute: Callable[[Sequence[Request], Context], Awaitable[Sequence[Response | Exception]]],
+        open_requests: Pool,
+    ) -> None:
+        self._execute = execute
+        self._open_requests = open_requests
+        self._collecting: dict[_BatchKey, _Batch] = {}
+
+    async def execute_in_batch(self, request: Request, context: Context) -> Response | None:
+        """Return the response to a request, or None if it was not executed, for example because it was alone.
+
+        Raises:
+            QuiesceError: the request failed, or its whole batch did.
+        """
+        loop = asyncio.get_running_loop()
+        timeout_s = get_remaining_timeout_s(context)
+        # A batch has one deadline, so only calls with nearly the same deadline may share it.
+        key = (CALLER.get(), round(timeout_s, 1))
+        batch = self._collecting.get(key)
+        if batch is None or len(batch.calls) == BATCHED_REQUESTS:
+            batch = self._collecting[key] = _Batch()
+            loop.call_soon(self._start_batch, key, batch)
+
+        result: asyncio.Future[Response | None] = loop.create_future()
+        batch.calls.append(_Call(request, context, timeout_s, result))
+        try:
+            return await result
+        except asyncio.CancelledError:
+            if batch.task is not None and all(call.result.done() for call in batch.calls):
+                batch.task.cancel()
+            raise
+
+    def _start_batch(self, key: _BatchKey, batch: _Batch) -> None:
+        if self._collecting.get(key) is batch:
+            del self._collecting[key]
+        calls = [call for call in batch.calls if not call.result.cancelled()]
+        if len(calls) == 1:
+            calls[0].result.set_result(None)
+        elif calls:
+            batch.task = asyncio.create_task(self._run_batch(calls))
+
+    async def _run_batch(self, calls: list[_Call]) -> None:
+        most_patient_call = max(calls, key=lambda call: call.timeout_s)
+        outcomes: Sequence[Response | Exception]
+        try:
+            with self._open_requests.acquire(PRINCIPAL.get(), len(calls)):
+                outcomes = await self._execute([call.request for call in calls], most_patient_call.context)
+        except QuiesceError as error:
+            # Each call gets a copy, because raising an error modifies its traceback.
+            outcomes = [error.with_fields() for _ in calls]
+        except Exception as error:  # noqa: BLE001  each call reports it
+            outcomes = [error] * len(calls)
+
+        for call, outcome in zip_longest(calls, outcomes):
+            if call.result.cancelled():
+                continue
+            if isinstance(outcome, Exception):
+                call.result.set_exception(outcome)
+            else:
+                call.result.set_result(outcome)
