@@ -45,7 +45,7 @@ from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, Replication
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.daemon.log_stream import flush_logs
-from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
+from quiesce_core.daemon.metrics import build_completion_queue_metrics, build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import (
     HeapTrimmer,
     notify_systemd,
@@ -755,9 +755,11 @@ class RunningNode:
 
     def collect_metrics(self) -> list[Metric]:
         """Return the metrics of the node and of its requests."""
+        queue_server = self._server.queue_server
         return [
             *build_node_metrics(self._node_service.get_status()),
             *build_request_metrics(self._server.requests),
+            *build_completion_queue_metrics({} if queue_server is None else queue_server.accepted_calls),
             *self._proposals.pacer.build_metrics(),
             *build_timing_metrics(self._consensus.fsync_timer, self._consensus.apply_timer),
         ]

@@ -12,7 +12,7 @@ import contextlib
 import socket
 import threading
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
 from socketserver import ThreadingMixIn
@@ -78,6 +78,21 @@ def build_request_metrics(requests: RequestCounts) -> list[Metric]:
         buckets = list(zip(bounds, accumulate(counts.buckets), strict=True))
         duration.add_metric([method], buckets, counts.seconds)
     return [total, duration]
+
+
+def build_completion_queue_metrics(accepted_calls: Mapping[str, int]) -> list[Metric]:
+    """Return the metrics of `CompletionQueueServer.accepted_calls`, which is empty if the queue is not used."""
+    is_used = GaugeMetricFamily(
+        "quiesce_completion_queue_used",
+        "1 normally. 0 if the installed grpcio is incompatible, so that single requests cost much more processor time.",
+        value=bool(accepted_calls),
+    )
+    calls = CounterMetricFamily(
+        "quiesce_completion_queue_calls", "Calls that were taken from grpcio's completion queue.", labels=["method"]
+    )
+    for method, count in accepted_calls.items():
+        calls.add_metric([method.rpartition(".")[2]], count)
+    return [is_used, calls]
 
 
 def build_admission_metrics(pools: Iterable[Pool]) -> list[Metric]:
