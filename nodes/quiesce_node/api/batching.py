@@ -103,8 +103,10 @@ class BatchExecutor:
         self._proposals = proposals
         self._latencies = latencies
         self._open_requests = calls.create_pool("combined_requests", OPEN_BATCHED_REQUESTS)
-        self._read_batcher = CallBatcher(self._execute_reads, self._open_requests)
-        self._write_batcher = CallBatcher(self._execute_writes, self._open_requests)
+        # A read barrier costs as much as several reads, so reads wait for the previous batch, as in etcd. Writes
+        # need not wait here, because the Raft thread already collects them while the previous entry is uncommitted.
+        self._read_batcher = CallBatcher(self._execute_reads, self._open_requests, is_pipelined=False)
+        self._write_batcher = CallBatcher(self._execute_writes, self._open_requests, is_pipelined=True)
 
     @overload
     async def try_read_in_batch(self, request: GetRequest, context: Context) -> GetResponse | None: ...

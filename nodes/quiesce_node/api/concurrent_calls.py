@@ -1,7 +1,7 @@
 """Executes small calls as one batch if they arrive in the same iteration of the event loop.
 
-A client that does not combine its requests thereby gets most of the savings of `Combine` (`batching.py`). No call waits
-for others: under load, the completion queue delivers many calls at once by itself.
+A client that does not combine its requests thereby gets most of the savings of `Combine` (`batching.py`). Under load,
+the completion queue delivers many calls at once, so no call has to wait for others that may never come.
 
 Each call has already been admitted and authorized by itself. A batch contains the calls of one caller, so that it is
 charged, paced and recorded in the change log under the right user.
@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import zip_longest
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -25,6 +26,8 @@ Request = TypeVar("Request")
 Response = TypeVar("Response")
 # The caller, and the remaining seconds of its calls, rounded to a tenth.
 _BatchKey = tuple[Caller | None, float]
+# How long a batch may wait for the previous one. This keeps the deadlines of its calls close together during an outage.
+_MAX_WAIT_S = 0.05
 
 
 class _Call(NamedTuple):
@@ -37,6 +40,8 @@ class _Call(NamedTuple):
 @dataclass(slots=True)
 class _Batch:
     calls: list[_Call] = field(default_factory=list)
+    is_started: bool = False
+    timer: asyncio.TimerHandle | None = None
     task: asyncio.Task[None] | None = None
 
 
@@ -46,16 +51,23 @@ class CallBatcher(Generic[Request, Response]):
     Args:
         execute: returns a response or an error for each request, in order. It may leave out the last requests.
         open_requests: a running batch is charged to this pool, because it keeps the requests of cancelled calls too.
+        is_pipelined: whether a batch may start while the caller's previous batch is running. If not, it keeps growing
+            meanwhile, as in Nagle's algorithm.
     """
 
     def __init__(
         self,
         execute: Callable[[Sequence[Request], Context], Awaitable[Sequence[Response | Exception]]],
         open_requests: Pool,
+        *,
+        is_pipelined: bool,
     ) -> None:
         self._execute = execute
         self._open_requests = open_requests
+        self._is_pipelined = is_pipelined
         self._collecting: dict[_BatchKey, _Batch] = {}
+        # The latest task of each key, until it is done.
+        self._running: dict[_BatchKey, asyncio.Task[None]] = {}
 
     async def execute_in_batch(self, request: Request, context: Context) -> Response | None:
         """Return the response to a request, or None if it was not executed, for example because it was alone.
@@ -70,7 +82,12 @@ class CallBatcher(Generic[Request, Response]):
         batch = self._collecting.get(key)
         if batch is None or len(batch.calls) == BATCHED_REQUESTS:
             batch = self._collecting[key] = _Batch()
-            loop.call_soon(self._start_batch, key, batch)
+            previous_task = None if self._is_pipelined else self._running.get(key)
+            if previous_task is None:
+                loop.call_soon(self._start_batch, key, batch)
+            else:
+                previous_task.add_done_callback(lambda _: self._start_batch(key, batch))
+                batch.timer = loop.call_later(_MAX_WAIT_S, self._start_batch, key, batch)
 
         result: asyncio.Future[Response | None] = loop.create_future()
         batch.calls.append(_Call(request, context, timeout_s, result))
@@ -82,13 +99,24 @@ class CallBatcher(Generic[Request, Response]):
             raise
 
     def _start_batch(self, key: _BatchKey, batch: _Batch) -> None:
+        if batch.is_started:
+            return
+        batch.is_started = True
+        if batch.timer is not None:
+            batch.timer.cancel()
         if self._collecting.get(key) is batch:
             del self._collecting[key]
+
         calls = [call for call in batch.calls if not call.result.cancelled()]
         if len(calls) == 1:
             calls[0].result.set_result(None)
         elif calls:
-            batch.task = asyncio.create_task(self._run_batch(calls))
+            batch.task = self._running[key] = asyncio.create_task(self._run_batch(calls))
+            batch.task.add_done_callback(partial(self._forget_task, key))
+
+    def _forget_task(self, key: _BatchKey, task: asyncio.Task[None]) -> None:
+        if self._running.get(key) is task:
+            del self._running[key]
 
     async def _run_batch(self, calls: list[_Call]) -> None:
         most_patient_call = max(calls, key=lambda call: call.timeout_s)
