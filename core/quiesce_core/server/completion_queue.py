@@ -38,6 +38,8 @@ _CALLS_PER_ITERATION = 128
 _NO_DEADLINE_S = 1e15
 _NO_FLAGS = 0
 _CHECK_TIMEOUT_S = 10.0
+_STOP_TIMEOUT_S = 5.0
+_STOP_POLL_S = 0.005
 _log = structlog.get_logger("server")
 
 
@@ -76,6 +78,7 @@ class CompletionQueueServer:
         # The queue is watched either by the event loop, or by the thread. The loop releases this to hand over.
         self._thread_turn = threading.Semaphore(0)
         self._has_handled_events = False
+        self._is_stopping = False
         self._shut_down = self.loop.create_future()
 
     def start(self) -> None:
@@ -84,7 +87,15 @@ class CompletionQueueServer:
         self._run_iteration()
 
     async def stop(self) -> None:
-        """Release the queue. No call uses it any more, because a server stops only after all its calls have ended."""
+        """Wait for the handlers that the stopped server has cancelled, and then release the queue."""
+        self._is_stopping = True
+        # A handler sends a status when it ends, and gRPC aborts the process if the queue has been shut down by then.
+        deadline_s = self.loop.time() + _STOP_TIMEOUT_S
+        while self.open_calls:
+            if self.loop.time() > deadline_s:
+                _log.warning("cancelled calls are still running", running=len(self.open_calls))
+                return
+            await asyncio.sleep(_STOP_POLL_S)
         self._queue.shutdown()
         await self._shut_down
 
@@ -132,7 +143,7 @@ class CompletionQueueServer:
         tag = event.tag
         if type(tag) is not str:
             tag(event)
-        elif event.success:
+        elif event.success and not self._is_stopping:
             self._wanted_methods.append(tag)
             self.accepted_calls[tag] += 1
             self.open_calls.add(_QueueCall(self, event, self._handlers[tag], self._variables.copy()))
