@@ -216,7 +216,9 @@ class _QueueCall:
     def _start_operations(self, operations: list[Any]) -> asyncio.Future[bool]:
         """Start operations on the call. The result is False if they failed, which means that the call has ended."""
         finished = self._server.loop.create_future()
-        self._call.start_server_batch(operations, lambda event: finished.done() or finished.set_result(event.success))
+        self._call.start_server_batch(
+            operations, lambda event: None if finished.done() else finished.set_result(event.success)
+        )
         # A small request has arrived together with its call, so the task can usually continue without a pause.
         self._server.handle_waiting_events()
         return finished
@@ -302,7 +304,8 @@ async def _make_test_call() -> None:
     queue_server.start()
     try:
         async with grpc.aio.insecure_channel(address, options=[("grpc.enable_http_proxy", 0)]) as channel:  # noqa: TID251
-            call: Any = channel.unary_unary(method)(request, metadata=(header,), timeout=_CHECK_TIMEOUT_S)
+            call_echo: Any = channel.unary_unary(method)
+            call = call_echo(request, metadata=(header,), timeout=_CHECK_TIMEOUT_S)
             if await call != request or header not in tuple(await call.trailing_metadata()):
                 raise ValueError("the request, its metadata or its deadline was not passed on correctly")
     finally:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar, cast, overload
 
 import structlog
 
@@ -118,7 +118,7 @@ class BatchExecutor:
             return None
         self._calls.check_cluster_id(context)
         try:
-            return await self._read_batcher.execute_in_batch(request, context)
+            return cast("ReadResponse | None", await self._read_batcher.execute_in_batch(request, context))
         except MaxResponseBytesExceeded:
             return None
 
@@ -170,17 +170,15 @@ class BatchExecutor:
         groups: dict[str, dict[int, Any]] = {"write": {}, "get": {}, "lookup": {}}
         key_count = 0
         for part_index, part in enumerate(parts):
-            kind = part.WhichOneof("request")
-            request = getattr(part, kind) if kind else None
+            kind: str = part.WhichOneof("request") or ""
+            request: Any = getattr(part, kind) if kind else None
             if kind == "write" and _is_small_write(request):
                 groups[kind][part_index] = request
             elif kind in ("get", "lookup") and _can_share_view(request, max_keys=_MAX_BATCHED_KEYS - key_count):
                 groups[kind][part_index] = request
                 key_count += _count_keys(request)
             else:
-                yield self._execute_group(
-                    kind or "", {part_index: part}, self._execute_single_request, limit_bytes, context
-                )
+                yield self._execute_group(kind, {part_index: part}, self._execute_single_request, limit_bytes, context)
 
         for kind, requests in groups.items():
             if requests:
