@@ -24,7 +24,8 @@ IDS = [RecordId(cluster=6, position=position) for position in range(2)]
 class FakeCallContext:
     """The context of a call. It blocks in `write` while `reading` is not set."""
 
-    def __init__(self, *, reading: bool = True) -> None:
+    def __init__(self, *, reading: bool = True, timeout_s: float = 5.0) -> None:
+        self._timeout_s = timeout_s
         self.written: list[Any] = []
         self._done_callbacks: list[Callable[[Any], None]] = []
         self.answered = asyncio.Event()
@@ -33,7 +34,7 @@ class FakeCallContext:
             self.reading.set()
 
     def time_remaining(self) -> float:
-        return 5.0
+        return self._timeout_s
 
     def invocation_metadata(self) -> tuple[()]:
         return ()

@@ -1,4 +1,4 @@
-"""Calls that carry several requests."""
+"""Calls that carry several requests, and separate calls that are executed as one batch."""
 
 from __future__ import annotations
 
@@ -12,9 +12,17 @@ from unittest import mock
 
 import pytest
 
-from quiesce.errors import DamagedStore, InvalidRequest, NodeOverloaded, NotLeader, SessionExpired
+from quiesce.errors import (
+    DamagedStore,
+    InvalidRequest,
+    NodeOverloaded,
+    NotLeader,
+    SessionExpired,
+    UnknownDatabase,
+    UnknownRecord,
+)
 from quiesce.internal.v1.peer_pb2 import Command, Outcome
-from quiesce.limits import BATCHED_REQUESTS, LARGE_RESPONSES, OPEN_BATCHED_REQUESTS
+from quiesce.limits import BATCHED_REQUESTS, BATCHED_RESPONSE_BYTES, LARGE_RESPONSES, OPEN_BATCHED_REQUESTS
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_DEVELOPER
 from quiesce.v1.records_pb2 import (
     READ_CONSISTENCY_STALE,
@@ -33,7 +41,6 @@ from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Authorizer, Caller
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.shares import Pool
-from quiesce_node.api.call_groups import UNGROUPED_CALLS
 from quiesce_node.api.records import RecordsService
 from quiesce_node.store import StoreView
 from tests.support.nodes.entries import (
@@ -165,28 +172,6 @@ async def test_the_number_of_parts_is_limited() -> None:
     assert await count_response_parts(service.combine(GET)) == 1
 
 
-@in_virtual_time
-async def test_each_kind_of_small_call_waits_for_a_group_on_a_busy_node() -> None:
-    service: Any = StubRecordsService()
-    context = FakeCallContext()
-    clock = asyncio.get_running_loop().time
-    open_calls = asyncio.gather(*(service.Get(GetRequest(), context) for _ in range(UNGROUPED_CALLS)))
-    await asyncio.sleep(0)
-    service.execute_get = service.execute_lookup = service.writes.execute = mock.AsyncMock()
-    service.check_accepts_writes = mock.Mock()
-    for call in (
-        service.Get(GetRequest(), context),
-        service.Lookup(LookupRequest(), context),
-        service.Write(WriteRequest(), context),
-        count_response_parts(service.combine(WRITE)),
-    ):
-        arrived_s = clock()
-        await call
-        assert clock() > arrived_s
-    service.may_end.set()
-    await open_calls
-
-
 async def test_batched_lookups_run_concurrently_and_are_not_truncated(tmp_path: Path) -> None:
     replica = Replica(tmp_path / "data")
     replica.apply_ok(new_database(), alter(new_class("Person"), new_index("Person", "name", kind="NOTUNIQUE")))
@@ -212,6 +197,12 @@ class FakeLog:
         self.replica = replica
         self.proposed: list[int] = []
         self.barriers = 0
+        # A test clears this event to keep barriers and proposals waiting.
+        self.has_quorum = asyncio.Event()
+        self.has_quorum.set()
+        self.cancelled_waits = 0
+        # The user on whose behalf each barrier or proposal was made.
+        self.users: list[str] = []
         self.authorizer = Authorizer(lambda: b"")
 
     def check_accepts_writes(self) -> None:
@@ -226,11 +217,22 @@ class FakeLog:
 
     async def propose_writes(self, writes: Sequence[bytes], **_: object) -> Sequence[Outcome]:
         self.proposed.append(len(writes))
+        await self._wait_for_quorum()
         return self.replica(*(Command(write=WriteRequest.FromString(one)) for one in writes))
 
     async def open_view(self, consistency: ReadConsistency.ValueType, *_: object, **_options: object) -> StoreView:
         self.barriers += consistency != READ_CONSISTENCY_STALE
+        await self._wait_for_quorum()
         return self.replica.state.store.open_view()
+
+    async def _wait_for_quorum(self) -> None:
+        if caller := CALLER.get():
+            self.users.append(caller.name)
+        try:
+            await self.has_quorum.wait()
+        except asyncio.CancelledError:
+            self.cancelled_waits += 1
+            raise
 
 
 @pytest.fixture
@@ -347,3 +349,171 @@ async def test_damaged_node_fails_all_batched_reads(log: FakeLog, monkeypatch: p
     read = Part(get=GetRequest(database="people"))
     found = await execute_batch(log, read, read)
     assert [(one.error.reason, one.error.retryable) for one in found] == [("OUT_OF_SERVICE", True)] * 2
+
+
+@pytest.fixture
+def service(log: FakeLog, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """The service of a leader that stores Ada at #6:0 and Bob at #6:1, with an index on their names."""
+    # On a slow machine, a batch could run out of time, and its remaining reads would get barriers of their own.
+    monkeypatch.setattr(StoreView, "limit_time", lambda *_: None)
+    log.replica.apply_ok(alter(new_index("Person", "name", kind="NOTUNIQUE")))
+    log.replica.apply_ok(write(create("Person", name="Ada"), create("Person", name="Bob")))
+    return create_service(log, InlineExecutor())
+
+
+def build_get(position: int, database: str = "people") -> GetRequest:
+    return GetRequest(database=database, ids=[RecordId(cluster=6, position=position)])
+
+
+def build_lookup(name: str) -> LookupRequest:
+    return LookupRequest(database="people", index_name="Person.name", keys=[f'["{name}"]'.encode()])
+
+
+def build_write(*operations: Operation) -> WriteRequest:
+    return WriteRequest(database="people", operations=operations)
+
+
+def extract_names(response: Any) -> list[Any]:
+    """Return the names of the records in the response to a get, or to a lookup of one key."""
+    records = response.records if isinstance(response, GetResponse) else response.matches[0].records
+    return list(extract_field([record.body for record in records], "name"))
+
+
+def start_call(service: Any, method: str, *, user: str = "ada", timeout_s: float = 5.0) -> asyncio.Task[Any]:
+    """Start a small call that succeeds."""
+    requests = {"Get": build_get(0), "Lookup": build_lookup("Ada"), "Write": build_write(create("Person"))}
+
+    async def call() -> Any:
+        CALLER.set(Caller(user, ROLE_RIGHTS[ROLE_DEVELOPER]))
+        return await getattr(service, method)(requests[method], FakeCallContext(timeout_s=timeout_s))
+
+    return asyncio.create_task(call())
+
+
+each_batched_method = pytest.mark.parametrize("method", ["Get", "Lookup", "Write"])
+
+
+async def test_concurrent_reads_share_a_barrier_and_have_their_own_outcomes(log: FakeLog, service: Any) -> None:
+    ada, failed, bob = await asyncio.gather(
+        service.Get(build_get(0), FakeCallContext()),
+        service.Get(build_get(0, database="unknown"), FakeCallContext()),
+        service.Lookup(build_lookup("Bob"), FakeCallContext()),
+        return_exceptions=True,
+    )
+    assert log.barriers == 1
+    assert extract_names(ada) == ["Ada"]
+    assert isinstance(failed, UnknownDatabase)
+    assert extract_names(bob) == ["Bob"]
+
+
+async def test_concurrent_writes_share_a_proposal_and_have_their_own_outcomes(log: FakeLog, service: Any) -> None:
+    requests = [
+        build_write(create("Person", name="Cy")),
+        build_write(),
+        build_write(create("Person"), delete(6, 70)),
+        build_write(create("Person", name="Di")),
+    ]
+    outcomes: list[Any] = await asyncio.gather(
+        *(service.Write(request, FakeCallContext()) for request in requests), return_exceptions=True
+    )
+    cy, invalid, failed, di = outcomes
+    assert log.proposed == [3]
+    assert isinstance(invalid, InvalidRequest)
+    assert isinstance(failed, UnknownRecord)
+    for response, name in ((cy, "Cy"), (di, "Di")):
+        (written,) = response.written
+        assert extract_names(await service.Get(build_get(written.position), FakeCallContext())) == [name]
+
+
+@each_batched_method
+async def test_calls_of_different_users_never_share_a_batch(log: FakeLog, service: Any, method: str) -> None:
+    await asyncio.gather(*(start_call(service, method, user=user) for user in ("ada", "bob", "ada", "bob")))
+    assert sorted(log.users) == ["ada", "bob"]
+
+
+@each_batched_method
+async def test_calls_with_different_deadlines_never_share_a_batch(log: FakeLog, service: Any, method: str) -> None:
+    await asyncio.gather(*(start_call(service, method, timeout_s=timeout_s) for timeout_s in (1, 5, 1, 5)))
+    assert log.barriers + len(log.proposed) == 2
+
+
+async def test_batch_of_calls_has_a_limited_size(log: FakeLog, service: Any) -> None:
+    await asyncio.gather(*(start_call(service, "Write") for _ in range(BATCHED_REQUESTS + 2)))
+    assert log.proposed == [BATCHED_REQUESTS, 2]
+
+
+@each_batched_method
+@in_virtual_time
+async def test_cancelled_call_does_not_affect_its_batch(log: FakeLog, service: Any, method: str) -> None:
+    log.has_quorum.clear()
+    cancelled, *others = (start_call(service, method) for _ in range(3))
+    await asyncio.sleep(0.01)
+    cancelled.cancel()
+    await asyncio.sleep(0.01)
+    log.has_quorum.set()
+    async with asyncio.timeout(1):
+        responses = await asyncio.gather(*others)
+    assert cancelled.cancelled()
+    assert all(response.index for response in responses)
+    assert log.barriers + len(log.proposed) == 1
+
+
+async def test_write_that_is_cancelled_before_its_batch_starts_is_not_proposed(log: FakeLog, service: Any) -> None:
+    cancelled, *others = (start_call(service, "Write") for _ in range(3))
+    await asyncio.sleep(0)
+    cancelled.cancel()
+    await asyncio.gather(*others)
+    assert log.proposed == [2]
+
+
+@each_batched_method
+@in_virtual_time
+async def test_cancelling_all_calls_stops_their_batch(log: FakeLog, service: Any, method: str) -> None:
+    log.has_quorum.clear()
+    calls = [start_call(service, method) for _ in range(3)]
+    for call in calls:
+        await asyncio.sleep(0.01)
+        assert log.cancelled_waits == 0
+        call.cancel()
+    await asyncio.sleep(0.01)
+    assert log.cancelled_waits == 1
+
+
+@pytest.mark.parametrize(("outage_s", "barriers_in_outage"), [(0.01, 1), (1, 2)], ids=["brief", "long"])
+@in_virtual_time
+async def test_reads_wait_briefly_for_the_previous_batch_but_never_use_its_barrier(
+    log: FakeLog, service: Any, outage_s: float, barriers_in_outage: int
+) -> None:
+    log.has_quorum.clear()
+    calls = [start_call(service, "Get") for _ in range(2)]
+    for _ in range(3):
+        await asyncio.sleep(0.001)
+        calls.append(start_call(service, "Get"))
+    await asyncio.sleep(outage_s)
+    assert log.barriers == barriers_in_outage
+
+    log.has_quorum.set()
+    await asyncio.gather(*calls)
+    assert log.barriers == 2
+
+
+async def test_result_that_is_too_large_for_a_batch_arrives_whole(log: FakeLog, service: Any) -> None:
+    text = "x" * BATCHED_RESPONSE_BYTES
+    log.replica.apply_ok(write(*[create("Person", name="Cy", text=text)] * 3))
+    large_get, large_lookup, small_get = await asyncio.gather(
+        service.Get(build_get(2), FakeCallContext()),
+        service.Lookup(build_lookup("Cy"), FakeCallContext()),
+        service.Get(build_get(0), FakeCallContext()),
+    )
+    assert extract_field([record.body for record in large_get.records], "text") == [text]
+    assert extract_names(large_lookup) == ["Cy"] * 3
+    assert not large_lookup.matches[0].truncated
+    assert extract_names(small_get) == ["Ada"]
+
+
+@pytest.mark.usefixtures("service")
+async def test_lookups_of_one_call_share_a_view(log: FakeLog) -> None:
+    names = ["Ada", "Nobody", "Bob"]
+    parts = await execute_batch(log, *(Part(lookup=build_lookup(name)) for name in names))
+    assert log.barriers == 1
+    assert [extract_names(part.lookup) for part in parts] == [["Ada"], [], ["Bob"]]

@@ -15,7 +15,9 @@ import pytest
 
 from dev.harness.waiting import async_until
 from quiesce.errors import ReadTooCostly
+from quiesce.v1.access_pb2 import ROLE_READER
 from quiesce.v1.records_pb2 import CombineRequest, GetRequest
+from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller
 from quiesce_core.server.shares import PRINCIPAL, CallerClass, Principal
 from quiesce_node.api import records, views
 from quiesce_node.store import StoreView, keys
@@ -34,6 +36,7 @@ def node(tmp_path: Path) -> Iterator[FakeRecordsNode]:
 
 
 async def read(node: FakeRecordsNode, case: Case, user: str = "reader") -> Any:
+    CALLER.set(Caller(user, ROLE_RIGHTS[ROLE_READER]))
     PRINCIPAL.set(Principal(CallerClass.USER, user))
     method, request = case.build_read()
     return await getattr(node.service, method)(request, FakeCallContext())
