@@ -183,8 +183,9 @@ test-spark: install-tools ## Let Spark read Parquet exports, and run its part of
 
 # Each version gets an environment of its own, which takes all other packages from .venv.
 CLIENT_TESTS := tests/unit/client tests/integration/client tests/e2e/clients/test_processes.py
+COMPLETION_QUEUE_TESTS := tests/e2e/security/test_transports.py tests/e2e/security/test_call_floods.py
 .PHONY: test-grpcio
-test-grpcio: install-minio ## Run the client's tests with the oldest and the newest grpcio that it allows
+test-grpcio: install-minio ## Test the client and the server's completion queue with the oldest and the newest allowed grpcio
 	@set -e; packages=$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])'); \
 	for resolution in lowest-direct highest; do \
 		environment=build/grpcio/$$resolution; \
@@ -192,7 +193,7 @@ test-grpcio: install-minio ## Run the client's tests with the oldest and the new
 		grep -ho '"grpcio[^"]*"' client/pyproject.toml core/pyproject.toml | tr -d '"' | \
 			$(UV) pip install --python $$environment --resolution $$resolution --requirements -; \
 		echo "import site; site.addsitedir('$$packages')" >$$(echo $$environment/lib/*/site-packages)/base.pth; \
-		$$environment/bin/python -m pytest $(CLIENT_TESTS) -m "not long" $(OPTIONS); \
+		$$environment/bin/python -m pytest $(CLIENT_TESTS) $(COMPLETION_QUEUE_TESTS) -m "not long" $(OPTIONS); \
 	done
 
 .PHONY: test-upgrade
