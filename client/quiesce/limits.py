@@ -54,12 +54,12 @@ INDEX_RANGES = 1_000
 INDEX_PAGE_ENTRIES = 10_000
 # Index entries that a query keeps in memory. Above this limit, the query scans the class instead.
 INDEX_CANDIDATES = 100_000
-# Requests per `Combine` call.
+# Requests per `Combine` call, and separate calls that a node executes as one batch.
 BATCHED_REQUESTS = 128
 # In-flight requests per client, counted separately for reads and writes. If a client sent more after a cluster pause,
 # they would time out before it could read the responses, and it would retry all of them forever.
 CLIENT_REQUESTS = 1_024
-# Response size of a get or lookup within `Combine`. Such a small response never needs a LARGE_RESPONSES slot, which
+# Response size of a get or lookup within a batch. Such a small response never needs a LARGE_RESPONSES slot, which
 # other callers may be holding.
 BATCHED_RESPONSE_BYTES = 32 << 10
 # Total size of the records returned by one get. A lookup stops at this size, and marks its response as truncated.
@@ -226,7 +226,7 @@ PASSWORD_HASHES = 2
 LOG_INS = 20
 # Timeout in seconds for receiving a request from an unauthenticated caller.
 UNAUTHENTICATED_REQUEST_S = 5
-# Total requests in all open `Combine` calls.
+# Total requests in all open `Combine` calls, and in all running batches of separate calls.
 OPEN_BATCHED_REQUESTS = 16_384
 # Requests that are received concurrently, each of up to MESSAGE_BYTES. Additional requests wait in the gRPC clients.
 RECEIVE_SLOTS = 12

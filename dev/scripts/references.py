@@ -32,6 +32,7 @@ from quiesce_core.daemon.configuration import ConfigKey
 from quiesce_core.daemon.metrics import (
     build_admission_metrics,
     build_certificate_metric,
+    build_completion_queue_metrics,
     build_lost_lines_metric,
     build_request_metrics,
 )
@@ -173,6 +174,7 @@ def render_metrics() -> str:
         "Coordinator": build_metrics(HealthState(now_ms=0), (), 0, leads=True),
         "Node": [
             *build_node_metrics(NodeStatus(role=NODE_ROLE_LEADER)),
+            *build_completion_queue_metrics({}),
             *ProposalPacer({}).build_metrics(),
             *build_timing_metrics(OperationTimer(), OperationTimer()),
         ],
