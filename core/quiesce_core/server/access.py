@@ -87,8 +87,8 @@ from quiesce.v1.records_pb2 import CombineRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.users_pb2 import User
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.audit_subjects import describe_request
-from quiesce_core.server.audit_trail import AuditTrail
+from quiesce_core.server.audit.subjects import describe_request
+from quiesce_core.server.audit.trail import AuditTrail
 from quiesce_core.server.calls import Context, format_source
 from quiesce_core.server.shares import CallerClass, Principal
 

@@ -22,7 +22,7 @@ from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.users_pb2 import CreateUserRequest, LogInRequest
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import ALL_RIGHTS, CALLER, Authorizer, Caller, MethodAccess, authorize_stream_header
-from quiesce_core.server.audit_subjects import SECRET_FIELDS, describe_request
+from quiesce_core.server.audit.subjects import SECRET_FIELDS, describe_request
 
 
 def test_a_subject_has_the_fields_of_the_request() -> None:

@@ -11,8 +11,8 @@ from quiesce.errors import InvalidRequest, NoLeader
 from quiesce.internal.v1.audit_log_pb2 import AppendAuditEntriesRequest
 from quiesce.limits import AUDIT_PENDING_ENTRIES, AUDIT_REPEAT_S, AUDIT_SOURCES
 from quiesce.v1.audit_pb2 import AuditEntry
-from quiesce_core.server import audit_trail
-from quiesce_core.server.audit_trail import NOT_RECORDED, REFUSED, AuditTrail
+from quiesce_core.server.audit import trail as audit_trail
+from quiesce_core.server.audit.trail import NOT_RECORDED, REFUSED, AuditTrail
 from tests.support.virtual_time import in_virtual_time
 
 
