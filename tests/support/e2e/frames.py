@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import functools
+import socket
+import ssl
 import struct
 from typing import Self
+
+from quiesce.rpc.tls import DNS_NAME
 
 _DATA = 0
 _HEADERS = 1
@@ -17,35 +22,50 @@ _ACK = END_STREAM = 1
 _END_HEADERS = 4
 _INITIAL_WINDOW_SIZE = 4
 _FRAME_BYTES = 16_384
+_CANCEL = 8
+_LARGE_WINDOW_BYTES = 1 << 30
 
 
 class Connection:
     """One HTTP/2 connection to `host:port`; an async context manager.
 
-    It keeps to the windows of the server: a server may close a connection that sends more.
+    It keeps to the windows of the server: a server may close a connection that sends more. With `ca`, the file
+    of a certificate authority, it uses TLS.
     """
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, *, ca: str = "") -> None:
         self._address = address
+        self._ca = ca
         self._next = 1
+        self._unsent = bytearray()
         self._initial_window = 65_535
         self._window = 65_535
         self._windows: dict[int, int] = {}
         self._changed = asyncio.Event()
         # Streams that the server has ended.
         self.ended: set[int] = set()
+        # Streams on which the server has sent a response message.
+        self.answered: set[int] = set()
         self.closed = False
 
     async def __aenter__(self) -> Self:
         host, _, port = self._address.rpartition(":")
-        self._reader, self._writer = await asyncio.open_connection(host, int(port))
+        tls = None
+        if self._ca:
+            tls = ssl.create_default_context(cafile=self._ca)
+            tls.set_alpn_protocols(["h2"])
+        self._reader, self._writer = await asyncio.open_connection(
+            host, int(port), ssl=tls, server_hostname=DNS_NAME if tls else None
+        )
         self._writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
         self._frame(_SETTINGS, 0, 0, b"")
+        self._frame(_WINDOW_UPDATE, 0, 0, struct.pack("!I", _LARGE_WINDOW_BYTES))
         self._reading = asyncio.create_task(self._read())
         return self
 
     async def __aexit__(self, *exc: object) -> None:
         self._reading.cancel()
+        self._flush()
         self._writer.close()
 
     def call(self, method: str, *, metadata: dict[str, str] | None = None) -> int:
@@ -55,7 +75,7 @@ class Connection:
         self._windows[stream] = self._initial_window
         fields = {
             ":method": "POST",
-            ":scheme": "http",
+            ":scheme": "https" if self._ca else "http",
             ":path": method,
             ":authority": self._address,
             "content-type": "application/grpc",
@@ -85,6 +105,17 @@ class Connection:
             await self._writer.drain()
         return True
 
+    def cancel(self, stream: int) -> None:
+        """Cancel a call."""
+        self._frame(_RST_STREAM, 0, stream, struct.pack("!I", _CANCEL))
+
+    def reset(self) -> None:
+        """End the connection with a TCP reset, as the kernel does when a client crashes."""
+        if not self._writer.is_closing():
+            no_linger = struct.pack("ii", 1, 0)
+            self._writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, no_linger)
+            self._writer.transport.abort()
+
     async def end_of(self, stream: int, within_s: float) -> None:
         """Wait until the server has ended a stream.
 
@@ -97,8 +128,17 @@ class Connection:
                 await self._changed.wait()
 
     def _frame(self, kind: int, flags: int, stream: int, payload: bytes | memoryview) -> None:
-        self._writer.write(struct.pack("!I", len(payload) << 8 | kind) + struct.pack("!BI", flags, stream))
-        self._writer.write(payload)
+        # Frames are sent together, because a system call for each would make a flood slower than the server.
+        if not self._unsent:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._unsent += struct.pack("!IBI", len(payload) << 8 | kind, flags, stream) + payload
+        if len(self._unsent) >= _FRAME_BYTES:
+            self._flush()
+
+    def _flush(self) -> None:
+        if self._unsent and not self._writer.is_closing():
+            self._writer.write(bytes(self._unsent))
+        self._unsent.clear()
 
     async def _read(self) -> None:
         try:
@@ -132,9 +172,17 @@ class Connection:
             self.closed = True
         elif kind == _RST_STREAM or (kind in (_DATA, _HEADERS) and flags & END_STREAM):
             self.ended.add(stream)
+        if kind == _DATA and payload:
+            self.answered.add(stream)
         self._changed.set()
 
 
+def frame_message(message: bytes) -> bytes:
+    """Return a serialized message with the prefix that gRPC puts before it."""
+    return struct.pack("!BI", 0, len(message)) + message
+
+
+@functools.lru_cache
 def _text(text: str) -> bytes:
     encoded = text.encode()
     size = len(encoded)

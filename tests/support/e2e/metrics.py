@@ -15,6 +15,8 @@ from ruamel.yaml import YAML
 
 # Prometheus adds these labels to each time series.
 _OF_PROMETHEUS = {"instance", "job", "namespace", "cluster"}
+# The scrape itself holds a connection. The slot of a cancelled write is released only when the next write arrives.
+_POOLS_USED_WITHOUT_CALLS = ("metrics_connections", "proposal_bytes")
 
 
 def scrape(address: str, timeout_s: float = 10) -> dict[str, dict[str, float]]:
@@ -69,3 +71,13 @@ def unknown_names(expression: str, known: dict[str, set[str]], legend: str = "")
         )
     grouped = [name for names in re.findall(r"by \((.*?)\)", expression) for name in names.split(", ")]
     return [*unknown, *({*grouped, *re.findall(r"{{(\w+)}}", legend)} - labels)]
+
+
+def read_pool_usage(address: str) -> dict[str, float]:
+    """Return the amounts that the calls of clients hold, by pool. Pools that they do not use are left out."""
+    usage: dict[str, float] = {}
+    for labels, amount in scrape(address)["admission_used"].items():
+        caller_class, pool = labels.split(",")
+        if amount and caller_class != "daemon" and pool not in _POOLS_USED_WITHOUT_CALLS:
+            usage[pool] = usage.get(pool, 0) + amount
+    return usage
