@@ -18,6 +18,7 @@ import contextlib
 import contextvars
 import gc
 import importlib
+import queue
 import secrets
 import sys
 import threading
@@ -75,9 +76,8 @@ class CompletionQueueServer:
         self._variables = contextvars.copy_context()
         # One entry for each further call that gRPC is to be asked for.
         self._wanted_methods = list(handlers) * _CALLS_PER_ITERATION
-        # The queue is watched either by the event loop, or by the thread. The loop releases this to hand over.
-        self._thread_turn = threading.Semaphore(0)
-        self._has_handled_events = False
+        # The queue is watched either by the event loop, or by the thread. The loop puts an item here to hand over.
+        self._thread_turns = queue.SimpleQueue[None]()
         self._is_stopping = False
         self._shut_down = self.loop.create_future()
 
@@ -102,7 +102,7 @@ class CompletionQueueServer:
     def _wait_for_events(self) -> None:
         """Wake the event loop when an event arrives while it is not watching the queue. Runs in the thread."""
         while True:
-            self._thread_turn.acquire()
+            self._thread_turns.get()
             event = self._queue.poll()
             if event.completion_type == self.core.CompletionType.queue_shutdown:
                 self.loop.call_soon_threadsafe(self._shut_down.set_result, None)
@@ -112,18 +112,22 @@ class CompletionQueueServer:
             del event
 
     def _run_iteration(self, first_event: Any = None) -> None:
-        """Handle all waiting events. Repeat that in each iteration of the event loop, until one finds nothing to do."""
+        """Handle all waiting events. Repeat that in each iteration of the event loop, as long as new calls arrive.
+
+        A new call reads its request in the next iteration. The thread must not watch the queue until then, because it
+        would take the event that the call is about to look for.
+        """
         try:
-            if first_event is not None:
+            if first_event is None:
+                self._request_calls()
+            else:
                 self._handle_event(first_event)
-            self._request_calls()
             self.handle_waiting_events()
         finally:
-            if self._has_handled_events:
-                self._has_handled_events = False
+            if self._wanted_methods:
                 self.loop.call_soon(self._run_iteration)
             else:
-                self._thread_turn.release()
+                self._thread_turns.put(None)
 
     def _request_calls(self) -> None:
         # The ValueError means that the server is stopping.
@@ -139,7 +143,6 @@ class CompletionQueueServer:
 
     def _handle_event(self, event: Any) -> None:
         """Accept a call, whose tag is its method, or report a finished operation to the callback in its tag."""
-        self._has_handled_events = True
         tag = event.tag
         if type(tag) is not str:
             tag(event)

@@ -65,6 +65,8 @@ class CallBatcher(Generic[Request, Response]):
         self._execute = execute
         self._open_requests = open_requests
         self._is_pipelined = is_pipelined
+        # Whether the latest batch found no concurrent calls.
+        self._is_quiet = False
         self._collecting: dict[_BatchKey, _Batch] = {}
         # The latest task of each key, until it is done.
         self._running: dict[_BatchKey, asyncio.Task[None]] = {}
@@ -75,21 +77,18 @@ class CallBatcher(Generic[Request, Response]):
         Raises:
             QuiesceError: the request failed, or its whole batch did.
         """
-        loop = asyncio.get_running_loop()
         timeout_s = get_remaining_timeout_s(context)
         # A batch has one deadline, so only calls with nearly the same deadline may share it.
         key = (CALLER.get(), round(timeout_s, 1))
         batch = self._collecting.get(key)
         if batch is None or len(batch.calls) == BATCHED_REQUESTS:
-            batch = self._collecting[key] = _Batch()
-            previous_task = None if self._is_pipelined else self._running.get(key)
-            if previous_task is None:
-                loop.call_soon(self._start_batch, key, batch)
-            else:
-                previous_task.add_done_callback(lambda _: self._start_batch(key, batch))
-                batch.timer = loop.call_later(_MAX_WAIT_S, self._start_batch, key, batch)
+            batch = self._open_batch(key)
+            if self._is_quiet:
+                # This call is probably alone too, and waiting to find out would add 5 % to its latency. If more calls
+                # follow in this iteration, they still form a batch.
+                return None
 
-        result: asyncio.Future[Response | None] = loop.create_future()
+        result: asyncio.Future[Response | None] = asyncio.get_running_loop().create_future()
         batch.calls.append(_Call(request, context, timeout_s, result))
         try:
             return await result
@@ -97,6 +96,18 @@ class CallBatcher(Generic[Request, Response]):
             if batch.task is not None and all(call.result.done() for call in batch.calls):
                 batch.task.cancel()
             raise
+
+    def _open_batch(self, key: _BatchKey) -> _Batch:
+        """Return a new batch, which collects calls until it is started."""
+        loop = asyncio.get_running_loop()
+        batch = self._collecting[key] = _Batch()
+        previous_task = None if self._is_pipelined else self._running.get(key)
+        if previous_task is None:
+            loop.call_soon(self._start_batch, key, batch)
+        else:
+            previous_task.add_done_callback(lambda _: self._start_batch(key, batch))
+            batch.timer = loop.call_later(_MAX_WAIT_S, self._start_batch, key, batch)
+        return batch
 
     def _start_batch(self, key: _BatchKey, batch: _Batch) -> None:
         if batch.is_started:
@@ -108,6 +119,7 @@ class CallBatcher(Generic[Request, Response]):
             del self._collecting[key]
 
         calls = [call for call in batch.calls if not call.result.cancelled()]
+        self._is_quiet = len(calls) <= 1
         if len(calls) == 1:
             calls[0].result.set_result(None)
         elif calls:
