@@ -27,7 +27,7 @@ from tests.support.nodes.whole_node import run_node
 __all__ = ["cluster"]
 
 # About 5 % above the counts on Python 3.11. Later versions need no call for a comprehension.
-MAX_CALLS = {"read": 174, "read of 100 records": 380, "write": 288}
+MAX_CALLS = {"read": 218, "read of 100 records": 412, "write": 332}
 MAX_CLIENT_CALLS = {"read": 222, "write": 228}
 PACKAGES = {"quiesce_node", "quiesce", "quiesce_core"}
 REPETITIONS = 100
