@@ -208,7 +208,8 @@ async def test_flood_from_one_user_causes_no_election(
         def read_terms() -> list[int]:
             return [observer.admin.status(address).proto.term for address in cluster.members.values()]
 
-        flooder = Flooder(cluster, cluster.leader())
+        leader = cluster.leader()
+        flooder = Flooder(cluster, leader)
         terms = read_terms()
         # Together these connections exceed the user's share of the node's calls.
         floods = [asyncio.create_task(flooder.flood()) for _ in range(8)]
@@ -221,8 +222,10 @@ async def test_flood_from_one_user_causes_no_election(
                         break
                     await asyncio.sleep(0.2)
             assert not any(flood.done() for flood in floods), floods
+            assert await asyncio.to_thread(read_terms) == terms
+            # Calls continue to arrive at every step of this shutdown.
+            assert await asyncio.to_thread(cluster.nodes[leader].stop) == 0, cluster.nodes[leader].tail()
         finally:
             for flood in floods:
                 flood.cancel()
-            await asyncio.wait(floods)
-        assert read_terms() == terms
+            await asyncio.gather(*floods, return_exceptions=True)
