@@ -35,6 +35,10 @@ from quiesce.rpc.credentials import Metadata
 # How many calls of one method are accepted in one iteration of the event loop. This bounds the length of an iteration,
 # and thereby the delay of Raft's heartbeats during a flood. Further calls wait in gRPC's backlog.
 _CALLS_PER_ITERATION = 128
+# `grpc.aio` needs several iterations to accept one call. If each of them were filled with our calls, a flood would
+# starve health checks and all other methods. A full iteration is therefore followed by one pause per 16 calls.
+_CALLS_PER_PAUSE = 16
+_PAUSE_S = 0.001
 # gRPC represents a missing deadline by the largest possible time, in Unix seconds.
 _NO_DEADLINE_S = 1e15
 _NO_FLAGS = 0
@@ -78,12 +82,14 @@ class CompletionQueueServer:
         self._wanted_methods = list(handlers) * _CALLS_PER_ITERATION
         # The queue is watched either by the event loop, or by the thread. The loop puts an item here to hand over.
         self._thread_turns = queue.SimpleQueue[None]()
+        self._has_new_calls = False
         self._is_stopping = False
         self._shut_down = self.loop.create_future()
 
     def start(self) -> None:
         """Start accepting calls."""
         threading.Thread(target=self._wait_for_events, name="quiesce-calls", daemon=True).start()
+        self._request_calls()
         self._run_iteration()
 
     async def stop(self) -> None:
@@ -118,18 +124,25 @@ class CompletionQueueServer:
         would take the event that the call is about to look for.
         """
         try:
-            if first_event is None:
-                self._request_calls()
-            else:
+            if first_event is not None:
                 self._handle_event(first_event)
             self.handle_waiting_events()
         finally:
-            if self._wanted_methods:
+            if self._has_new_calls:
+                self._has_new_calls = False
                 self.loop.call_soon(self._run_iteration)
             else:
                 self._thread_turns.put(None)
 
-    def _request_calls(self) -> None:
+    def _replace_accepted_calls(self) -> None:
+        count = len(self._wanted_methods)
+        self._request_calls(pauses=count // _CALLS_PER_PAUSE if count >= _CALLS_PER_ITERATION else 0)
+
+    def _request_calls(self, pauses: int = 0) -> None:
+        """Ask gRPC for the wanted calls. The pauses are taken one by one, so that other work cannot use them all up."""
+        if pauses:
+            self.loop.call_later(_PAUSE_S, self._request_calls, pauses - 1)
+            return
         # The ValueError means that the server is stopping.
         with contextlib.suppress(ValueError):
             for method in self._wanted_methods:
@@ -147,7 +160,10 @@ class CompletionQueueServer:
         if type(tag) is not str:
             tag(event)
         elif event.success and not self._is_stopping:
+            if not self._wanted_methods:
+                self.loop.call_soon(self._replace_accepted_calls)
             self._wanted_methods.append(tag)
+            self._has_new_calls = True
             self.accepted_calls[tag] += 1
             self.open_calls.add(_QueueCall(self, event, self._handlers[tag], self._variables.copy()))
 
@@ -260,6 +276,9 @@ class _QueueCall:
             core.SendStatusFromServerOperation(self._trailing_metadata, code_number, self._details, _NO_FLAGS)
         )
         self._call.start_server_batch(operations, self._finish)
+        # gRPC counts a call towards its connection's limit until we release it. If the answered calls of a large batch
+        # waited for the next iteration, gRPC would refuse the calls with which the client replaces them.
+        self._server.handle_waiting_events()
 
     def _cancel_handler(self, _event: Any) -> None:
         """Cancel the handler when the call has ended. Normally the handler has returned by then."""

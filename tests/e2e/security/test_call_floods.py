@@ -221,6 +221,13 @@ async def test_flood_from_one_user_causes_no_election(
                     if time.monotonic() > end_s and flooder.outcomes["answered"] > 5_000:
                         break
                     await asyncio.sleep(0.2)
+
+            # `grpc.aio` serves these calls. It must get its turns, although the completion queue is never empty.
+            earlier_count = flooder.outcomes.total()
+            for _ in range(3):
+                statuses = [asyncio.to_thread(observer.admin.status, cluster.members[leader]) for _ in range(6)]
+                await asyncio.gather(*statuses)
+            assert flooder.outcomes.total() - earlier_count < 15_000
             assert not any(flood.done() for flood in floods), floods
             assert await asyncio.to_thread(read_terms) == terms
             # Calls continue to arrive at every step of this shutdown.
