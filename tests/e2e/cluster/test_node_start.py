@@ -136,12 +136,11 @@ def test_systemd_is_notified_of_start_progress_and_stop(start, tmp_path, monkeyp
 
 def test_damaged_log_is_reported(start):
     daemon = start(alone=True)
-    until(lambda: "listening" in daemon.tail(), 20, "the daemon listens")
+    until(lambda: "initial members recorded" in daemon.tail(), 20, "the node has elected itself")
     daemon.kill()
     log = next((start.data / "raft").glob("*.log"))
-    content = bytearray(log.read_bytes())
-    content[20] ^= 0xFF
-    log.write_bytes(content)
+    # The node would skip damage that spares its latest term and vote.
+    log.write_bytes(bytes(byte ^ 0xFF for byte in log.read_bytes()))
     daemon = start(alone=True)
     assert daemon.wait_for_failure() is DamagedLog
     assert str(log) in daemon.tail()
