@@ -15,6 +15,8 @@ from pathlib import Path
 from quiesce.errors import FileExists, FileUnusable, build_disk_error
 from quiesce_core.base.file_locks import lock_file
 
+_REMOVAL_ATTEMPTS = 5
+
 
 def fsync(path: Path) -> None:
     """Flush a file's content or a directory's entries to disk. Raises OSError."""
@@ -196,10 +198,18 @@ class OutputFile(AtomicFile):
 
 
 def remove_tree(directory: Path) -> None:
-    """Remove a directory tree, if it exists."""
-    try:
-        shutil.rmtree(directory)
-    except FileNotFoundError:
-        return
-    except OSError as error:
-        raise build_disk_error("removing", directory, error) from error
+    """Remove a directory tree, if it exists.
+
+    A child process may still add a few files. For example, a worker that opens a checkpoint writes into it, and its
+    lease can end at that moment. That is no fault of the disk, so the removal starts again.
+    """
+    for attempt in range(1, _REMOVAL_ATTEMPTS + 1):
+        try:
+            shutil.rmtree(directory)
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            if error.errno != errno.ENOTEMPTY or attempt == _REMOVAL_ATTEMPTS:
+                raise build_disk_error("removing", directory, error) from error
+        else:
+            return
