@@ -26,7 +26,7 @@ class Target:
     protocol: str
     leader: str
     members: Sequence[str]
-    # Those of the members come first, in the same order.
+    # The processes of the members come first, in the order of their addresses.
     pids: Sequence[int]
     records: int
     record_cluster: int = 0

@@ -128,8 +128,8 @@ _POLL_INTERVAL_S = 0.1
 _WARNING_INTERVAL_S = 10.0
 # Workers stop throttling themselves after this long without a client request.
 _CLIENTS_GONE_S = 1.0
-# These methods are served from a completion queue of their own, which is cheaper than `grpc.aio`.
-_FREQUENT_METHODS = tuple(f"/{RECORDS}/{method}" for method in ("Get", "Lookup", "Write", "Combine"))
+# Concurrent calls of these methods share a log entry or a read barrier.
+_BATCHED_METHODS = tuple(f"/{RECORDS}/{method}" for method in ("Get", "Lookup", "Write", "Combine"))
 _READ_METHODS = ("Get", "Lookup", "ReadRanges", "Scan", "ScanIndex", "OpenView")
 _CHANGES = "quiesce.v1.Changes"
 _CANCEL_GRACE_S = 0.5
@@ -724,11 +724,9 @@ class RunningNode:
         # Register the services only now, so that a repair can reuse the server if the start above finds damage.
         self._register_services()
         self._peer_server.set_handlers(self._consensus.peer_handlers)
-        await self._server.use_completion_queue(
-            {method: self._intake.get_handler(method) for method in _FREQUENT_METHODS}
-        )
         # Reflection lists only the public services.
-        await self._server.start([*CLIENT_SERVICES, "quiesce.v1.Users", "quiesce.v1.Audit", _CHANGES, NODE])
+        public_services = [*CLIENT_SERVICES, "quiesce.v1.Users", "quiesce.v1.Audit", _CHANGES, NODE]
+        await self._server.start(public_services, batched_methods=_BATCHED_METHODS)
         # In gRPC health checks, the empty service name stands for the server as a whole.
         await self._server.set_serving("", True)
         _log.info(
@@ -759,7 +757,7 @@ class RunningNode:
         return [
             *build_node_metrics(self._node_service.get_status()),
             *build_request_metrics(self._server.requests),
-            *build_completion_queue_metrics({} if queue_server is None else queue_server.accepted_calls),
+            *build_completion_queue_metrics(None if queue_server is None else queue_server.accepted_calls),
             *self._proposals.pacer.build_metrics(),
             *build_timing_metrics(self._consensus.fsync_timer, self._consensus.apply_timer),
         ]

@@ -80,17 +80,17 @@ def build_request_metrics(requests: RequestCounts) -> list[Metric]:
     return [total, duration]
 
 
-def build_completion_queue_metrics(accepted_calls: Mapping[str, int]) -> list[Metric]:
-    """Return the metrics of `CompletionQueueServer.accepted_calls`, which is empty if the queue is not used."""
+def build_completion_queue_metrics(accepted_calls: Mapping[str, int] | None) -> list[Metric]:
+    """Return the metrics of `CompletionQueueServer.accepted_calls`, which is None if the queue is not used."""
     is_used = GaugeMetricFamily(
         "quiesce_completion_queue_used",
         "1 normally. 0 if the installed grpcio is incompatible, so that single requests cost much more processor time.",
-        value=bool(accepted_calls),
+        value=accepted_calls is not None,
     )
     calls = CounterMetricFamily(
         "quiesce_completion_queue_calls", "Calls that were taken from grpcio's completion queue.", labels=["method"]
     )
-    for method, count in accepted_calls.items():
+    for method, count in (accepted_calls or {}).items():
         calls.add_metric([method.rpartition(".")[2]], count)
     return [is_used, calls]
 

@@ -21,7 +21,6 @@ import inspect
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, contextmanager, nullcontext
-from types import SimpleNamespace
 from typing import Any, Protocol, TypeVar, cast
 
 import grpc
@@ -157,7 +156,8 @@ class Intake:
         self._translate_error = translate_error
         self._wrap_handler = wrap_handler
         self._hook_builders = hook_builders
-        self._services: list[_LimitedHandlers] = []
+        # The handlers of all generated services, before they are wrapped.
+        self._handlers: dict[str, Any] = {}
 
     @property
     def as_server(self) -> grpc.aio.Server:
@@ -166,18 +166,15 @@ class Intake:
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
         """Register a service's handlers behind the admission checks. Called by generated code."""
-        services = [_LimitedHandlers(self, handler) for handler in handlers]
-        self._services += services
-        self._server.add_generic_rpc_handlers(services)
+        self._server.add_generic_rpc_handlers([_LimitedHandlers(self, handler) for handler in handlers])
 
-    def get_handler(self, method: str) -> grpc.RpcMethodHandler[Any, Any]:
-        """Return the wrapped handler of a method whose service has been registered."""
-        details: Any = SimpleNamespace(method=method)
-        (handler,) = filter(None, (service.service(details) for service in self._services))
-        return cast("grpc.RpcMethodHandler[Any, Any]", handler)
+    def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
+        """Remember a service's handlers for `wrap_all_handlers`. Called by generated code."""
+        self._handlers |= {f"/{service}/{name}": handler for name, handler in handlers.items()}
 
-    def add_registered_method_handlers(self, service: str, handlers: Any) -> None:
-        """Do nothing, like `grpc.aio.Server`. Called by generated code."""
+    def wrap_all_handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
+        """Return the handlers of all generated services behind the admission checks, by method."""
+        return {method: self.wrap_with_limits(method, handler) for method, handler in self._handlers.items()}
 
     async def wait_until_idle(self, timeout_s: float) -> bool:
         """Wait until all calls have finished. Return False on timeout."""

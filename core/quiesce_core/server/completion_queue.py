@@ -1,8 +1,11 @@
-"""Serves the most frequent methods of a `grpc.aio` server from a completion queue of their own, on the same port.
+"""Serves the methods of a `grpc.aio` server from a completion queue of our own, on the same port.
 
 `grpc.aio` accepts one call at a time, and gives each call several tasks, futures and thread hops. That costs several
 times as much as a small read. Here the event loop takes all waiting calls from the queue at once, so they reach their
 handlers in the same iteration of the loop, and can be executed as a batch.
+
+Each method has its own allowance of calls per iteration, so a flood of reads cannot starve a health check or a drain.
+That is why rare methods use the queue too: `grpc.aio` needs about six iterations to accept one call of any method.
 
 This module replaces only the transport. It runs the handlers that `Intake` has wrapped for `grpc.aio`, and gives them a
 context that behaves like gRPC's own. All rules for a call are therefore the same code in both cases.
@@ -23,7 +26,8 @@ import secrets
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from typing import Any, cast
 
 import grpc
@@ -34,34 +38,36 @@ from quiesce.rpc.credentials import Metadata
 
 # How many calls of one method are accepted in one iteration of the event loop. This bounds the length of an iteration,
 # and thereby the delay of Raft's heartbeats during a flood. Further calls wait in gRPC's backlog.
-_CALLS_PER_ITERATION = 128
-# `grpc.aio` needs several iterations to accept one call. If each of them were filled with our calls, a flood would
-# starve health checks and all other methods. A full iteration is therefore followed by one pause per 16 calls.
-_CALLS_PER_PAUSE = 16
-_PAUSE_S = 0.001
+_BATCHED_CALLS_PER_ITERATION = 128
+_OTHER_CALLS_PER_ITERATION = 4
 # gRPC represents a missing deadline by the largest possible time, in Unix seconds.
 _NO_DEADLINE_S = 1e15
 _NO_FLAGS = 0
 _CHECK_TIMEOUT_S = 10.0
 _STOP_TIMEOUT_S = 5.0
-_STOP_POLL_S = 0.005
 _log = structlog.get_logger("server")
 
 
 class CompletionQueueServer:
-    """Takes over some methods of `server`, which must not have been started yet.
+    """Takes over methods of `server`, which must not have been started yet.
 
     Call `start` after the server has started, and `stop` after it has stopped.
 
     Args:
-        server: provides the port, TLS and the connections, and continues to serve all other methods.
-        handlers: the handlers by `/package.Service/Method`. Each must read its request with `context.read`.
+        server: provides the port, TLS and the connections, and continues to answer calls of unknown methods.
+        handlers: the handlers by `/package.Service/Method`. Each must be a client-streaming coroutine function.
+        batched_methods: the methods whose concurrent calls are executed together, and should be accepted together.
 
     Attributes:
         accepted_calls: the number of calls so far, by method.
     """
 
-    def __init__(self, server: grpc.aio.Server, handlers: Mapping[str, grpc.RpcMethodHandler[Any, Any]]) -> None:
+    def __init__(
+        self,
+        server: grpc.aio.Server,
+        handlers: Mapping[str, grpc.RpcMethodHandler[Any, Any]],
+        batched_methods: Collection[str] = (),
+    ) -> None:
         # Imported here, so that a grpcio without this module merely fails `check_interface`.
         self.core: Any = importlib.import_module("grpc._cython.cygrpc")
         # The server of gRPC's core is a C attribute, which only the garbage collector reveals.
@@ -69,17 +75,19 @@ class CompletionQueueServer:
         (self._server,) = (attribute for attribute in attributes if isinstance(attribute, self.core.Server))
         self._queue = self.core.CompletionQueue()
         self._server.register_completion_queue(self._queue)
+        # One entry for each further call that gRPC is to be asked for.
+        self._wanted_methods: list[str] = []
         for method in handlers:
             self._server.register_method(method)
+            allowance = _BATCHED_CALLS_PER_ITERATION if method in batched_methods else _OTHER_CALLS_PER_ITERATION
+            self._wanted_methods += [method] * allowance
 
-        self.accepted_calls = dict.fromkeys(handlers, 0)
+        self.accepted_calls = Counter[str]()
         self.loop = asyncio.get_running_loop()
-        self.open_calls: set[_QueueCall] = set()
+        self._open_calls: set[_QueueCall] = set()
         self._handlers = handlers
         # Each call starts with a copy of these variables, so that it never inherits the identity of another caller.
         self._variables = contextvars.copy_context()
-        # One entry for each further call that gRPC is to be asked for.
-        self._wanted_methods = list(handlers) * _CALLS_PER_ITERATION
         # The queue is watched either by the event loop, or by the thread. The loop puts an item here to hand over.
         self._thread_turns = queue.SimpleQueue[None]()
         self._has_new_calls = False
@@ -95,15 +103,21 @@ class CompletionQueueServer:
     async def stop(self) -> None:
         """Wait for the handlers that the stopped server has cancelled, and then release the queue."""
         self._is_stopping = True
+        self._shut_down_if_idle()
+        await asyncio.wait([self._shut_down], timeout=_STOP_TIMEOUT_S)
+        if not self._shut_down.done():
+            _log.warning("cancelled calls are still running", running=len(self._open_calls))
+
+    def remove_call(self, call: _QueueCall) -> None:
+        """Forget a call that has ended."""
+        self._open_calls.remove(call)
+        if self._is_stopping:
+            self._shut_down_if_idle()
+
+    def _shut_down_if_idle(self) -> None:
         # A handler sends a status when it ends, and gRPC aborts the process if the queue has been shut down by then.
-        deadline_s = self.loop.time() + _STOP_TIMEOUT_S
-        while self.open_calls:
-            if self.loop.time() > deadline_s:
-                _log.warning("cancelled calls are still running", running=len(self.open_calls))
-                return
-            await asyncio.sleep(_STOP_POLL_S)
-        self._queue.shutdown()
-        await self._shut_down
+        if not self._open_calls:
+            self._queue.shutdown()
 
     def _wait_for_events(self) -> None:
         """Wake the event loop when an event arrives while it is not watching the queue. Runs in the thread."""
@@ -134,15 +148,8 @@ class CompletionQueueServer:
             else:
                 self._thread_turns.put(None)
 
-    def _replace_accepted_calls(self) -> None:
-        count = len(self._wanted_methods)
-        self._request_calls(pauses=count // _CALLS_PER_PAUSE if count >= _CALLS_PER_ITERATION else 0)
-
-    def _request_calls(self, pauses: int = 0) -> None:
-        """Ask gRPC for the wanted calls. The pauses are taken one by one, so that other work cannot use them all up."""
-        if pauses:
-            self.loop.call_later(_PAUSE_S, self._request_calls, pauses - 1)
-            return
+    def _request_calls(self) -> None:
+        """Ask gRPC for the wanted calls."""
         # The ValueError means that the server is stopping.
         with contextlib.suppress(ValueError):
             for method in self._wanted_methods:
@@ -161,15 +168,19 @@ class CompletionQueueServer:
             tag(event)
         elif event.success and not self._is_stopping:
             if not self._wanted_methods:
-                self.loop.call_soon(self._replace_accepted_calls)
+                self.loop.call_soon(self._request_calls)
             self._wanted_methods.append(tag)
             self._has_new_calls = True
             self.accepted_calls[tag] += 1
-            self.open_calls.add(_QueueCall(self, event, self._handlers[tag], self._variables.copy()))
+            self._open_calls.add(_QueueCall(self, event, self._handlers[tag], self._variables.copy()))
 
 
 class _QueueCall:
-    """Runs the handler of one call, and implements the parts of `grpc.aio.ServicerContext` that handlers use."""
+    """Runs the handler of one call.
+
+    The handler gets this object twice: as the iterator of its requests, and as its `grpc.aio.ServicerContext`. Only the
+    parts of that class that handlers use are implemented.
+    """
 
     __slots__ = (
         "_call", "_code", "_deadline_s", "_details", "_done_callbacks", "_handler", "_has_sent_headers", "_metadata",
@@ -216,7 +227,7 @@ class _QueueCall:
     def add_done_callback(self, callback: Callable[[Any], object]) -> None:
         self._done_callbacks.append(callback)
 
-    async def abort(self, code: grpc.StatusCode, details: str, trailing_metadata: Metadata) -> None:
+    async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Metadata = ()) -> None:
         self._code = code
         self._details = details
         self._trailing_metadata = trailing_metadata
@@ -227,6 +238,15 @@ class _QueueCall:
         await self._start_operations([operation])
         message = operation.message()
         return grpc.aio.EOF if message is None else self._handler.request_deserializer(message)
+
+    def __aiter__(self) -> AsyncIterator[Any]:
+        return self
+
+    async def __anext__(self) -> Any:
+        request = await self.read()
+        if request is grpc.aio.EOF:
+            raise StopAsyncIteration
+        return request
 
     async def write(self, message: Any) -> None:
         if not await self._start_operations(self._build_send_operations(message)):
@@ -247,7 +267,9 @@ class _QueueCall:
         core = self._server.core
         operations = []
         if message is not None:
-            operations.append(core.SendMessageOperation(self._handler.response_serializer(message), _NO_FLAGS))
+            # A handler without a serializer sends bytes.
+            serialize = self._handler.response_serializer or bytes
+            operations.append(core.SendMessageOperation(serialize(message), _NO_FLAGS))
         if not self._has_sent_headers:
             self._has_sent_headers = True
             operations.append(core.SendInitialMetadataOperation(None, _NO_FLAGS))
@@ -259,7 +281,7 @@ class _QueueCall:
         self._call.start_server_batch([core.ReceiveCloseOnServerOperation(_NO_FLAGS)], self._cancel_handler)
         handler = self._handler.stream_unary or self._handler.stream_stream
         try:
-            operations = self._build_send_operations(await handler(None, self))
+            operations = self._build_send_operations(await handler(self, self))
         except grpc.aio.AbortError:
             operations = self._build_send_operations(None)
         except asyncio.CancelledError:
@@ -288,7 +310,7 @@ class _QueueCall:
         """Release the call's resources, once its response has been sent or its caller has left."""
         # The server cannot stop while a call is referenced, and a traceback may keep this object alive.
         self._call = None
-        self._server.open_calls.remove(self)
+        self._server.remove_call(self)
         for callback in self._done_callbacks:
             callback(self)
         self._done_callbacks.clear()

@@ -246,7 +246,8 @@ class RequestCounts:
         return counts
 
     def __iter__(self) -> Iterator[tuple[str, MethodCounts]]:
-        return iter(self._methods.items())
+        """Yield the methods that have been called, because an empty histogram would still be a dozen time series."""
+        return ((method, counts) for method, counts in self._methods.items() if counts.codes)
 
 
 def get_cancellation_code(context: Context) -> str:

@@ -8,7 +8,7 @@ import os
 import re
 import resource
 import socket
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 import grpc.aio
@@ -137,6 +137,7 @@ class RpcServer:
 
         self.admission = AdmissionController(address)
         self.pools = ServerPools(self.admission)
+        self._intakes: list[Intake] = []
         calls = self.admission.create_pool("calls", OPEN_CALLS)
         # The intake wraps every handler in admission control. `grpc` exposes it as a server to register services with.
         self.intake = self.create_intake(calls)
@@ -144,7 +145,7 @@ class RpcServer:
 
         # A gRPC server cannot be started a second time.
         self.is_stopped = False
-        # Serves the most frequent methods, if `use_completion_queue` has succeeded.
+        # Serves the calls in place of `grpc.aio`, if `start` was asked for that and grpcio allows it.
         self.queue_server: completion_queue.CompletionQueueServer | None = None
         self._port: int | None = None
         self._reauthorize_task: asyncio.Task[None] | None = None
@@ -152,19 +153,23 @@ class RpcServer:
 
     def create_intake(self, calls: Pool, **options: Any) -> Intake:
         """Return an intake for services that need their own pool of calls. `options` are passed to `Intake`."""
-        return Intake(self._server, self.pools, calls, authorizer=self.authorizer, requests=self.requests, **options)
+        intake = Intake(self._server, self.pools, calls, authorizer=self.authorizer, requests=self.requests, **options)
+        self._intakes.append(intake)
+        return intake
 
-    async def use_completion_queue(self, handlers: Mapping[str, grpc.RpcMethodHandler[Any, Any]]) -> None:
-        """Serve these registered methods through `completion_queue.py`, if grpcio allows it. Call before `start`."""
+    async def _use_completion_queue(self, batched_methods: Collection[str]) -> None:
         if problem := await completion_queue.check_interface():
             _log.warning(
-                "grpcio's completion queue is unusable, so single requests take several times more processor time",
+                "grpcio's completion queue is unusable, so single requests take about three times the processor time",
                 grpcio=grpc.__version__,
                 error=problem,
                 hint="Install the version of grpcio that Quiesce requires.",
             )
             return
-        self.queue_server = completion_queue.CompletionQueueServer(self._server, handlers)
+        handlers = {}
+        for intake in self._intakes:
+            handlers |= intake.wrap_all_handlers()
+        self.queue_server = completion_queue.CompletionQueueServer(self._server, handlers, batched_methods)
 
     async def set_serving(self, service: str, serving: bool) -> None:
         """Set the health status of `service`. The empty name refers to the whole server."""
@@ -194,8 +199,13 @@ class RpcServer:
         self._port = port
         return port
 
-    async def start(self, services: Iterable[str]) -> int:
-        """Start serving, and return the port. `services` lists the full service names to advertise through reflection.
+    async def start(self, services: Iterable[str], *, batched_methods: Collection[str] = ()) -> int:
+        """Start serving, and return the port.
+
+        Args:
+            services: the full service names to advertise through reflection.
+            batched_methods: the methods whose concurrent calls are executed together. If there are any, the server
+                takes all its calls from `completion_queue.py`.
 
         Raises:
             CannotListen: the address is in use, or does not belong to this machine.
@@ -205,6 +215,8 @@ class RpcServer:
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self.grpc)
         reflection_pb2_grpc.add_ServerReflectionServicer_to_server(ReflectionServicer(names), self.grpc)
         self._server.add_generic_rpc_handlers((_OtherDaemonHandler(names),))
+        if batched_methods:
+            await self._use_completion_queue(batched_methods)
         port = self.listen()
         await self._server.start()
         if self.queue_server is not None:

@@ -58,8 +58,8 @@ from quiesce_node.serving.proposals import Proposer, build_outcome_error
 from quiesce_node.store import StoreView
 
 Part = CombineResponse.Part
-ReadRequest = GetRequest | LookupRequest
-ReadResponse = GetResponse | LookupResponse
+KeyedRead = GetRequest | LookupRequest
+KeyedReadResponse = GetResponse | LookupResponse
 Request = TypeVar("Request")
 # The protobuf tags and lengths around one part of a response.
 _PART_BYTES = 16
@@ -112,13 +112,13 @@ class BatchExecutor:
     async def try_read_in_batch(self, request: GetRequest, context: Context) -> GetResponse | None: ...
     @overload
     async def try_read_in_batch(self, request: LookupRequest, context: Context) -> LookupResponse | None: ...
-    async def try_read_in_batch(self, request: ReadRequest, context: Context) -> ReadResponse | None:
+    async def try_read_in_batch(self, request: KeyedRead, context: Context) -> KeyedReadResponse | None:
         """Execute a `Get` or `Lookup` call together with concurrent ones. Return None if it must run by itself."""
         if not _can_share_view(request, max_keys=_MAX_BATCHED_CALL_KEYS):
             return None
         self._calls.check_cluster_id(context)
         try:
-            return cast("ReadResponse | None", await self._read_batcher.execute_in_batch(request, context))
+            return cast("KeyedReadResponse | None", await self._read_batcher.execute_in_batch(request, context))
         except MaxResponseBytesExceeded:
             return None
 
@@ -258,7 +258,7 @@ class BatchExecutor:
                 response.parts.add(place=part_index).write.CopyFrom(outcome)
 
     async def _add_read_parts(
-        self, reads: dict[int, ReadRequest], response: CombineResponse, limit_bytes: int, context: Context
+        self, reads: dict[int, KeyedRead], response: CombineResponse, limit_bytes: int, context: Context
     ) -> None:
         """Execute reads on one shared view. If that takes too long for the event loop, execute the rest separately."""
         outcomes = await self._execute_reads(list(reads.values()), context, min(limit_bytes, BATCHED_RESPONSE_BYTES))
@@ -310,8 +310,8 @@ class BatchExecutor:
         return [outcomes[index] for index in range(len(writes))]
 
     async def _execute_reads(
-        self, reads: Sequence[ReadRequest], context: Context, limit_bytes: int = BATCHED_RESPONSE_BYTES
-    ) -> Sequence[ReadResponse | Exception]:
+        self, reads: Sequence[KeyedRead], context: Context, limit_bytes: int = BATCHED_RESPONSE_BYTES
+    ) -> Sequence[KeyedReadResponse | Exception]:
         """Execute reads in order on one view, and return their outcomes. Stop early if the view reaches its time limit.
 
         The outcome of a read whose response would exceed `limit_bytes` is MaxResponseBytesExceeded.
@@ -380,12 +380,12 @@ def _is_small_write(request: WriteRequest) -> bool:
     return request.ByteSize() <= _SMALL_REQUEST_BYTES and not needs_restore_right(request)
 
 
-def _count_keys(request: ReadRequest) -> int:
+def _count_keys(request: KeyedRead) -> int:
     """Return the number of record ids or index keys in a read."""
     return len(request.ids if isinstance(request, GetRequest) else request.keys)
 
 
-def _can_share_view(request: ReadRequest, *, max_keys: int) -> bool:
+def _can_share_view(request: KeyedRead, *, max_keys: int) -> bool:
     """Return whether a read is small, and asks for the current state of user data."""
     if request.database == SYSTEM or request.consistency == READ_CONSISTENCY_STALE or request.min_index or request.view:
         return False
@@ -393,10 +393,10 @@ def _can_share_view(request: ReadRequest, *, max_keys: int) -> bool:
 
 
 def _generate_read_outcomes(
-    view: StoreView, reads: Sequence[ReadRequest], limit_bytes: int
-) -> Iterator[ReadResponse | Exception]:
+    view: StoreView, reads: Sequence[KeyedRead], limit_bytes: int
+) -> Iterator[KeyedReadResponse | Exception]:
     for request in reads:
-        outcome: ReadResponse | Exception
+        outcome: KeyedReadResponse | Exception
         try:
             outcome = _read_records(view, request, limit_bytes)
         except Exception as error:
@@ -410,9 +410,9 @@ def _generate_read_outcomes(
         yield outcome
 
 
-def _read_records(view: StoreView, request: ReadRequest, limit_bytes: int) -> ReadResponse:
+def _read_records(view: StoreView, request: KeyedRead, limit_bytes: int) -> KeyedReadResponse:
     limit_bytes = min(limit_bytes, get_max_response_bytes(request))
-    response: ReadResponse
+    response: KeyedReadResponse
     try:
         if isinstance(request, GetRequest):
             validate_get_request(request)

@@ -1,7 +1,8 @@
 """Executes small calls as one batch if they arrive in the same iteration of the event loop.
 
 A client that does not combine its requests thereby gets most of the savings of `Combine` (`batching.py`). Under load,
-the completion queue delivers many calls at once, so no call has to wait for others that may never come.
+the completion queue delivers many calls at once, so no call has to wait for others that may never come. Reads wait only
+for their caller's previous batch, if one is running.
 
 Each call has already been admitted and authorized by itself. A batch contains the calls of one caller, so that it is
 charged, paced and recorded in the change log under the right user.

@@ -135,7 +135,7 @@ class Usage:
 
 
 def count_files(node: Daemon) -> int:
-    """Count the file descriptors, except those of the data directory, whose number changes with compactions."""
+    """Count the file descriptors, except files in the data directory, whose number changes with compactions."""
     targets = []
     for descriptor in Path(f"/proc/{node.pid}/fd").iterdir():
         with contextlib.suppress(FileNotFoundError):
@@ -222,7 +222,7 @@ async def test_flood_from_one_user_causes_no_election(
                         break
                     await asyncio.sleep(0.2)
 
-            # `grpc.aio` serves these calls. It must get its turns, although the completion queue is never empty.
+            # Another method must get its turns, although the flooded ones always have calls waiting.
             earlier_count = flooder.outcomes.total()
             for _ in range(3):
                 statuses = [asyncio.to_thread(observer.admin.status, cluster.members[leader]) for _ in range(6)]

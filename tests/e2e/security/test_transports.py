@@ -149,7 +149,7 @@ class NodeCaller:
 
     def _count_queue_calls(self) -> Counter[str]:
         counts = scrape(self.metrics).get("completion_queue_calls_total", {})
-        return Counter({method.removeprefix("Records/"): int(count) for method, count in counts.items()})
+        return Counter({method: int(counts.get(f"Records/{method}", 0)) for method in (*METHODS, "OpenSession")})
 
     def check_transport(self) -> None:
         """Check that the completion queue has delivered either every call or, if it is unusable, none."""
@@ -264,8 +264,6 @@ async def test_concurrent_writes_cannot_use_the_session_of_another_user(site: Si
     sessions = {}
     for user in ("ada", "bob"):
         sessions[user] = (await leader.send("OpenSession", records_pb2.OpenSessionRequest(), user)).session_id
-    # This method never uses the completion queue.
-    del leader.expected_calls["OpenSession"]
 
     calls = []
     for sequence, user, owner in itertools.product(range(1, 21), sessions, sessions):

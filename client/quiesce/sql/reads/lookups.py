@@ -134,7 +134,7 @@ class Lookup:
         if plan.cluster_ids is None:
             ids = [rid.parts for rid in self.rids if rid.parts in records_by_id]
         else:
-            # As for any read of a class, the order is that of a scan. A superclass's index has entries for others too.
+            # Like any read of a class, this returns scan order. A superclass's index also covers other classes.
             ids = sorted([parts for parts in records_by_id if parts[0] in plan.cluster_ids])
         rows: list[SqlRow] = [self._build_row(records_by_id[parts]) for parts in ids]
         # The meter still holds the size of another statement's last row.
