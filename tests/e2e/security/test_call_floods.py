@@ -45,6 +45,10 @@ def write_block_count(*_):
 
 signal.signal(signal.SIGRTMIN, write_block_count)
 """
+# The memtables, the block cache and the cache of the Raft log grow with each write until they are full. At their normal
+# sizes that takes millions of calls, and would look like a leak.
+_SHRINK_MEMTABLES = "import quiesce_node.store.engine; quiesce_node.store.engine.MEMTABLE_BYTES = 2 << 20"
+_SMALL_CACHES = {"log-retention": "8MiB", "cache-size": "1MiB"}
 
 
 class Flooder:
@@ -153,11 +157,12 @@ def measure_usage(node: Daemon, block_count_file: Path) -> Usage:
 
 @pytest.mark.timeout(120 + SOAK_CALLS // 500)
 async def test_cancelled_expired_and_reset_calls_leak_nothing(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path, size=1, metrics=True)
+    cluster = Cluster(tmp_path, size=1, metrics=True, node_options=_SMALL_CACHES)
     node = cluster.nodes[1]
     metrics = cluster.metrics[cluster.members[1]]
     block_count_file = tmp_path / "blocks"
-    node.add_startup_code(_COUNT_BLOCKS_ON_SIGNAL.format(path=block_count_file), tmp_path / "startup")
+    startup_code = _COUNT_BLOCKS_ON_SIGNAL.format(path=block_count_file) + _SHRINK_MEMTABLES
+    node.add_startup_code(startup_code, tmp_path / "startup")
 
     async def abuse_node(call_count: int) -> Usage:
         goal = flooder.outcomes.total() + call_count
@@ -183,10 +188,9 @@ async def test_cancelled_expired_and_reset_calls_leak_nothing(tmp_path: Path) ->
 
         accepted_calls = sum(scrape(metrics)["completion_queue_calls_total"].values())
         assert accepted_calls > flooder.outcomes["answered"] > flooder.outcomes.total() / 3
-        # A tenth of the calls are writes, which the Raft log and the store keep in memory for a while. A leaked call
-        # would take more than ten blocks, and several kilobytes.
+        # A leaked call would take more than ten blocks, and several kilobytes.
         assert after.python_blocks - before.python_blocks < 3_000 + SOAK_CALLS // 50
-        assert after.resident_bytes - before.resident_bytes < 16 * MEBIBYTE + 64 * SOAK_CALLS
+        assert after.resident_bytes - before.resident_bytes < 12 * MEBIBYTE
         await async_until(lambda: count_files(node) <= before.files, what="the node has closed all connections")
         # A call that is still referenced would keep the server from stopping.
         assert node.stop() == 0, node.tail()
