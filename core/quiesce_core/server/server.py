@@ -108,6 +108,13 @@ class _OtherDaemonHandler(grpc.GenericRpcHandler):
         return grpc.stream_stream_rpc_method_handler(reject_call)
 
 
+class _HealthService(HealthServicer):  # type: ignore[misc]  # the base class has no type annotations
+    """grpcio's health service. It lacks `List`, whose inherited stub would fail with a traceback in the log."""
+
+    async def List(self, _request: object, context: Context) -> Any:  # noqa: N802  the name of the gRPC method
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Health/List is not offered. Use Health/Check.")
+
+
 class RpcServer:
     """A gRPC server that reports its health by service name.
 
@@ -149,7 +156,7 @@ class RpcServer:
         self.queue_server: completion_queue.CompletionQueueServer | None = None
         self._port: int | None = None
         self._reauthorize_task: asyncio.Task[None] | None = None
-        self._health = HealthServicer()
+        self._health = _HealthService()
 
     def create_intake(self, calls: Pool, **options: Any) -> Intake:
         """Return an intake for services that need their own pool of calls. `options` are passed to `Intake`."""
@@ -166,7 +173,7 @@ class RpcServer:
                 hint="Install the version of grpcio that Quiesce requires.",
             )
             return
-        handlers = {}
+        handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
         for intake in self._intakes:
             handlers |= intake.wrap_all_handlers()
         self.queue_server = completion_queue.CompletionQueueServer(self._server, handlers, batched_methods)

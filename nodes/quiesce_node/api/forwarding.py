@@ -247,10 +247,16 @@ class NodeForwarder:
 
     async def _check_leader_responds(self, address: str, wait_until_s: float) -> None:
         """Raise Unavailable unless the leader answers a health check while it still leads."""
+        clock = asyncio.get_running_loop().time
+        started_s = clock()
         probe = self._start_probe(address)
         while not probe.done():
-            if self._find_leader() != address or asyncio.get_running_loop().time() >= wait_until_s:
+            if self._find_leader() != address:
                 raise _build_unsent_error(address, "it did not answer a health check")
+            if clock() >= wait_until_s:
+                allowed_ms = max(0, round((wait_until_s - started_s) * 1000))
+                detail = f"it did not answer a health check within the {allowed_ms} ms that your deadline allowed"
+                raise _build_unsent_error(address, detail)
             await asyncio.wait([probe], timeout=_POLL_S)
         if failure := probe.result():
             raise _build_unsent_error(address, failure.fields["detail"])

@@ -19,6 +19,9 @@ from typing import Any, Self
 
 import grpc
 import pytest
+from google.protobuf.descriptor_pool import Default
+from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
+from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import async_until, until
@@ -130,6 +133,22 @@ class NodeCaller:
         data = request if isinstance(request, bytes) else request.SerializeToString()
         return self._bind(method, "unary_unary")(data, metadata=self._build_metadata(user), timeout=timeout_s)
 
+    def send_empty_request(self, path: str) -> Any:
+        """Start a call of any method. The short timeout ends the streams that would otherwise stay open."""
+        self.expected_calls[path.removeprefix("/quiesce.v1.Records/")] += 1
+        method: Any = self._channel.unary_stream(path)
+        return method(b"", metadata=self._build_metadata("ada"), timeout=3)
+
+    async def list_methods(self) -> list[str]:
+        """Return the paths of all methods that the node advertises through reflection."""
+        stub = ServerReflectionStub(self._channel)
+        call = stub.ServerReflectionInfo(
+            [ServerReflectionRequest(list_services="")], metadata=self._build_metadata("ada")
+        )
+        (response,) = [response async for response in call]
+        services = [Default().FindServiceByName(service.name) for service in response.list_services_response.service]
+        return [f"/{service.full_name}/{method.name}" for service in services for method in service.methods]
+
     def _bind(self, method: str, kind: str) -> Any:
         self.expected_calls[method] += 1
         parse = getattr(records_pb2, f"{method}Response").FromString
@@ -149,11 +168,11 @@ class NodeCaller:
 
     def _count_queue_calls(self) -> Counter[str]:
         counts = scrape(self.metrics).get("completion_queue_calls_total", {})
-        return Counter({method: int(counts.get(f"Records/{method}", 0)) for method in (*METHODS, "OpenSession")})
+        return Counter({method: int(counts.get(f"Records/{method}", 0)) for method in METHODS})
 
     def check_transport(self) -> None:
         """Check that the completion queue has delivered either every call or, if it is unusable, none."""
-        expected_calls = self.expected_calls if self.site.uses_queue else Counter()
+        expected_calls = Counter({method: self.expected_calls[method] for method in METHODS if self.site.uses_queue})
         assert self._count_queue_calls() - self._earlier_calls == expected_calls
 
 
@@ -233,6 +252,16 @@ async def test_each_method_checks_token_right_and_database(site: Site, leader: N
     assert await get_reason(leader.send("Write", build_write(), user="eve")) == "NOT_ALLOWED"
     combined_write = CombineRequest(parts=[CombineRequest.Part(write=build_write())])
     assert await get_reason(leader.send("Combine", combined_write, user="eve")) == "NOT_ALLOWED"
+
+
+async def test_every_method_answers_an_empty_request(site: Site, leader: NodeCaller) -> None:
+    """A handler fails with UNKNOWN if it uses a part of gRPC's context that the completion queue does not provide."""
+    paths = await leader.list_methods()
+    assert {"/grpc.health.v1.Health/List", "/quiesce.v1.Records/Scan"} <= set(paths)
+    # The role `writer` cannot disturb the cluster, and an empty request names no data to change.
+    calls = {path: leader.send_empty_request(path) for path in paths}
+    codes = {path: await call.code() for path, call in calls.items()}
+    assert not [path for path, code in codes.items() if code in (grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL)]
 
 
 async def test_concurrent_calls_keep_their_own_rights_and_results(site: Site, leader: NodeCaller) -> None:
