@@ -21,8 +21,8 @@ from quiesce.v1.changes_pb2 import Change, LogEvent
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd, list_archived_timelines
 from quiesce_core.repository.archive.archive_format import ChangeFile, ChangeFileHeader, Header
-from quiesce_core.repository.archive.history import StatementFilter, list_statements
-from quiesce_core.repository.archive.outline import summarize_full_groups
+from quiesce_core.repository.archive.coverage import summarize_full_groups
+from quiesce_core.repository.archive.search import StatementFilter, list_statements
 from quiesce_core.repository.storage import storage
 
 FILES = int(os.environ.get("FILES", "43200"))
@@ -110,7 +110,7 @@ def _split_archive(site: Site) -> Archive:
     old_end = archive.read_end()
     assert old_end is not None
     changes = list(archive.read_changes(first.after))
-    for entry in read_timeline(archive).outline.spans[0].checkpoints:
+    for entry in read_timeline(archive).coverage.spans[0].checkpoints:
         event = LogEvent(checkpoint_log_time_ms=entry.log_time_ms)
         changes.append(Change(position=ChangePosition(entry.index, 0).to_message(), time_ms=entry.time_ms, event=event))
     changes.sort(key=get_position)

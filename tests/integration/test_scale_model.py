@@ -16,7 +16,7 @@ from quiesce.errors import DamagedObject, LastSnapshot
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.archive.outline import RELISTED_GROUPS, describe_archive
+from quiesce_core.repository.archive.coverage import RELISTED_GROUPS, compute_coverage
 from quiesce_core.repository.removal import remove_for_operator
 from quiesce_core.repository.storage import storage
 
@@ -53,8 +53,8 @@ def store(tmp_path: Path) -> CountingStore:
 
 
 def find_lost_files(store: CountingStore, damaged_names: tuple[str, ...] = ()) -> list[int]:
-    outline = describe_archive(Archive(store.open_repository(), CLUSTER_ID), damaged_names)
-    return [number for hole in outline.lost_numbers for number in hole]
+    coverage = compute_coverage(Archive(store.open_repository(), CLUSTER_ID), damaged_names)
+    return [number for hole in coverage.lost_numbers for number in hole]
 
 
 def get_file_name(number: int) -> str:

@@ -15,13 +15,13 @@ from quiesce_core.snapshot.lineage import Lineage, build_id_selector
 def describe_window(window: RecoveryWindow) -> tuple[dict[str, Any], list[str]]:
     """Return the JSON form and the text lines for a repository's recovery window.
 
-    Both list every non-empty timeline (one cluster's history), oldest first, and then any missing or damaged objects.
+    Both list every non-empty timeline, oldest first, and then any missing or damaged objects.
     """
     rule = LineageRule(window)
     timelines = []
     lines = []
     for timeline in sorted(window.timelines.values(), key=lambda timeline: min(timeline.list_times_ms(), default=0)):
-        if timeline.snapshots or timeline.outline.spans:
+        if timeline.snapshots or timeline.coverage.spans:
             result, timeline_lines = _describe_timeline(rule, timeline)
             timelines.append(result)
             lines += timeline_lines
@@ -29,8 +29,8 @@ def describe_window(window: RecoveryWindow) -> tuple[dict[str, Any], list[str]]:
     damage = [f"the manifest of snapshot {snapshot_id}" for snapshot_id in sorted(window.damaged_manifests)]
     damage += [f"objects of snapshot {snapshot_id}" for snapshot_id in sorted(window.damaged_ids)]
     for timeline in window.timelines.values():
-        if timeline.outline.lost_numbers:
-            lost_count = sum(map(len, timeline.outline.lost_numbers))
+        if timeline.coverage.lost_numbers:
+            lost_count = sum(map(len, timeline.coverage.lost_numbers))
             damage.append(f"{format_amount(lost_count, 'change files')} of {timeline.id}")
     lines += (f"Missing or damaged: {text}." for text in damage)
     return {"timelines": timelines, "damage": damage}, list(map(escape_to_single_line, lines))
@@ -39,9 +39,8 @@ def describe_window(window: RecoveryWindow) -> tuple[dict[str, Any], list[str]]:
 def _describe_timeline(rule: LineageRule, full_timeline: Timeline) -> tuple[dict[str, Any], list[str]]:
     """Return the JSON form and the text lines that show what can be restored from one cluster's timeline.
 
-    A timeline is one cluster's history in a repository: its snapshots and archived changes. If a successor cluster
-    took over, commands read the timeline only up to the takeover by default, and `rule` applies that cutoff. Any later
-    periods are listed separately.
+    If a successor took over, commands read the timeline only up to the takeover by default, and `rule` applies that
+    cutoff. Any later periods are listed separately.
     """
     window = rule.window
     timeline = rule.cut_timeline(full_timeline)
@@ -54,16 +53,16 @@ def _describe_timeline(rule: LineageRule, full_timeline: Timeline) -> tuple[dict
         title += ", before it was rolled back"
 
     lines = list(format_periods(timeline.list_periods(), "Recovery window"))
-    standalone_ids = [restorable.snapshot.snapshot_id for restorable in timeline.ranges if not restorable.span]
+    standalone_ids = [base.snapshot.snapshot_id for base in timeline.bases if not base.span]
     if standalone_ids:
         snapshots = format_amount(len(standalone_ids), "snapshots")
         lines.append(f"Without archived changes: {snapshots}, the newest is {standalone_ids[-1]}.")
     if lost_end := full_timeline.explain_lost_end():
         lines.append(f"The newest writes cannot be restored: {lost_end}.")
     restore_command = None
-    if timeline.ranges:
-        last_range = timeline.ranges[-1]
-        restore_command = format_restore_command(window.repository, last_range.snapshot, last_range.end)
+    if timeline.bases:
+        last_base = timeline.bases[-1]
+        restore_command = format_restore_command(window.repository, last_base.snapshot, last_base.end)
         lines.append(f"Last good state: {restore_command}")
     lines += _describe_takeover(timeline, full_timeline)
 
@@ -78,11 +77,11 @@ def _describe_timeline(rule: LineageRule, full_timeline: Timeline) -> tuple[dict
         ],
         "positions": [
             {
-                "snapshot_id": restorable.snapshot.snapshot_id,
-                "first": str(restorable.start),
-                "last": str(restorable.end),
+                "snapshot_id": base.snapshot.snapshot_id,
+                "first": str(base.start),
+                "last": str(base.end),
             }
-            for restorable in timeline.ranges
+            for base in timeline.bases
         ],
         "lost_end": lost_end,
         "restore_command": restore_command,

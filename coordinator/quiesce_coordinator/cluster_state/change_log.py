@@ -20,7 +20,7 @@ from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1.changes_pb2 import ChangeLogStatus
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd, select_changes
 from quiesce_core.repository.archive.archive_format import ArchiveSpan
-from quiesce_core.repository.archive.outline import join_spans
+from quiesce_core.repository.archive.coverage import join_spans
 from quiesce_core.server.daemon_client import DaemonClient
 
 

@@ -3,8 +3,7 @@
 A cluster looks healthy even if it was reinstalled empty after a loss, or rolled back to an old copy of its disks. Its
 new snapshots must not displace the ones that contain the real data. See docs/decisions/0086.
 
-A cluster's lineage is its id, its name and the clusters that it was restored or salvaged from. A timeline is one
-linear history of a cluster. Confirming a rollback with `quiesce snapshots accept-loss` starts a new timeline.
+Confirming a rollback with `quiesce snapshots accept-loss` starts a new timeline. See docs/formats/archive.md, "Terms".
 """
 
 from __future__ import annotations
@@ -260,7 +259,7 @@ class LineageChecker:
 
         * Another cluster made the snapshots. It is marked as unrelated, so that its snapshots no longer conflict.
         * This cluster was rolled back, and lost writes that its snapshots or its archive contain. Those snapshots are
-          marked as abandoned, and a new timeline (a separate archive) starts, so that the two histories never mix.
+          marked as abandoned, and a new timeline starts, so that the two histories never mix.
 
         The decision is stored in the cluster, unless `dry_run` is set. The repository is never modified.
 

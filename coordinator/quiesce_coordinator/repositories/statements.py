@@ -40,7 +40,7 @@ from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo_selection import resolve_undo
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.archive.chain import ArchiveChain, open_chain
+from quiesce_core.repository.archive.history import ClusterHistory, open_history
 from quiesce_core.repository.snapshots.targets import find_point
 from quiesce_core.repository.storage.abandonment import ReadAbandoned
 from quiesce_core.server.access import CALLER
@@ -134,7 +134,7 @@ class StatementSearch:
                 raise
             warnings.append(error.message())
 
-        response = await self._search(repository, timeline_id, lambda chain: read_history(chain, request))
+        response = await self._search(repository, timeline_id, lambda history: read_history(history, request))
         response.warnings.extend(warnings)
         return response
 
@@ -210,7 +210,9 @@ class StatementSearch:
         def is_allowed(database: str) -> bool:
             return caller is None or caller.can_use_database(database)
 
-        await self._search(repository, timeline_id, lambda chain: resolve_undo(chain, request, is_allowed, unarchived))
+        await self._search(
+            repository, timeline_id, lambda history: resolve_undo(history, request, is_allowed, unarchived)
+        )
         return request.undo.resolved.total
 
     async def _wait_for_archive(
@@ -250,7 +252,7 @@ class StatementSearch:
         return change_log
 
     async def _search(
-        self, repository: RepositoryHandle, timeline_id: str, search: Callable[[ArchiveChain], Result]
+        self, repository: RepositoryHandle, timeline_id: str, search: Callable[[ClusterHistory], Result]
     ) -> Result:
         """Run `search` in a thread, on the archives of this timeline and of the cluster's former primaries.
 
@@ -271,7 +273,7 @@ class StatementSearch:
 
         try:
             return await repository.in_lane(Lane.SEARCHES).run(
-                lambda opened: search(open_chain(Archive(opened, timeline_id, on_read=check_wanted), takeovers))
+                lambda opened: search(open_history(Archive(opened, timeline_id, on_read=check_wanted), takeovers))
             )
         finally:
             is_abandoned.set()

@@ -35,7 +35,7 @@ from quiesce_core.daemon.child_protocol import ChildCrash, Parent
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.archive_format import FILE_BYTES, IDLE_FILE_INTERVAL_S, ChangeFileHeader, get_group
-from quiesce_core.repository.archive.outline import summarize_full_groups
+from quiesce_core.repository.archive.coverage import summarize_full_groups
 from quiesce_core.repository.storage.waiting import describe_outage, start_in_thread, wait_for_repositories
 from quiesce_core.server.daemon_client import DaemonClient
 

@@ -282,10 +282,10 @@ class RepositoryMonitor:
             window = compute_window(repository)
             # This adds an empty timeline to the window if the repository contains nothing of it yet.
             window.get_timeline(history.timeline_id)
-            # An outline (the ranges and gaps of an archive) loads lazily. Load it here, off the event loop.
-            outlines = [timeline.outline for timeline in window.timelines.values()] if policies else []
+            # The coverage of an archive loads lazily. Load it here, off the event loop.
+            coverages = [timeline.coverage for timeline in window.timelines.values()] if policies else []
             # The larger the archive, the longer the pause between checks.
-            watch.groups = sum(len(outline.numbers) for outline in outlines) / GROUP_FILES
+            watch.groups = sum(len(coverage.numbers) for coverage in coverages) / GROUP_FILES
             inventory = self._build_inventory(watch, entry, window, policies, history)
 
             # A trial cluster descends from this cluster without having replaced it. Write a marker to show that this
@@ -419,8 +419,8 @@ class RepositoryMonitor:
         def read_timeline(repository: Repository) -> tuple[Timeline, WindowRequirement]:
             window = compute_window(repository)
             timeline = window.get_timeline(history.timeline_id)
-            # Outlines load lazily. Load them in this thread, so that they never block the event loop.
-            _ = [other.outline for other in window.timelines.values()]
+            # The coverage loads lazily. Load it in this thread, so that it never blocks the event loop.
+            _ = [other.coverage for other in window.timelines.values()]
             return timeline, _build_requirement(watch.location, LineageRule(window), policy, history)
 
         watch.timeline, watch.requirement = await context.get_repository(watch.location).run(read_timeline)
@@ -448,7 +448,7 @@ class RepositoryMonitor:
             # The last check may already have listed this file. Compare the position too, because file numbers are
             # reused if the archive lost all its files and started again.
             is_known = (
-                header.number in timeline.outline.numbers and header.span.until <= timeline.outline.spans[-1].until
+                header.number in timeline.coverage.numbers and header.span.until <= timeline.coverage.spans[-1].until
             )
             if header.timeline_id != timeline.id or not (is_known or timeline.add_file(header)):
                 # The file does not simply extend the timeline, so the window must be recomputed.
@@ -487,7 +487,7 @@ class RepositoryMonitor:
         window, inventory, sources = watch.scrub_input
         watch.scrub_input = None
         repository = self._context.get_repository(watch.location)
-        has_lost_files = any(timeline.outline.lost_numbers for timeline in window.timelines.values())
+        has_lost_files = any(timeline.coverage.lost_numbers for timeline in window.timelines.values())
         needs_repair = has_lost_files or inventory.damaged or inventory.missing
         interval = self._choose_scrub_interval(inventory.scrubbed_ms)
 

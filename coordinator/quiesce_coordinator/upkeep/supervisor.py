@@ -224,9 +224,8 @@ class ArchiveSupervisor:
         """Enable the change log, validate the repository, and run one archiver process until it exits.
 
         The nodes retain committed changes in the change log, and the archiver copies them to the repository.
-        `self._state` identifies the archive to continue: its repository and its timeline (one history of the
-        cluster). If the archiver finds that this archive has diverged from the cluster, the divergence is recorded,
-        which blocks all backups.
+        `self._state` identifies the archive to continue: its repository and its timeline. If the archiver finds that
+        this archive has diverged from the cluster, the divergence is recorded, which blocks all backups.
         """
         self._leadership.check_is_leader()
         repository = self._context.get_repository(self._state.location)

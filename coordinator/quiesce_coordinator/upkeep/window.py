@@ -7,8 +7,7 @@ started when it was last healthy. If the start moves past the baseline while the
 The window is the one that retention keeps, so it starts at one of the policy's own snapshots. Any other snapshot may
 make earlier times restorable for a while, but its deletion is no loss.
 
-A "span" is a stretch of the archive, and a "range" is what one snapshot can restore; see `Timeline`. This module does
-no I/O once the timeline's outline is loaded.
+This module does no I/O once the timeline's coverage is loaded.
 """
 
 from __future__ import annotations
@@ -23,9 +22,9 @@ import msgspec
 from quiesce.v1.conditions_pb2 import ArchivePeriod, ArchiveStatus, ChangeHistogram
 from quiesce_coordinator.repositories.lineage import WindowMark
 from quiesce_core.repository.archive.archive_format import MINUTE_MS
+from quiesce_core.repository.archive.coverage import ArchiveCoverage
 from quiesce_core.repository.archive.lineage_rule import TimelineEnd
-from quiesce_core.repository.archive.outline import ArchiveOutline
-from quiesce_core.repository.archive.window import Period, RecoveryRange, Timeline
+from quiesce_core.repository.archive.window import Period, RecoveryBase, Timeline
 from quiesce_core.snapshot.manifest import Manifest
 
 
@@ -89,7 +88,7 @@ class WindowRequirement(NamedTuple):
 def assess_window(previous: WindowState, timeline: Timeline, requirement: WindowRequirement) -> WindowState:
     """Detect whether a period that used to be restorable was lost, and return the new state of the recovery window.
 
-    `current_ranges` are restorable without a break up to the end of the archive. The baseline (stored as
+    `current_bases` are the snapshots from which the end of the archive can be restored. The baseline (stored as
     `promised_start`) is where the policy's window started within them when it was last healthy. It follows that start
     unless this would give up a required period. For example, if 7 days are required and yesterday's change file
     disappears, the start jumps to today's snapshot, but the baseline stays a week back and reveals the loss.
@@ -97,14 +96,14 @@ def assess_window(previous: WindowState, timeline: Timeline, requirement: Window
     The result has a `gap` if changes are missing from the archive, or a `loss` if a period cannot be restored for
     another reason, such as a clock error.
     """
-    current_ranges = _list_current_ranges(timeline)
-    current_start = _mark_start(current_ranges[0]) if current_ranges else None
-    oldest_own = next((part for part in current_ranges if requirement.is_owned(part.snapshot)), None)
+    current_bases = _list_current_bases(timeline)
+    current_start = _mark_start(current_bases[0]) if current_bases else None
+    oldest_own = next((base for base in current_bases if requirement.is_owned(base.snapshot)), None)
 
     was_backup_restarted = (previous.since_ms, previous.policy) != (requirement.since_ms, requirement.policy)
     baseline = None if was_backup_restarted else previous.promised_start
-    if current_ranges and requirement.has_begun:
-        baseline = _move_baseline(baseline, timeline, current_ranges, oldest_own, requirement)
+    if current_bases and requirement.has_begun:
+        baseline = _move_baseline(baseline, timeline, current_bases, oldest_own, requirement)
 
     gap = None
     loss = None
@@ -112,7 +111,7 @@ def assess_window(previous: WindowState, timeline: Timeline, requirement: Window
         gap = _find_archive_gap(timeline, baseline)
         if gap is None:
             loss = _describe_lost_period(timeline, baseline, current_start)
-    elif current_ranges:
+    elif current_bases:
         loss = _find_clock_gap(timeline, requirement)
 
     status = _build_status(timeline, requirement)
@@ -124,7 +123,7 @@ def assess_window(previous: WindowState, timeline: Timeline, requirement: Window
         since_ms=requirement.since_ms,
         status=status.SerializeToString(),
         promised_start=baseline,
-        needs_snapshot=not current_ranges or is_starting,
+        needs_snapshot=not current_bases or is_starting,
         gap=gap,
         loss=loss,
         policy=requirement.policy,
@@ -135,41 +134,41 @@ def explain_needed_snapshot(timeline: Timeline, requirement: WindowRequirement) 
     """Return why the policy must take a snapshot to protect the latest changes, or an empty string."""
     if cause := timeline.explain_lost_end():
         return cause
-    if not timeline.outline.spans:
+    if not timeline.coverage.spans:
         return ""
-    last_span = timeline.outline.spans[-1]
+    last_span = timeline.coverage.spans[-1]
     # Include snapshots that the archive has not reached yet.
-    bases = (part.snapshot for part in timeline.ranges if part.span is last_span or part.start > last_span.until)
-    if any(map(requirement.is_owned, bases)):
+    snapshots = (base.snapshot for base in timeline.bases if base.span is last_span or base.start > last_span.until)
+    if any(map(requirement.is_owned, snapshots)):
         return ""
     return "the newest changes depend on a snapshot that this policy does not keep"
 
 
-def _mark_start(part: RecoveryRange) -> WindowMark:
-    return WindowMark(part.start.log_index, part.start_ms)
+def _mark_start(base: RecoveryBase) -> WindowMark:
+    return WindowMark(base.start.log_index, base.start_ms)
 
 
-def _list_current_ranges(timeline: Timeline) -> list[RecoveryRange]:
-    """Return the contiguous ranges that reach the end of the archive. Empty if the end cannot be restored."""
+def _list_current_bases(timeline: Timeline) -> list[RecoveryBase]:
+    """Return the base snapshots in the last span of the archive. Empty if the end cannot be restored."""
     # Ignore snapshots that the archive does not cover. It reaches a new snapshot only after a few seconds.
-    archived_ranges = [recovery_range for recovery_range in timeline.ranges if recovery_range.span]
-    if not archived_ranges or archived_ranges[-1].span is not timeline.outline.spans[-1]:
+    archived_bases = [base for base in timeline.bases if base.span]
+    if not archived_bases or archived_bases[-1].span is not timeline.coverage.spans[-1]:
         return []
-    return timeline.list_joined_ranges(archived_ranges[-1])
+    return timeline.list_joined_bases(archived_bases[-1])
 
 
 def _move_baseline(
     baseline: WindowMark | None,
     timeline: Timeline,
-    current_ranges: Sequence[RecoveryRange],
-    oldest_own: RecoveryRange | None,
+    current_bases: Sequence[RecoveryBase],
+    oldest_own: RecoveryBase | None,
     requirement: WindowRequirement,
 ) -> WindowMark | None:
     """Return the start of the policy's window as the new baseline, or the old baseline if a required period is lost.
 
-    `oldest_own` is the first of `current_ranges` that starts at one of the policy's snapshots.
+    `oldest_own` is the first of `current_bases` that belongs to the policy.
     """
-    first = timeline.find_window_start(current_ranges, requirement.window_ms, requirement.is_owned)
+    first = timeline.find_window_start(current_bases, requirement.window_ms, requirement.is_owned)
     if first is not None:
         # The window has its full length, so anything older may be deleted.
         return _mark_start(first)
@@ -178,13 +177,13 @@ def _move_baseline(
     start = None if oldest_own is None else _mark_start(oldest_own)
     if baseline is None or (start is not None and start.index <= baseline.index):
         return start
-    is_loss_accepted = max(baseline.index, current_ranges[0].start.log_index) <= requirement.accepted.index
+    is_loss_accepted = max(baseline.index, current_bases[0].start.log_index) <= requirement.accepted.index
     return start if is_loss_accepted else baseline
 
 
 def _find_archive_gap(timeline: Timeline, baseline: WindowMark) -> Period | None:
     """Return the newest gap in the archive, or None if all gaps end before the baseline."""
-    if any(span.until.log_index >= baseline.index for span in timeline.outline.gaps):
+    if any(span.until.log_index >= baseline.index for span in timeline.coverage.gaps):
         return max(timeline.list_gaps())
     return None
 
@@ -197,7 +196,7 @@ def _describe_lost_period(timeline: Timeline, baseline: WindowMark, start: Windo
 
 def _find_clock_gap(timeline: Timeline, requirement: WindowRequirement) -> Period | None:
     """Return the newest period in the required window that cannot be restored by time because of a clock error."""
-    required_start_ms = timeline.outline.spans[-1].until_ms - requirement.window_ms
+    required_start_ms = timeline.coverage.spans[-1].until_ms - requirement.window_ms
     oldest_ms = max(required_start_ms, requirement.accepted.time_ms)
     gaps = [gap for gap in timeline.list_clock_errors() if gap.end_ms > oldest_ms]
     return max(gaps, default=None)
@@ -219,34 +218,34 @@ def describe_timeline(timeline: Timeline) -> ArchiveStatus:
     """
     status = ArchiveStatus(
         periods=[ArchivePeriod(**msgspec.structs.asdict(period)) for period in timeline.list_periods()[-_MAX_PERIODS:]],
-        snapshots_ms=[recovery_range.start_ms for recovery_range in timeline.ranges[-_MAX_SNAPSHOTS:]],
+        snapshots_ms=[base.start_ms for base in timeline.bases[-_MAX_SNAPSHOTS:]],
         successor_id=timeline.successor_id,
     )
 
-    if spans := timeline.outline.ranges:
+    if spans := timeline.coverage.unbroken_spans:
         status.archived.CopyFrom(spans[-1].until.to_message())
         archive_hours = (spans[-1].until_ms - spans[0].after_ms) / (60 * MINUTE_MS)
         # Keep one interval spare, because the archive does not start on an interval boundary.
         interval_hours = max(math.ceil(archive_hours / (_ARCHIVE_INTERVALS - 1)), 1)
         archive_scale = _HistogramScale(interval_minutes=60 * interval_hours, intervals=_ARCHIVE_INTERVALS)
         for scale in (_HOUR_SCALE, _DAY_SCALE, archive_scale):
-            status.histograms.append(_build_histogram(timeline.outline, scale))
+            status.histograms.append(_build_histogram(timeline.coverage, scale))
 
-    archived_ranges = (recovery_range for recovery_range in reversed(timeline.ranges) if recovery_range.span)
-    if newest := next(archived_ranges, None):
+    archived_bases = (base for base in reversed(timeline.bases) if base.span)
+    if newest := next(archived_bases, None):
         status.restorable.CopyFrom(newest.end.to_message())
         status.cluster_id = newest.snapshot.cluster_id
         status.snapshot_id = newest.snapshot.snapshot_id
     return status
 
 
-def _build_histogram(outline: ArchiveOutline, scale: _HistogramScale) -> ChangeHistogram:
+def _build_histogram(coverage: ArchiveCoverage, scale: _HistogramScale) -> ChangeHistogram:
     """Count the changes per interval, up to the end of the archive."""
     step_ms = scale.interval_minutes * MINUTE_MS
     counts_by_interval = Counter[int]()
-    for minute, count in outline.changes_by_minute.items():
+    for minute, count in coverage.changes_by_minute.items():
         counts_by_interval[minute // scale.interval_minutes] += count
-    last_interval = outline.spans[-1].until_ms // step_ms
+    last_interval = coverage.spans[-1].until_ms // step_ms
     first_interval = max(last_interval - scale.intervals + 1, 0)
     counts = [counts_by_interval[first_interval + offset] for offset in range(scale.intervals)]
     return ChangeHistogram(start_ms=first_interval * step_ms, step_ms=step_ms, counts=counts)

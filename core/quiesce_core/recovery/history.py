@@ -21,16 +21,16 @@ from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, Record
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
 from quiesce_core.recovery.versions import RecordReplay, is_link_change
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
-from quiesce_core.repository.archive.chain import ArchiveChain, ChangeRange, Generation, open_chain
-from quiesce_core.repository.archive.history import (
+from quiesce_core.repository.archive.history import ChangeRange, ClusterHistory, open_history
+from quiesce_core.repository.archive.lineage_rule import LineageRule
+from quiesce_core.repository.archive.search import (
     ArchivedStatement,
     ChangedClass,
     StatementFilter,
     list_statements,
     read_record_changes,
 )
-from quiesce_core.repository.archive.lineage_rule import LineageRule
-from quiesce_core.repository.archive.window import compute_window
+from quiesce_core.repository.archive.window import Timeline, compute_window
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.snapshot.lineage import Lineage, format_selector, select_cluster_snapshots
@@ -44,10 +44,10 @@ _MAX_BODY_BYTES = 8 << 10
 _MAX_COMPARED_VERTEX_BYTES = 1 << 10
 
 
-def open_only_chain(repository: Repository, cluster: str) -> ArchiveChain:
+def open_only_history(repository: Repository, cluster: str) -> ClusterHistory:
     """Open a cluster's history: its own archive, preceded by the archives of the primaries that it replaced.
 
-    For example, if standby B took over from primary A, the repository has two archives (timelines), but only one
+    For example, if standby B took over from primary A, the repository has two timelines, but only one
     history: A up to the takeover, then B. So this collects the timelines that match `cluster`, adds their
     successors, and removes the replaced ones. Exactly one must remain.
 
@@ -87,10 +87,10 @@ def open_only_chain(repository: Repository, cluster: str) -> ArchiveChain:
         choices = ", or ".join(map(format_selector, sorted(candidate_ids)))
         raise SeveralClusters(repository=repository.location, clusters=choices)
     [timeline_id] = candidate_ids
-    return open_chain(Archive(repository, timeline_id), takeovers.get(timeline_id, ()), window)
+    return open_history(Archive(repository, timeline_id), takeovers.get(timeline_id, ()), window)
 
 
-def read_history(chain: ArchiveChain, request: GetHistoryRequest) -> GetHistoryResponse:
+def read_history(history: ClusterHistory, request: GetHistoryRequest) -> GetHistoryResponse:
     """Return the newest matching statements or, if the request specifies a record, its newest versions.
 
     Raises:
@@ -100,35 +100,39 @@ def read_history(chain: ArchiveChain, request: GetHistoryRequest) -> GetHistoryR
         DamagedObject: a file is damaged, and no repository check has detected that yet.
     """
     _check_request(request)
-    if not any(generation.timeline.outline.ranges for generation in chain.generations):
-        raise NoArchive(repository=chain.repository.location)
+    if not any(timeline.coverage.unbroken_spans for timeline in history.timelines):
+        raise NoArchive(repository=history.repository.location)
 
-    response = GetHistoryResponse(warnings=describe_gaps(chain, request))
-    if chain.ends_at_promotion:
+    response = GetHistoryResponse(warnings=describe_gaps(history, request))
+    if history.ends_at_promotion:
         response.warnings.append(
             "The writes since the promotion are not in this repository yet. The new primary will archive them once "
             "you update its policy with `--resume`."
         )
     limit = request.limit or _DEFAULT_LIMIT
     if request.HasField("record"):
-        _add_versions(response, chain, request, limit)
+        _add_versions(response, history, request, limit)
     else:
-        _add_statements(response, chain, request, limit)
+        _add_statements(response, history, request, limit)
     return response
 
 
-def _add_versions(response: GetHistoryResponse, chain: ArchiveChain, request: GetHistoryRequest, limit: int) -> None:
+def _add_versions(
+    response: GetHistoryResponse, history: ClusterHistory, request: GetHistoryRequest, limit: int
+) -> None:
     """Add the newest `limit` versions of the requested record to the response."""
-    database_id = _find_database_id(chain, request)
-    replays = _list_replays(chain)
+    database_id = _find_database_id(history, request)
+    replays = _list_replays(history)
     versions = list(islice(_iterate_versions(replays, request, database_id, limit + 1), limit + 1))
     response.versions.extend(versions[:limit])
     response.more = len(versions) > limit
-    if not _reaches_end(replays, chain.generations[-1]):
+    if not _reaches_end(replays, history.timelines[-1]):
         response.warnings.append("The newest versions may be missing, because their base snapshot is not finished.")
 
 
-def _add_statements(response: GetHistoryResponse, chain: ArchiveChain, request: GetHistoryRequest, limit: int) -> None:
+def _add_statements(
+    response: GetHistoryResponse, history: ClusterHistory, request: GetHistoryRequest, limit: int
+) -> None:
     """Add the newest `limit` matching statements to the response."""
     selection = StatementFilter(
         database=request.database,
@@ -139,13 +143,13 @@ def _add_statements(response: GetHistoryResponse, chain: ArchiveChain, request: 
         min_records=request.min_records,
     )
     # Fetch one extra statement to find out whether there are more.
-    statements = list_statements(chain, selection, limit + 1)
+    statements = list_statements(history, selection, limit + 1)
     if statements:
         response.statements.extend(map(_explain_statement, statements[:limit]))
         response.more = len(statements) > limit
     else:
         # This raises an error for an unknown database, so that a misspelt name does not look like an idle database.
-        _find_database_id(chain, GetHistoryRequest(database=request.database))
+        _find_database_id(history, GetHistoryRequest(database=request.database))
 
 
 def _check_request(request: GetHistoryRequest) -> None:
@@ -166,14 +170,14 @@ def _is_after_until(request: GetHistoryRequest, time_ms: int) -> bool:
     return 0 < request.until_ms < time_ms
 
 
-def describe_gaps(chain: ArchiveChain, request: GetHistoryRequest) -> list[str]:
+def describe_gaps(history: ClusterHistory, request: GetHistoryRequest) -> list[str]:
     """Return warnings about the parts of the requested period that the archive does not cover."""
     warnings = [
         f"The changes from {format_time(gap.after_ms)} to {format_time(gap.until_ms)} are missing: {gap.gap}."
-        for gap in chain.list_gaps()
+        for gap in history.list_gaps()
         if gap.until_ms >= request.since_ms and not _is_after_until(request, gap.after_ms)
     ][-_MAX_GAP_WARNINGS:]
-    starts_ms = (span.after_ms for generation in chain.generations for span in generation.timeline.outline.ranges)
+    starts_ms = (span.after_ms for timeline in history.timelines for span in timeline.coverage.unbroken_spans)
     start_ms = next(starts_ms, 0)
     earliest_requested_ms = request.since_ms or request.until_ms
     if 0 < earliest_requested_ms < start_ms:
@@ -253,13 +257,13 @@ def summarize_statement(statement: ArchivedStatement) -> StatementSummary:
     )
 
 
-def _find_database_id(chain: ArchiveChain, request: GetHistoryRequest) -> int:
+def _find_database_id(history: ClusterHistory, request: GetHistoryRequest) -> int:
     """Return the id of the last database that had the requested name, up to `request.until_ms`.
 
     Raises:
         DatabaseNotInHistory: the name appears in no snapshot and in no statement.
     """
-    snapshots = [part.snapshot for generation in chain.generations for part in generation.timeline.ranges if part.span]
+    snapshots = [base.snapshot for timeline in history.timelines for base in timeline.bases if base.span]
     earlier = [snapshot for snapshot in snapshots if not _is_after_until(request, snapshot.log_position.time_ms)]
     since_ms = 0
     database_id = None
@@ -271,10 +275,10 @@ def _find_database_id(chain: ArchiveChain, request: GetHistoryRequest) -> int:
 
     # The database may have been created or replaced after that snapshot, so the newest statement takes precedence.
     selection = StatementFilter(request.database, since_ms=since_ms, until_ms=request.until_ms or None)
-    for statement in list_statements(chain, selection, limit=1):
+    for statement in list_statements(history, selection, limit=1):
         database_id = statement.database_id
     if database_id is None:
-        raise DatabaseNotInHistory(database=request.database, repository=chain.repository.location)
+        raise DatabaseNotInHistory(database=request.database, repository=history.repository.location)
     return database_id
 
 
@@ -287,7 +291,7 @@ class _Replay(NamedTuple):
     is_continuation: bool
 
 
-def _list_replays(chain: ArchiveChain) -> list[_Replay]:
+def _list_replays(history: ClusterHistory) -> list[_Replay]:
     """Split a history into replays, oldest first: each is a snapshot plus the changes up to the next snapshot or gap.
 
     Record versions can be reconstructed only within these replays, because a change needs a record to apply to.
@@ -295,40 +299,39 @@ def _list_replays(chain: ArchiveChain) -> list[_Replay]:
 
         S1 --a-- S2 --b-- (gap) --c-- S3 --d--    gives    S1+a, S2+b, S3+d
 
-    Only S2+b is a "continuation", because S2 is in the same span (unbroken stretch of the archive) as the replay
-    before it. `chain` has one generation for each successive primary cluster, and a replay can cross a takeover.
+    Only S2+b is a "continuation", because S2 is in the same span as the replay before it. A replay can cross a
+    takeover.
     """
     replays: list[_Replay] = []
     continues_across_takeover = False
-    for number, generation in enumerate(chain.generations):
-        timeline = generation.timeline
-        recovery_ranges = [recovery_range for recovery_range in timeline.ranges if recovery_range.span]
+    for index, timeline in enumerate(history.timelines):
+        bases = [base for base in timeline.bases if base.span]
         previous_span = None
-        if continues_across_takeover and not timeline.outline.spans[0].gap:
+        if continues_across_takeover and not timeline.coverage.spans[0].gap:
             # Until its first snapshot, a promoted standby's changes build on the old primary's last snapshot.
-            first_span = timeline.outline.spans[0]
-            snapshot_positions = [recovery_range.start for recovery_range in recovery_ranges]
-            until = min(first_span.until, generation.end or first_span.until, *snapshot_positions)
+            first_span = timeline.coverage.spans[0]
+            snapshot_positions = [base.start for base in bases]
+            until = min(first_span.until, timeline.takeover_position or first_span.until, *snapshot_positions)
             replays[-1].ranges.append(ChangeRange(timeline.archive, first_span.after, until))
             previous_span = first_span
 
-        for recovery_range in recovery_ranges:
-            changes = ChangeRange(timeline.archive, recovery_range.start, recovery_range.end)
-            is_continuation = recovery_range.span == previous_span
-            replays.append(_Replay(recovery_range.snapshot, [changes], is_continuation=is_continuation))
-            previous_span = recovery_range.span
-        continues_across_takeover = _reaches_end(replays, generation) and chain.find_gap_after(number) is None
+        for base in bases:
+            changes = ChangeRange(timeline.archive, base.start, base.end)
+            is_continuation = base.span == previous_span
+            replays.append(_Replay(base.snapshot, [changes], is_continuation=is_continuation))
+            previous_span = base.span
+        continues_across_takeover = _reaches_end(replays, timeline) and history.find_gap_after(index) is None
     return replays
 
 
-def _reaches_end(replays: list[_Replay], generation: Generation) -> bool:
-    """Return whether the last replay includes the newest changes of a generation."""
+def _reaches_end(replays: list[_Replay], timeline: Timeline) -> bool:
+    """Return whether the last replay includes the newest changes of a timeline."""
     if not replays:
         return False
     last = replays[-1].ranges[-1]
-    if last.archive is not generation.timeline.archive:
+    if last.archive is not timeline.archive:
         return False
-    return last.until == (generation.end or generation.timeline.outline.ranges[-1].until)
+    return last.until == (timeline.takeover_position or timeline.coverage.unbroken_spans[-1].until)
 
 
 def _iterate_versions(

@@ -43,8 +43,8 @@ from quiesce_core.recovery.vertices import GraphSchema
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
 from quiesce_core.recovery.writer import LiveDatabase
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.archive.chain import ChangeRange
-from quiesce_core.repository.archive.history import read_record_changes, scan_changes
+from quiesce_core.repository.archive.history import ChangeRange
+from quiesce_core.repository.archive.search import read_record_changes, scan_changes
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.snapshot.pages import PAGE_POSITIONS

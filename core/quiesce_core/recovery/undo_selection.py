@@ -23,13 +23,13 @@ from quiesce.v1.recovery_job_pb2 import (
 )
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.recovery.history import describe_gaps, summarize_statement
-from quiesce_core.repository.archive.chain import ArchiveChain, ChainPosition, ChangeRange
-from quiesce_core.repository.archive.history import ArchivedStatement, StatementFilter, find_statements, list_statements
+from quiesce_core.repository.archive.history import ChangeRange, ClusterHistory, HistoryPosition
+from quiesce_core.repository.archive.search import ArchivedStatement, StatementFilter, find_statements, list_statements
 from quiesce_core.repository.snapshots.targets import resolve_position
 
 
 def resolve_undo(
-    chain: ArchiveChain,
+    history: ClusterHistory,
     request: RecoverRequest,
     is_allowed: Callable[[str], bool],
     unarchived: ArchiveRange | None = None,
@@ -53,9 +53,9 @@ def resolve_undo(
         NoArchive, ArchiveGap: changes are missing at a promotion after the statements.
     """
     undo = request.undo
-    if chain.ends_at_promotion and unarchived is None:
-        raise NoArchive(repository=chain.repository.location)
-    statements = _find_selected_statements(chain, request, is_allowed)
+    if history.ends_at_promotion and unarchived is None:
+        raise NoArchive(repository=history.repository.location)
+    statements = _find_selected_statements(history, request, is_allowed)
     if not undo.statement_ids:
         # A selection by time may include this command's own earlier run, which must not be reverted.
         statements = _leave_out_undos(statements)
@@ -74,20 +74,22 @@ def resolve_undo(
 
     position_before = combined_statement.begin.previous()
     # The two positions differ only if the statements ran between a standby's promotion and its first snapshot.
-    point, point_position = _find_base(chain, combined_statement)
+    point, point_position = _find_base(history, combined_statement)
     resolved = ResolvedUndo(
         total=summarize_statement(combined_statement),
         ids=[statement.statement_id for statement in sorted(statements, key=lambda statement: statement.end)],
         schema_ids=[statement.statement_id for statement in schema_changes],
         had_steps=any(statement.writes > 1 for statement in statements),
         database_id=combined_statement.database_id,
-        selected_ranges=map(ChangeRange.to_message, chain.list_ranges(position_before, combined_statement.end)),
-        unarchived_range=unarchived if chain.ends_at_promotion else None,
+        selected_ranges=map(ChangeRange.to_message, history.list_ranges(position_before, combined_statement.end)),
+        unarchived_range=unarchived if history.ends_at_promotion else None,
     )
     if point_position != position_before:
-        resolved.earlier_ranges.extend(map(ChangeRange.to_message, chain.list_ranges(point_position, position_before)))
+        resolved.earlier_ranges.extend(
+            map(ChangeRange.to_message, history.list_ranges(point_position, position_before))
+        )
     if not combined_statement.changes_schema:
-        resolved.later_ranges.extend(map(ChangeRange.to_message, chain.list_ranges(combined_statement.end)))
+        resolved.later_ranges.extend(map(ChangeRange.to_message, history.list_ranges(combined_statement.end)))
 
     undo.resolved.CopyFrom(resolved)
     request.point.CopyFrom(point)
@@ -96,19 +98,19 @@ def resolve_undo(
 
 
 def _find_selected_statements(
-    chain: ArchiveChain, request: RecoverRequest, is_allowed: Callable[[str], bool]
+    history: ClusterHistory, request: RecoverRequest, is_allowed: Callable[[str], bool]
 ) -> list[ArchivedStatement]:
     """Return the statements that a request selects by id or, if it has no ids, by time. The oldest comes first."""
     undo = request.undo
     ids = {*undo.statement_ids, *undo.resolved.ids, *undo.resolved.schema_ids}
     if not ids:
-        ids = _list_ids_by_time(chain, request, is_allowed)
+        ids = _list_ids_by_time(history, request, is_allowed)
     statements = find_statements(
-        chain, ids, request.database, lambda change: is_allowed(change.database) and is_of_user(undo, change.user)
+        history, ids, request.database, lambda change: is_allowed(change.database) and is_of_user(undo, change.user)
     )
     if unknown_ids := ids - {statement.statement_id for statement in statements}:
         unknown_id = format_statement_id(min(unknown_ids))
-        raise UnknownStatement(statement=unknown_id, repository=chain.repository.location)
+        raise UnknownStatement(statement=unknown_id, repository=history.repository.location)
     return statements
 
 
@@ -126,24 +128,24 @@ def is_of_user(undo: UndoSelection, user: str) -> bool:
     return not undo.HasField("user") or user == undo.user
 
 
-def _find_base(chain: ArchiveChain, statement: ArchivedStatement) -> tuple[ResolvedTarget, ChainPosition]:
+def _find_base(history: ClusterHistory, statement: ArchivedStatement) -> tuple[ResolvedTarget, HistoryPosition]:
     """Return the recovery point just before a statement, and its position.
 
     There is no such point between a promotion and the next snapshot. In that case, return the last state of the old
     primary.
     """
-    number, position = statement.begin.previous()
+    index, position = statement.begin.previous()
     time_ms = statement.first_ms
-    while (point := resolve_position(chain.generations[number].timeline, position, time_ms)) is None:
-        number -= 1
-        takeover = chain.generations[number].timeline.takeover if number >= 0 else None
+    while (point := resolve_position(history.timelines[index], position, time_ms)) is None:
+        index -= 1
+        takeover = history.timelines[index].takeover if index >= 0 else None
         if takeover is None:
             target = f"the state before statement {format_statement_id(statement.statement_id)}"
             detail = "there is no earlier snapshot, or the archive has a gap between the snapshot and the statement"
-            raise OutsideRecoveryWindow(repository=chain.repository.location, target=target, detail=detail)
+            raise OutsideRecoveryWindow(repository=history.repository.location, target=target, detail=detail)
         position = takeover.position
         time_ms = takeover.time_ms
-    return point, ChainPosition(number, position)
+    return point, HistoryPosition(index, position)
 
 
 def _leave_out_undos(statements: list[ArchivedStatement]) -> list[ArchivedStatement]:
@@ -165,16 +167,16 @@ def _leave_out_undos(statements: list[ArchivedStatement]) -> list[ArchivedStatem
     return [statement for statement in statements if not statement.undoes]
 
 
-def _list_ids_by_time(chain: ArchiveChain, request: RecoverRequest, is_allowed: Callable[[str], bool]) -> set[int]:
+def _list_ids_by_time(history: ClusterHistory, request: RecoverRequest, is_allowed: Callable[[str], bool]) -> set[int]:
     """Return the ids of the statements that match the request's period, user and database. Fail if there are none."""
     undo = request.undo
-    location = chain.repository.location
-    if gaps := describe_gaps(chain, GetHistoryRequest(since_ms=undo.since_ms)):
+    location = history.repository.location
+    if gaps := describe_gaps(history, GetHistoryRequest(since_ms=undo.since_ms)):
         detail = f"statements may be missing. {gaps[-1]} Choose a later time"
         raise OutsideRecoveryWindow(repository=location, target="the state at `since=`", detail=detail)
 
     selection = StatementFilter(request.database, undo.user, since_ms=undo.since_ms, until_ms=undo.until_ms or None)
-    statements = list_statements(chain, selection, UNDO_STATEMENTS + 1)
+    statements = list_statements(history, selection, UNDO_STATEMENTS + 1)
     if len(statements) > UNDO_STATEMENTS:
         raise InvalidRequest(
             detail=f"more than {UNDO_STATEMENTS:,} statements match. Undo shorter periods, starting with the newest"
@@ -196,7 +198,7 @@ def _combine_statements(statements: Sequence[ArchivedStatement]) -> ArchivedStat
         statements[0],
         user=", ".join(sorted({statement.user for statement in statements})),
         last=newest.last,
-        last_generation=newest.last_generation,
+        last_timeline_index=newest.last_timeline_index,
         last_ms=newest.last_ms,
         created=sum(statement.created for statement in statements),
         updated=sum(statement.updated for statement in statements),

@@ -1,8 +1,7 @@
 """Determines which snapshots belong to one lineage, and which of them is `latest`. See docs/decisions/0086.
 
-A cluster name is chosen by an operator, and may be reused. A cluster id is random, and identifies one incarnation of
-a cluster. A *lineage* is one incarnation together with its *ancestors*, the incarnations from which it was restored,
-salvaged or promoted. A *selector* is the value of `--source-cluster`.
+A cluster name is chosen by an operator, and may be reused, so only the random cluster id identifies a cluster.
+docs/formats/archive.md, "Terms", defines lineages and timelines. A *selector* is the value of `--source-cluster`.
 """
 
 from __future__ import annotations
@@ -77,7 +76,7 @@ class Lineage:
         ancestors = tuple(map(_decode_ancestor, member_list.ancestors))
         return cls(member_list.cluster_id, member_list.cluster_name, ancestors)
 
-    def derive_successor(self, cluster_id: str, index: int, name: str = "", end_index: int = 0) -> Lineage:
+    def derive_descendant(self, cluster_id: str, index: int, name: str = "", end_index: int = 0) -> Lineage:
         """Return the lineage of a new cluster that continues this cluster after `index`, by default under its name."""
         ancestors = (Ancestor(self.cluster_id, index, end_index), *self.ancestors)
         return Lineage(cluster_id, name or self.name, ancestors[:MAX_ANCESTORS])

@@ -25,7 +25,7 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
-from quiesce_core.repository.archive.outline import build_summary
+from quiesce_core.repository.archive.coverage import build_summary
 from quiesce_core.repository.maintenance.garbage import WriterLease, find_unreusable_objects
 from quiesce_core.repository.maintenance.summary import DrillRecord, put_drill_record
 from quiesce_core.repository.storage import storage

@@ -135,7 +135,7 @@ class ModelProcess:
         window = compute_window(self._store.open_repository())
         timeline = window.timelines[CLUSTER_ID]
         assert not assess_window(WindowState("", 0), timeline, WindowRequirement()).needs_snapshot
-        assert not timeline.outline.gaps
+        assert not timeline.coverage.gaps
         assert not window.damaged_ids
         return window
 

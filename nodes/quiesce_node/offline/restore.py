@@ -210,7 +210,7 @@ def restore_node(
         # Record the old cluster's last index in the repository (0 if unknown), to detect later if it kept running.
         timelines = compute_window(opened_repository).list_timelines(old.cluster_id)
         end_index = timelines[0].end.log_index if timelines else 0
-        lineage = Lineage.from_manifest(old).derive_successor(cluster_id, last_index, cluster_name, end_index)
+        lineage = Lineage.from_manifest(old).derive_descendant(cluster_id, last_index, cluster_name, end_index)
         new_identity = NodeIdentity.from_lineage(node_id, lineage, members, configured=members)
         return replace(new_identity, restored_by=restored_by)
 

@@ -79,7 +79,7 @@ def salvage_node(
         DamagedStore: the survivor's store cannot be read completely.
         DiskFailed: the disk reported an error.
     """
-    lineage = survivor.identity.lineage.derive_successor(generate_cluster_id(), survivor.last.index, cluster_name)
+    lineage = survivor.identity.lineage.derive_descendant(generate_cluster_id(), survivor.last.index, cluster_name)
     identity = NodeIdentity.from_lineage(node_id, lineage, {node_id: address})
     # Start the new Raft log far beyond the old one, so that old and new log indexes cannot be confused.
     index = survivor.last.index + INDEX_STEP

@@ -75,7 +75,7 @@ def flip_bit(path: Path) -> None:
 def find_change_file(repository: Path, tag: str) -> Path:
     """Return the first change file that contains a tag."""
     [timeline] = compute_window(open_repository(repository)).timelines.values()
-    files = timeline.archive.read_files(timeline.outline.numbers)
+    files = timeline.archive.read_files(timeline.coverage.numbers)
     number = next(file.header.number for file in files if f"tag_{tag}".encode() in b"".join(file.decode_messages()))
     return repository / timeline.archive.format_name(number)
 

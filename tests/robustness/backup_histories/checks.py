@@ -348,7 +348,7 @@ class _Checker:
         targets: dict[str, str | None] = {}
         times_ms = {end_ms for period in periods for end_ms in (period.start_ms, period.end_ms)}
         for state in cluster.states:
-            part = timeline.find_range(ChangePosition(state.log_index))
+            part = timeline.find_base(ChangePosition(state.log_index))
             assert part or state.log_index not in good, f"position {state.log_index} is not called restorable"
             targets[str(state.log_index)] = part.snapshot.snapshot_id if part else None
             times_ms |= {time_ms + state.log_index % 3 - 1 for time_ms in (state.true_ms, state.shown_ms)}
@@ -362,7 +362,7 @@ class _Checker:
             is_promised = any(period.start_ms <= time_ms <= period.end_ms for period in periods)
             bases = (
                 part.snapshot.snapshot_id
-                for part in timeline.ranges
+                for part in timeline.bases
                 if part.span and part.start_ms <= time_ms <= part.end_ms
             )
             targets[format_exact_time(time_ms)] = next(bases) if is_promised else None

@@ -36,8 +36,8 @@ from quiesce_coordinator.upkeep import pruner
 from quiesce_coordinator.upkeep.window import WindowRequirement, WindowState, assess_window
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
+from quiesce_core.repository.archive.coverage import summarize_full_groups
 from quiesce_core.repository.archive.lineage_rule import LineageRule
-from quiesce_core.repository.archive.outline import summarize_full_groups
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive
@@ -392,7 +392,7 @@ class World:
         if len(self.clusters) < _MAX_CLUSTERS and self.production.is_archiving:
             old = self.production
             self._archive(old)
-            lineage = old.lineage.derive_successor(f"bbb{len(self.clusters)}", old.store.index, "", old.store.index)
+            lineage = old.lineage.derive_descendant(f"bbb{len(self.clusters)}", old.store.index, "", old.store.index)
             store = copy.deepcopy(old.store)
             old.is_running = self.random.random() < 0.6
             store.index += 10**9
@@ -461,7 +461,7 @@ class World:
         seed_index = old.files[0].indexes[-1]
         store.index = seed_index + 10**9
         replication = _follow_archive(old, last_file)
-        seeded = old.lineage.derive_successor(f"ccc{len(self.clusters)}", seed_index, "", seed_index)
+        seeded = old.lineage.derive_descendant(f"ccc{len(self.clusters)}", seed_index, "", seed_index)
         new = self._start_cluster(seeded.advance_ancestor(replication), store)
         marker = PromotionMarker(new.id, takeover=build_takeover(replication))
         promotion = Promotion(old, new, last, marker, [f"promotions/{old.id}/{new.id}.json"])

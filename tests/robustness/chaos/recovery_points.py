@@ -30,7 +30,7 @@ from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import RecoveryPoint, Repository, open_repository
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
-from quiesce_core.repository.archive.window import RecoveryRange
+from quiesce_core.repository.archive.window import RecoveryBase
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive
 from quiesce_core.repository.maintenance.copying import copy_snapshot
@@ -118,8 +118,8 @@ class RecoveryPointCheck:
         archives = list[Archive]()
         while not recorder.violated.is_set():
             archives = archives or [Archive(repository, name) for name in list_archived_timelines(repository)]
-            ranges = (await asyncio.to_thread(read_timeline, archives[0])).ranges if archives else []
-            if any(part.span and part.end >= position for part in ranges):
+            bases = (await asyncio.to_thread(read_timeline, archives[0])).bases if archives else []
+            if any(base.span and base.end >= position for base in bases):
                 return
             if recorder.seconds() > deadline_s:
                 recorder.violate(f"the recovery window lacks position {position} after {_ARCHIVED_WITHIN_S:g} s")
@@ -132,13 +132,13 @@ class RecoveryPointCheck:
         archive = self._copy_repository()
         final = {name: records for name, records in final.items() if name != SYSTEM}
         window = read_timeline(archive)
-        ranges = [part for part in window.ranges if part.span]
+        bases = [base for base in window.bases if base.span]
         # The change log never reaches its limit, so no fault excuses a gap.
-        if window.outline.gaps or window.list_foreign_snapshots() or not ranges:
-            recorder.violate(f"the archive has {len(window.ranges)} ranges, and the gaps {window.outline.gaps}")
+        if window.coverage.gaps or window.list_foreign_snapshots() or not bases:
+            recorder.violate(f"the archive has {len(window.bases)} base snapshots, and the gaps {window.coverage.gaps}")
             return
-        span = ranges[0]._replace(end=ranges[-1].end)
-        periods = window.list_restorable_times(ranges)
+        span = bases[0]._replace(end=bases[-1].end)
+        periods = window.list_restorable_times(bases)
         if _read_point(archive.repository, RecoveryTarget(end=True))[1] != final:
             recorder.violate("the end of the archive differs from the content of the nodes")
         positions = [ChangePosition.from_message(change.position) for change in archive.read_changes(span.start)]
@@ -207,9 +207,7 @@ class RecoveryPointCheck:
             shutil.rmtree(data)
 
 
-def _choose_target(
-    number: int, span: RecoveryRange, change: ChangePosition, time_ms: int
-) -> tuple[str, RecoveryTarget]:
+def _choose_target(number: int, span: RecoveryBase, change: ChangePosition, time_ms: int) -> tuple[str, RecoveryTarget]:
     if number % 3 == 0:
         return "time", RecoveryTarget(time_ms=time_ms)
     if number % 3 == 1:

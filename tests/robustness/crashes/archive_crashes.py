@@ -77,8 +77,8 @@ def check_archive(cluster: Cluster) -> None:
     wait_until_restorable(cluster)
     archive = Archive(open_repository(cluster.repository), token.cluster_id)
     timeline = read_timeline(archive)
-    ranges = timeline.list_joined_ranges([part for part in timeline.ranges if part.span][-1])
-    newest = ranges[0]._replace(end=ranges[-1].end)
+    bases = timeline.list_joined_bases([base for base in timeline.bases if base.span][-1])
+    newest = bases[0]._replace(end=bases[-1].end)
     database = RecoveryPoint(archive.repository, newest.snapshot).open_database(DATABASE)
     records = (record for page in database.read_pages(database.list_pages()) for record in page)
     versions = {RID(record.cluster, record.position): record.version for record in records}
@@ -256,7 +256,7 @@ class ArchiveCrashes:
 
     def _count_gaps(self) -> int:
         archive = Archive(open_repository(self._cluster.repository), read_report(self._cluster).cluster_id)
-        return len(read_timeline(archive).outline.gaps)
+        return len(read_timeline(archive).coverage.gaps)
 
     def _list_statuses(self) -> list[NodeStatus]:
         with self._cluster.client() as client:

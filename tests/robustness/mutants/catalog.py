@@ -785,7 +785,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "history-ignores-the-takeover",
         breaks="a time after a promotion restores the old primary",
         kill="pytest tests/integration/test_histories.py",
-        where="quiesce_core.repository.archive.window:RecoveryRange.end_at",
+        where="quiesce_core.repository.archive.window:RecoveryBase.end_at",
         changes={"min(self.end_ms, takeover.time_ms - 1)": "self.end_ms"},
     ),
     Mutant(

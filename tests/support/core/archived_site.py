@@ -19,7 +19,7 @@ from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo import undo_statement
 from quiesce_core.recovery.undo_selection import resolve_undo
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.archive.chain import ArchiveChain, open_chain
+from quiesce_core.repository.archive.history import ClusterHistory, open_history
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.snapshot.lineage import build_takeover
@@ -104,13 +104,13 @@ class ArchivedSite(Site):
         self.replica.apply_ok(promotion)
         self._takeovers = [build_takeover(self.replica.state.store.state.replication)]
 
-    def open_chain(self) -> ArchiveChain:
-        return open_chain(self.archive, self._takeovers)
+    def open_history(self) -> ClusterHistory:
+        return open_history(self.archive, self._takeovers)
 
     def history(self, record: RID | None = None, **filters: Any) -> GetHistoryResponse:
         self.flush()
         request = GetHistoryRequest(**{"database": NAME, "record": record and record.to_proto(), **filters})
-        return read_history(self.open_chain(), request)
+        return read_history(self.open_history(), request)
 
     def undo(
         self, ids: int | Sequence[int], on_conflict: str = "fail", *, flush: bool = True, **options: Any
@@ -121,7 +121,7 @@ class ArchivedSite(Site):
         undo = UndoSelection(statement_ids=[ids] if isinstance(ids, int) else ids, **selection)
         request = RecoverRequest(undo=undo, **options)
         request.on_conflict = OnConflict.Value(f"ON_CONFLICT_{on_conflict.upper()}")
-        resolve_undo(self.open_chain(), request, lambda _: True)
+        resolve_undo(self.open_history(), request, lambda _: True)
         self.last_request = request
         manifest = find_snapshot(self.repository, request.snapshot_id)
         until = ChangePosition.from_message(request.point.position)

@@ -16,7 +16,7 @@ from quiesce_core.snapshot.manifest import (
 )
 
 FIRST_LINEAGE = Lineage("a1", "shop")
-RESTORED_LINEAGE = FIRST_LINEAGE.derive_successor("b2", 20)
+RESTORED_LINEAGE = FIRST_LINEAGE.derive_descendant("b2", 20)
 LATER_INDEX = 10**9
 SOURCE = SourceState(4, 1, [], 0)
 OLD_SOURCE = SourceState(0, 1, [], 0, has_full_state=False)

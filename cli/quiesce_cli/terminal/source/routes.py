@@ -28,7 +28,7 @@ from quiesce_cli.terminal.output import pass_output
 from quiesce_cli.terminal.source.files import open_user_file
 from quiesce_cli.terminal.source.point import OpenedPoint, Source
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
-from quiesce_core.recovery.history import open_only_chain, read_history
+from quiesce_core.recovery.history import open_only_history, read_history
 from quiesce_core.repository import RecoveryPoint, open_repository, removal
 from quiesce_core.repository.maintenance.garbage import GRACE_MS, collect_garbage
 from quiesce_core.repository.maintenance.summary import (
@@ -159,7 +159,7 @@ class DirectRoute:
     def read_history(self, record: RID | None = None, **filters: Any) -> GetHistoryResponse:
         """Return the statements or record versions that match `filters`, which are `GetHistoryRequest` fields."""
         request = GetHistoryRequest(record=None if record is None else record.to_proto(), **filters)
-        return read_history(open_only_chain(self.repository, self._source.source_cluster), request)
+        return read_history(open_only_history(self.repository, self._source.source_cluster), request)
 
 
 class CoordinatorRoute:

@@ -72,24 +72,23 @@ def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Call
     """
     timeline = compute_window(repository).get_timeline(snapshot.timeline_id)
     target = get_snapshot_position(snapshot)
-    # A range is a snapshot plus the archived changes that follow it (`span`). Find the last one before `snapshot`.
-    base_range = next((part for part in reversed(timeline.ranges) if part.span and part.start < target), None)
-    if base_range is None:
+    # Find the last earlier snapshot that archived changes follow.
+    base = next((other for other in reversed(timeline.bases) if other.span and other.start < target), None)
+    if base is None:
         return ""
-    if base_range.end < target:
+    if base.end < target:
         # The archive ends before the snapshot. Continue only if it may still catch up.
-        has_gap = any(gap.after >= base_range.end for gap in timeline.outline.gaps)
-        has_archiving_stopped = snapshot.log_position.time_ms > base_range.end_ms + _MAX_IDLE_MS
+        has_gap = any(gap.after >= base.end for gap in timeline.coverage.gaps)
+        has_archiving_stopped = snapshot.log_position.time_ms > base.end_ms + _MAX_IDLE_MS
         if has_gap or has_archiving_stopped:
             return ""
     archive = timeline.archive
-    base = base_range.snapshot
 
     # The archive of an idle cluster contains all changes long before it reaches the snapshot's position. So compare
     # what is archived now. A mismatch is final only at the snapshot's position; before that, wait for more changes.
-    until = min(base_range.end, target)
+    until = min(base.end, target)
     deadline_s = time.monotonic() + ARCHIVE_WAIT_S
-    with pin_base_snapshot(repository, base, "a restore drill is reading it") as open_at:
+    with pin_base_snapshot(repository, base.snapshot, "a restore drill is reading it") as open_at:
         while True:
             try:
                 _check_matches_snapshot(open_at(until=until, on_progress=on_progress), snapshot)
@@ -97,7 +96,7 @@ def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Call
                 if not isinstance(error, ChangesDoNotFit) or until == target:
                     raise
             else:
-                return base.snapshot_id
+                return base.snapshot.snapshot_id
 
             new_archive_end = _wait_for_later_end(archive, until, deadline_s, on_progress)
             if new_archive_end is None:

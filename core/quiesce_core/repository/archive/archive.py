@@ -1,14 +1,13 @@
 """The archive: a cluster's committed changes, stored as numbered change files in a repository.
 
 It is the counterpart of PostgreSQL's WAL archive. The coordinator's archiver appends to it, and restores, recoveries
-and standbys read it. Reading needs no running cluster. Each file covers a *span* of log positions, and 1,000
-consecutive files form a *group*, which shares a folder.
+and standbys read it. Reading needs no running cluster.
 
 The files form a hash chain: each starts at the position where the previous file ends, and contains that file's digest.
 Competing writers are fenced by the file name, because only one of them can create the next number. Files are never
 modified or merged. See docs/formats/archive.md.
 
-outline.py computes what an archive covers, history.py finds statements and records in it, and
+coverage.py computes what an archive covers, search.py finds statements and records in it, and
 maintenance/archive_upkeep.py repairs, copies and prunes it.
 """
 

@@ -1,476 +1,157 @@
-"""Searches archives for statements, and for the changes of individual records.
+"""A cluster's history across takeovers, for `quiesce history` and undo. See docs/formats/archive.md, "Terms".
 
-A statement consists of one or more changes with the same statement id, which may be interleaved with the changes of
-other statements. Searches for statements scan backwards from the newest change. Where possible, they read the summary
-of a group instead of its change files, which saves most requests: see outline.py.
+The timeline of a replaced primary is included only up to the takeover, because its successor never received the later
+writes. Positions from different timelines are not comparable, so a `HistoryPosition` includes the timeline.
 """
 
 from __future__ import annotations
 
-import heapq
-import struct
-from collections import Counter, OrderedDict
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator
-from contextlib import closing
-from dataclasses import dataclass, field
-from itertools import groupby
-from shlex import quote
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from quiesce.errors import AmbiguousStatement
-from quiesce.limits import HISTORY_NAMES
-from quiesce.records.changes import (
-    ChangePosition,
-    derive_statement_id,
-    describe_schema_change,
-    format_statement_id,
-    get_statement_hour_ms,
-)
-from quiesce.text import format_time
-from quiesce.v1.changes_pb2 import Change, ClusterChange
-from quiesce_core.repository.archive import archive_format
-from quiesce_core.repository.archive.archive import Archive, select_changes
+from quiesce.errors import DamagedObject
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.recovery_job_pb2 import ArchiveRange
+from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import ArchiveSpan
-from quiesce_core.repository.archive.chain import ArchiveChain, ChainPosition, ChangeRange, Generation
-from quiesce_core.repository.archive.outline import read_summarized_files
-from quiesce_core.repository.archive.window import Timeline
+from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window
+from quiesce_core.repository.repository import Repository
+from quiesce_core.snapshot.manifest import Takeover
 
-# Nothing marks the first write of a statement, so a search continues this far beyond the earliest write found.
-MAX_STATEMENT_PAUSE_MS = 3_600_000
-# A listing can use a shorter margin, because it only displays counts.
-_MAX_LISTED_PAUSE_MS = 60_000
-# If more statements than this come between two writes of one statement, a listing shows that statement in two parts.
-_MAX_OPEN_STATEMENTS = 100_000
-# The number of candidates that an AmbiguousStatement error lists.
-_NAMED_CHOICES = 5
+# File 0 only marks where the archive begins.
+_FIRST_FILE_WITH_CHANGES = 1
 
 
-@dataclass(slots=True)
-class ChangedClass:
-    """How many records of one class a statement changed, and which fields it updated."""
+class HistoryPosition(NamedTuple):
+    """A log position in one of `ClusterHistory.timelines`. Earlier positions of a history sort first."""
 
-    created: int = 0
-    updated: int = 0
-    deleted: int = 0
-    fields: tuple[str, ...] = ()
-    may_have_more_fields: bool = False
+    timeline_index: int
+    position: ChangePosition
+
+    def previous(self) -> HistoryPosition:
+        """Return the position just before this command."""
+        return HistoryPosition(self.timeline_index, self.position.previous())
 
 
-@dataclass(slots=True)
-class ArchivedStatement:
-    """A summary of what one statement changed. A record is counted once for each write that changed it.
+class ChangeRange(NamedTuple):
+    """The changes of an archive after `after`, up to and including `until`, or to its end if `until` is None."""
 
-    `database` is the database name as of the statement's last change. Times are Unix milliseconds.
-    """
+    archive: Archive
+    after: ChangePosition
+    until: ChangePosition | None
 
-    statement_id: int
-    user: str
-    database_id: int
-    database: str
-    first: ChangePosition
-    first_ms: int
-    last: ChangePosition
-    last_ms: int
-    # The `ArchiveChain` generations in which the positions `first` and `last` lie.
-    first_generation: int = 0
-    last_generation: int = 0
-    writes: int = 0
-    created: int = 0
-    updated: int = 0
-    deleted: int = 0
-    # The number of changed records by class. The key is empty for record clusters without a class.
-    classes: Counter[str] = field(default_factory=Counter)
-    class_details: dict[str, ChangedClass] = field(default_factory=dict)
-    # Whether it changed the schema, or created, renamed or dropped the database.
-    changes_schema: bool = False
-    schema_description: str = ""
-    # Whether it dropped the database or record clusters. The affected classes are in `classes`, with a count of 0.
-    drops_records: bool = False
-    # If it is an undo: the statements that it reverts.
-    undoes: tuple[int, ...] = ()
-
-    @property
-    def begin(self) -> ChainPosition:
-        """The position of its first write in the history."""
-        return ChainPosition(self.first_generation, self.first)
-
-    @property
-    def end(self) -> ChainPosition:
-        """The position of its last write in the history."""
-        return ChainPosition(self.last_generation, self.last)
-
-    @property
-    def records(self) -> int:
-        """The number of changed records."""
-        return self.created + self.updated + self.deleted
-
-    @classmethod
-    def from_last_change(cls, change: Change, generation: int) -> ArchivedStatement:
-        """Return an empty summary that ends at `change`. Then add all changes, including this one, newest first."""
-        position = ChangePosition.from_message(change.position)
-        return cls(
-            statement_id=change.statement_id,
-            user=change.user,
-            database_id=change.database_id,
-            database=change.database,
-            first=position,
-            first_ms=change.time_ms,
-            last=position,
-            last_ms=change.time_ms,
-            last_generation=generation,
-        )
-
-    def add_earlier_change(self, change: Change, generation: int) -> None:
-        """Add a change to the statement's totals. It must be older than all changes added so far."""
-        self.first = ChangePosition.from_message(change.position)
-        self.first_ms = change.time_ms
-        self.first_generation = generation
-        self.undoes = self.undoes or tuple(change.undoes)
-        self.writes += 1
-        if change.HasField("schema"):
-            self.changes_schema = True
-            self.schema_description = describe_schema_change(change.schema)
-            self.drops_records |= change.schema.dropped or bool(change.schema.dropped_clusters)
-            # List the classes that lost record clusters, without adding to their counts.
-            self.classes.update(dict.fromkeys(change.schema.dropped_from_classes, 0))
-
-        for cluster in change.clusters:
-            # A hidden record cluster is still being loaded by an import, merge or recovery, so clients see no change.
-            if not cluster.hidden:
-                count = len(cluster.positions)
-                created = sum(cluster.created)
-                deleted = list(cluster.kinds).count(0)  # kind 0 marks a deletion
-                self.created += created
-                self.deleted += deleted
-                self.updated += count - created - deleted
-                self.classes[cluster.class_name] += count
-                changed = self.class_details.setdefault(cluster.class_name, ChangedClass())
-                changed.created += created
-                changed.deleted += deleted
-                changed.updated += count - created - deleted
-
-        for updated in change.updated_fields:
-            changed = self.class_details.setdefault(updated.class_name, ChangedClass())
-            names = sorted({*changed.fields, *updated.names})
-            changed.fields = tuple(names[:HISTORY_NAMES])
-            changed.may_have_more_fields |= updated.incomplete or len(names) > HISTORY_NAMES
+    def to_message(self) -> ArchiveRange:
+        """Return the range as a message."""
+        until = None if self.until is None else self.until.to_message()
+        return ArchiveRange(timeline_id=self.archive.timeline_id, after=self.after.to_message(), until=until)
 
 
 @dataclass(frozen=True, slots=True)
-class StatementFilter:
-    """Criteria for listing statements. An empty value matches everything. Times are Unix milliseconds.
+class ClusterHistory:
+    """The timelines of a history in one repository, oldest first. Methods may raise RepositoryUnusable.
 
-    `database` is the database name at the time of the statement. A statement matches the time range if the period
-    from its first to its last write overlaps that range.
+    The timeline of each replaced primary has a `takeover`, at which the history continues in the next timeline.
     """
 
-    database: str = ""
-    user: str = ""
-    class_name: str = ""
-    since_ms: int = 0
-    until_ms: int | None = None
-    min_records: int = 0
+    timelines: Sequence[Timeline]
 
-    def matches(self, statement: ArchivedStatement) -> bool:
-        """Return whether a statement matches all criteria except database and user, which the caller checks."""
-        return (
-            statement.records >= self.min_records
-            and statement.last_ms >= self.since_ms
-            and (self.until_ms is None or statement.first_ms <= self.until_ms)
-            and (not self.class_name or self.class_name.lower() in map(str.lower, statement.classes))
+    @property
+    def repository(self) -> Repository:
+        """The repository of all archives."""
+        return self.timelines[0].archive.repository
+
+    @property
+    def ends_at_promotion(self) -> bool:
+        """Whether the current primary has no archive in this repository, so that only its ancestors are known."""
+        return self.timelines[-1].takeover is not None
+
+    def list_gaps(self) -> Iterator[ArchiveSpan]:
+        """Yield the spans whose changes are missing, in order."""
+        for index, timeline in enumerate(self.timelines):
+            yield from (span for span in timeline.list_spans_until_takeover() if span.gap)
+            if (gap := self.find_gap_after(index)) is not None:
+                yield gap
+
+    def find_gap_after(self, index: int) -> ArchiveSpan | None:
+        """Return the gap between the archive of `timelines[index]` and its successor's archive, or None.
+
+        There is a gap if the old primary's archive ends before the takeover, or if the successor's archive starts
+        after its promotion.
+        """
+        timeline = self.timelines[index]
+        if (takeover := timeline.takeover) is None:
+            return None  # no standby has replaced this cluster
+        last = timeline.coverage.spans[-1]
+        if last.until < takeover.position:
+            return ArchiveSpan(
+                after=last.until,
+                after_ms=last.until_ms,
+                until=takeover.position,
+                until_ms=takeover.time_ms,
+                gap="the old primary's last change files are not in this repository, but may be in another one",
+            )
+
+        if index + 1 == len(self.timelines):
+            return None  # the history contains no archive of the successor to compare with
+        successor = self.timelines[index + 1]
+        if _begins_at_promotion(successor):
+            return None
+        first = successor.coverage.spans[0]
+        return ArchiveSpan(
+            after=takeover.position,
+            after_ms=takeover.time_ms,
+            until=first.after,
+            until_ms=first.after_ms,
+            gap="the archive of the new primary does not reach back to its promotion",
         )
 
+    def list_ranges(self, after: HistoryPosition, until: HistoryPosition | None = None) -> list[ChangeRange]:
+        """Return the changes after a position, up to `until` (default: the end), as one range for each timeline.
 
-class _ScannedFile(NamedTuple):
-    """A change file and its encoded changes. If they come from a summary, they have no bodies."""
-
-    number: int
-    span: ArchiveSpan
-    messages: list[bytes]
-    is_summarized: bool
-
-
-def _scan_files(archive: Archive, numbers: range) -> Generator[_ScannedFile]:
-    """Yield files in the order of `numbers`, using a group's summary instead of its files if it has the changes."""
-    for group, members in groupby(numbers, archive_format.get_group):
-        selected = list(members)
-        if summarized := read_summarized_files(archive, group):
-            for number in selected:
-                file = summarized[number - summarized[0].number]
-                yield _ScannedFile(number, file.span, file.messages, is_summarized=True)
-            continue
-        with closing(archive.read_files(range(selected[0], selected[-1] + numbers.step, numbers.step))) as files:
-            for change_file in files:
-                with archive.report_damage(archive.format_name(change_file.header.number)):
-                    messages = change_file.decode_messages()
-                yield _ScannedFile(change_file.header.number, change_file.header.span, messages, is_summarized=False)
+        Raises:
+            ArchiveGap: changes are missing at a promotion. Gaps inside a range are detected only when it is read.
+        """
+        ranges: list[ChangeRange] = []
+        for index, timeline in enumerate(self.timelines[after.timeline_index :], after.timeline_index):
+            start = after.position if index == after.timeline_index else timeline.coverage.spans[0].after
+            if until is not None and index == until.timeline_index:
+                return [*ranges, ChangeRange(timeline.archive, start, until.position)]
+            if (gap := self.find_gap_after(index)) is not None:
+                timeline.archive.refuse_gap(gap)
+            ranges.append(ChangeRange(timeline.archive, start, timeline.takeover_position))
+        return ranges
 
 
-def _decode_changes(archive: Archive, number: int, messages: list[bytes]) -> Iterator[Change]:
-    with archive.report_damage(archive.format_name(number)):
-        yield from archive_format.decode_changes(messages)
+def open_history(
+    archive: Archive, takeovers: Sequence[Takeover] = (), window: RecoveryWindow | None = None
+) -> ClusterHistory:
+    """Open the history that ends with `archive`. `takeovers` come from `Lineage.list_takeovers`.
 
-
-class _ChainFile(NamedTuple):
-    """A change file in an archive chain. Its changes are in reverse order, newest first."""
-
-    generation: int
-    span: ArchiveSpan
-    changes: Iterator[Change]
-
-
-def _scan_backwards(
-    source: ArchiveChain | Timeline, until_ms: int | None = None, containing: bytes = b""
-) -> Generator[_ChainFile]:
-    """Yield the change files newest first, starting at `until_ms` or at the end of the history. Gaps are skipped.
-
-    `containing` is a fast prefilter: only changes whose serialized form contains these bytes are decoded.
+    The history reaches back as far as the repository contains the archives. All reads use the `on_read` callback of
+    `archive`. Pass the repository's `window` if it is already computed, to avoid listing the objects again.
     """
-    generations = source.generations if isinstance(source, ArchiveChain) else [Generation(source)]
-    for number, generation in reversed(list(enumerate(generations))):
-        archive = generation.timeline.archive
-        for span in reversed(generation.list_spans()):
-            if span.gap or (until_ms is not None and until_ms < span.after_ms):
-                continue
-            until = span.until
-            if until_ms is not None and until_ms < span.until_ms:
-                until = archive.find_position(until_ms)
-            numbers = archive.find_files(span.after, min(until, generation.end or until))
-            with closing(_scan_files(archive, numbers[::-1])) as files:
-                for file in files:
-                    messages = [message for message in reversed(file.messages) if containing in message]
-                    changes = _decode_changes(archive, file.number, messages)
-                    changes = select_changes(changes, file.span, span.after, generation.end, database_id=None)
-                    yield _ChainFile(number, file.span, changes)
+    window = window or compute_window(archive.repository)
+    timelines: list[Timeline] = []
+    for takeover in takeovers:
+        replaced = _reopen_timeline(window, archive.open_other(takeover.timeline_id)).end_at(takeover)
+        if not replaced.list_spans_until_takeover():
+            break
+        timelines.insert(0, replaced)
+    own = _reopen_timeline(window, archive)
+    if own.coverage.spans or not timelines:
+        timelines.append(own)
+    return ClusterHistory(timelines)
 
 
-def list_statements(source: ArchiveChain | Timeline, selection: StatementFilter, limit: int) -> list[ArchivedStatement]:
-    """Return the newest `limit` statements that match the filter, newest first.
-
-    The archive is scanned backwards until older changes can no longer affect the result. Hidden changes and gaps are
-    skipped.
-
-    Raises:
-        DamagedObject: a file is damaged, and no repository check has detected that yet.
-    """
-    collector = _StatementCollector(selection, limit)
-    # Start a little after the requested period, because a statement in it may have later writes.
-    start_ms = None if selection.until_ms is None else selection.until_ms + _MAX_LISTED_PAUSE_MS
-    with closing(_scan_backwards(source, start_ms)) as files:
-        for file in files:
-            collector.add_file(file)
-            if collector.is_done_after(file):
-                break
-    return collector.finish()
+def _reopen_timeline(window: RecoveryWindow, archive: Archive) -> Timeline:
+    """Return the timeline of `archive`, which reads its coverage again through that handle."""
+    return replace(window.get_timeline(archive.timeline_id), archive=archive, coverages={})
 
 
-class _RankedStatement(NamedTuple):
-    """A heap entry that orders statements by their last write. `database_id` breaks ties."""
-
-    end: ChainPosition
-    database_id: int
-    statement: ArchivedStatement
-
-
-class _StatementCollector:
-    """Groups the changes of a backward scan into statements, and keeps the newest `limit` matching statements.
-
-    A statement is *open* from the moment that the scan finds its last write, because earlier writes may follow. It is
-    *closed* once the scan has gone back another _MAX_LISTED_PAUSE_MS without finding any. Only then are its totals
-    final, so that it can be tested against the filter.
-    """
-
-    def __init__(self, selection: StatementFilter, limit: int) -> None:
-        self._selection = selection
-        self._limit = limit
-        # Keyed by (statement id, user, database id). The statement that the scan saw least recently comes first.
-        self._open: OrderedDict[tuple[int, str, int], ArchivedStatement] = OrderedDict()
-        # The closed statements that match, as a min-heap, so the oldest is evicted first.
-        self._results: list[_RankedStatement] = []
-
-    def add_file(self, file: _ChainFile) -> None:
-        """Add the changes of the next older file."""
-        database = self._selection.database
-        user = self._selection.user
-        for change in file.changes:
-            if change.hidden or database not in ("", change.database) or user not in ("", change.user):
-                continue
-            key = change.statement_id, change.user, change.database_id
-            if key in self._open:
-                self._open.move_to_end(key)
-            else:
-                position = ChainPosition(file.generation, ChangePosition.from_message(change.position))
-                if not self._can_enter_results(position, change.time_ms):
-                    continue
-                self._open[key] = ArchivedStatement.from_last_change(change, file.generation)
-            self._open[key].add_earlier_change(change, file.generation)
-            self._close_statements(reached_ms=change.time_ms)
-        self._close_statements(reached_ms=file.span.after_ms)
-
-    def is_done_after(self, file: _ChainFile) -> bool:
-        """Return whether the files older than `file` can no longer affect the result."""
-        reached = ChainPosition(file.generation, file.span.after)
-        return not self._open and not self._can_enter_results(reached, file.span.after_ms)
-
-    def finish(self) -> list[ArchivedStatement]:
-        """Close all statements, and return the result, newest first."""
-        self._close_statements(reached_ms=float("-inf"))
-        return [entry.statement for entry in sorted(self._results, reverse=True)]
-
-    def _can_enter_results(self, last: ChainPosition, last_ms: int) -> bool:
-        """Return whether a statement whose last write is at this position and time is recent enough to be listed."""
-        if last_ms < self._selection.since_ms or self._limit <= 0:
-            return False
-        return len(self._results) < self._limit or last >= self._results[0].end
-
-    def _close_statements(self, reached_ms: float) -> None:
-        """Close the statements that the scan has left behind, and any in excess of _MAX_OPEN_STATEMENTS."""
-        while self._open:
-            statement = next(iter(self._open.values()))
-            may_have_earlier_writes = statement.first_ms - _MAX_LISTED_PAUSE_MS <= reached_ms
-            if may_have_earlier_writes and len(self._open) <= _MAX_OPEN_STATEMENTS:
-                return
-            self._open.popitem(last=False)
-            if self._selection.matches(statement):
-                entry = _RankedStatement(statement.end, statement.database_id, statement)
-                if len(self._results) < self._limit:
-                    heapq.heappush(self._results, entry)
-                else:
-                    heapq.heappushpop(self._results, entry)
-
-
-def find_statements(
-    source: ArchiveChain | Timeline,
-    ids: set[int],
-    database: str = "",
-    is_selected: Callable[[Change], bool] = lambda _: True,
-) -> list[ArchivedStatement]:
-    """Look up statements by id, and return those that were found, oldest first.
-
-    Only changes in `database` (if given) that pass `is_selected` are considered. A statement near a gap or near either
-    end of the archive may have more writes than were found.
-
-    Raises:
-        AmbiguousStatement: several statements share an id. Any client can copy an id, or predict a derived id.
-        DamagedObject: a file is damaged, and no repository check has detected that yet.
-    """
-    # For each id, one statement per origin. Changes of different origins cannot belong to the same statement.
-    by_id: dict[int, dict[tuple[str, int, int | None], ArchivedStatement]] = {}
-    for generation, change in _scan_statement_changes(source, ids):
-        if not change.hidden and database in ("", change.database) and is_selected(change):
-            # A command sent without an id gets one derived from its position. It is a complete statement, so even
-            # its own user cannot add writes to it. In older archives, two generations can derive the same id.
-            derived_in_generation = generation if _has_derived_id(change) else None
-            origin = change.user, change.database_id, derived_in_generation
-            by_origin = by_id.setdefault(change.statement_id, {})
-            statement = by_origin.setdefault(origin, ArchivedStatement.from_last_change(change, generation))
-            statement.add_earlier_change(change, generation)
-    statements = (_get_only_statement(list(by_origin.values())) for by_origin in by_id.values())
-    return sorted(statements, key=lambda statement: statement.begin)
-
-
-def _get_only_statement(statements: list[ArchivedStatement]) -> ArchivedStatement:
-    # Replacing a database changes two databases at one position, which is not ambiguous. The database that receives
-    # the name comes first.
-    if len({statement.begin for statement in statements}) > 1:
-        choices = (
-            f"`--database {quote(statement.database)} --user {quote(statement.user)}` "
-            f"at {format_time(statement.first_ms)} (`--at {statement.first.previous()}`)"
-            for statement in statements[:_NAMED_CHOICES]
-        )
-        raise AmbiguousStatement(statement=format_statement_id(statements[0].statement_id), choices="; ".join(choices))
-    return statements[0]
-
-
-def _scan_statement_changes(source: ArchiveChain | Timeline, ids: set[int]) -> Iterator[tuple[int, Change]]:
-    """Yield `(generation, change)` for each change with one of the statement ids, newest first.
-
-    An id encodes the hour of its creation. The scan continues until it is MAX_STATEMENT_PAUSE_MS before the creation
-    and the first use of every id, because stopping near the newest use would let a later copy of an id hide the
-    original. If an id is not found, or encodes an implausible time, the whole archive is read.
-    """
-    # Searching for the protobuf encoding of a single id is much faster than decoding each change.
-    id_bytes = struct.pack("<Q", *ids) if len(ids) == 1 else b""
-    created_ms = {statement_id: get_statement_hour_ms(statement_id) for statement_id in ids}
-    # The time at which each statement may have begun, or 0 while that is unknown.
-    begin_ms = dict.fromkeys(ids, 0)
-    with closing(_scan_backwards(source, containing=id_bytes)) as files:
-        for file in files:
-            if all(file.span.until_ms < time_ms - MAX_STATEMENT_PAUSE_MS for time_ms in begin_ms.values()):
-                break
-            for change in file.changes:
-                if (statement_id := change.statement_id) in ids:
-                    if _has_derived_id(change):
-                        created_ms[statement_id] = change.time_ms
-                    is_plausible = created_ms[statement_id] <= change.time_ms + MAX_STATEMENT_PAUSE_MS
-                    begin_ms[statement_id] = min(created_ms[statement_id], change.time_ms) if is_plausible else 0
-                    yield file.generation, change
-
-
-def _has_derived_id(change: Change) -> bool:
-    """Return whether the statement id was derived from the log position, in the current or the older way."""
-    position = ChangePosition.from_message(change.position)
-    return change.statement_id in (derive_statement_id(*position, change.time_ms), derive_statement_id(*position))
-
-
-def scan_changes(
-    archive: Archive, after: ChangePosition, until: ChangePosition | None = None, database_id: int | None = None
-) -> Generator[Change]:
-    """Like `Archive.read_changes`, but faster, because bodies, key owners and schema definitions may be omitted."""
-    with closing(_scan_files(archive, archive.find_files(after, until))) as files:
-        for file in files:
-            archive.refuse_gap(file.span)
-            changes = _decode_changes(archive, file.number, file.messages)
-            yield from select_changes(changes, file.span, after, until, database_id)
-
-
-def read_record_changes(
-    ranges: Iterable[ChangeRange], database_id: int, record_ids: Collection[tuple[int, int]]
-) -> Generator[Change]:
-    """Yield the changes of a database that write one of the records, change the schema, or begin an undo.
-
-    A record id is `(record cluster, position)`. The changes are complete, so they may also contain other records.
-
-    Raises:
-        ChangesNotArchived, ArchiveGap, DamagedObject: as in `Archive.read_changes`.
-    """
-    positions: dict[int, set[int]] = {}
-    for cluster_id, position in record_ids:
-        positions.setdefault(cluster_id, set()).add(position)
-
-    def has_record(cluster: ClusterChange) -> bool:
-        return cluster.cluster in positions and not positions[cluster.cluster].isdisjoint(cluster.positions)
-
-    def is_wanted(change: Change) -> bool:
-        return change.HasField("schema") or bool(change.undoes) or any(map(has_record, change.clusters))
-
-    for change_range in ranges:
-        yield from _read_wanted_changes(change_range, database_id, is_wanted)
-
-
-def _read_wanted_changes(
-    change_range: ChangeRange, database_id: int, is_wanted: Callable[[Change], bool]
-) -> Generator[Change]:
-    """Yield the wanted changes of a database in log order, including their record bodies.
-
-    A summary lists the changes of many files, but without bodies. Where one exists, it serves as an index: only the
-    files that contain a wanted change are downloaded.
-    """
-    archive, after, until = change_range
-
-    def select(span: ArchiveSpan, changes: Iterator[Change]) -> Iterator[Change]:
-        return filter(is_wanted, select_changes(changes, span, after, until, database_id))
-
-    with closing(_scan_files(archive, archive.find_files(after, until))) as files:
-        for is_summarized, run in groupby(files, lambda file: file.is_summarized):
-            numbers_to_fetch = []
-            for file in run:
-                archive.refuse_gap(file.span)
-                changes = select(file.span, _decode_changes(archive, file.number, file.messages))
-                if not is_summarized:
-                    yield from changes
-                elif next(changes, None) is not None:
-                    numbers_to_fetch.append(file.number)
-            with closing(archive.run_for_files(archive.read_file, numbers_to_fetch)) as whole_files:
-                for whole_file in whole_files:
-                    yield from select(whole_file.header.span, archive.decode_changes(whole_file))
+def _begins_at_promotion(timeline: Timeline) -> bool:
+    if _FIRST_FILE_WITH_CHANGES in timeline.coverage.numbers:
+        with contextlib.suppress(DamagedObject):
+            return timeline.archive.read_file_header(_FIRST_FILE_WITH_CHANGES).promoted
+    return False

@@ -1,8 +1,7 @@
 """The lineage rule: which timelines a command reads when its target is a time, a position, `end` or `latest`.
 
-One repository may contain several related clusters: a primary, the promoted standby that replaced it (its
-*successor*), and clusters that were restored while the original kept running (*trials*). The same time can therefore
-occur in several histories. The rule is:
+One repository may contain several related clusters: a primary, its successor, and the clusters of trial restores (see
+docs/formats/archive.md, "Terms"). The same time can therefore occur in several histories. The rule is:
 
 1. A cluster's history ends where its successor took over. Later writes are read only if the user specifies its id.
 2. Only a promotion with a valid marker creates a successor. A restore never ends the history of its ancestor.
@@ -231,8 +230,8 @@ class LineageRule:
             # production must not make the name of either one ambiguous.
             if timeline.snapshots:
                 return timeline.snapshots[0].cluster_id in lineages
-            # Without a snapshot, the cluster's name is unknown, so any archived range counts.
-            return bool(timeline.outline.spans)
+            # Without a snapshot, the cluster's name is unknown, so any archived span counts.
+            return bool(timeline.coverage.spans)
 
         # The youngest cluster has the most selected clusters among its ancestors.
         youngest = max(lineages.values(), key=lambda lineage: len(lineages.keys() & lineage.cluster_ids))
@@ -326,7 +325,7 @@ class LineageRule:
                 continue
             began_ms = self._find_first_time_ms(lineage.cluster_ids[:number])
             for timeline in self.window.list_timelines(ancestor.cluster_id)[:1]:
-                spans = timeline.outline.spans
+                spans = timeline.coverage.spans
                 is_namesake = any(other.cluster_name == lineage.name for other in timeline.snapshots)
                 if is_namesake and spans and began_ms < spans[-1].until_ms + MAX_IDLE_S * 1000:
                     yield (
@@ -364,22 +363,22 @@ class LineageRule:
         return SeveralClusters(repository=self.window.repository.location, clusters=choices)
 
     def _describe_choice(self, timeline_id: str, base_id: str) -> str:
-        """Describe how to select one timeline (one history of a cluster), for the error about an ambiguous restore.
+        """Describe how to select one timeline, for the error about an ambiguous restore.
 
         The result has one of three forms, with facts in parentheses that help the user to choose:
 
         * "a copy of the repository for ...", if the timeline cannot be restored from this repository.
-        * "`source_cluster="X"` (...)", if it is the cluster's only history.
+        * "`source_cluster="X"` (...)", if it is the cluster's only timeline.
         * "snapshot S with the same `at=` (...)" otherwise. S is `base_id`, or the newest snapshot if that is empty.
         """
         window = self.window
         timeline = window.timelines.get(timeline_id)
-        if timeline is None or not timeline.ranges:
+        if timeline is None or not timeline.bases:
             return f"a copy of the repository for {timeline_id}, which has no usable snapshot here"
 
-        newest_range = timeline.ranges[-1]
-        lineage = Lineage.from_manifest(newest_range.snapshot)
-        facts = f"cluster {lineage.name}, up to {format_time(newest_range.end_ms)}"
+        newest_base = timeline.bases[-1]
+        lineage = Lineage.from_manifest(newest_base.snapshot)
+        facts = f"cluster {lineage.name}, up to {format_time(newest_base.end_ms)}"
         if (end := self.find_end(timeline)) is not None:
             facts += f", replaced by {end.successor_id} at {format_time(end.takeover.time_ms)}"
         selector = build_exact_selector(window.manifests, lineage.cluster_id)
@@ -392,15 +391,15 @@ class LineageRule:
         if not foreign_snapshots and len(window.list_timelines(lineage.cluster_id)) == 1:
             if lineage.ancestors:
                 facts += f", {describe_origin(lineage.ancestors[0])}"
-            return f"{format_selector(selector)} ({facts}, newest snapshot {newest_range.snapshot.snapshot_id})"
+            return f"{format_selector(selector)} ({facts}, newest snapshot {newest_base.snapshot.snapshot_id})"
 
-        # The cluster has several histories, so only a snapshot id can select one.
+        # The cluster has several timelines, so only a snapshot id can select one.
         if window.is_abandoned(timeline):
             facts += ", before it was rolled back"
         options = "the same `at=`"
         if lineage.cluster_id in self._ids_with_promotion_markers:
             options += f" and {format_selector(selector)}"
-        choice = f"snapshot {base_id or newest_range.snapshot.snapshot_id} with {options} ({facts})"
+        choice = f"snapshot {base_id or newest_base.snapshot.snapshot_id} with {options} ({facts})"
         if foreign_snapshots:
             choice += f", or snapshot {foreign_snapshots[-1].snapshot_id} alone (it does not match the archive)"
         return choice

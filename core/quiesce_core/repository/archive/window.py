@@ -2,11 +2,7 @@
 
 The status, metrics, recovery targets, copies and retention all use this one result, so they cannot disagree.
 
-A *timeline* is one linear sequence of a cluster's changes, with its snapshots and its archive. A cluster starts another
-timeline only if its disks were rolled back. A *span* is a stretch of the archive, and a *range* is the stretch that can
-be restored from one snapshot.
-
-All times are Unix milliseconds. See docs/formats/archive.md, "The recovery window".
+docs/formats/archive.md defines the terms, with a picture, and specifies the window. All times are Unix milliseconds.
 """
 
 from __future__ import annotations
@@ -27,7 +23,7 @@ from quiesce_core.repository import markers
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive.archive_format import MAX_QUIET_MS, MINUTE_MS, ArchiveSpan, ChangeFileHeader
 from quiesce_core.repository.archive.clocks import Interval, find_wrong_times, merge_intervals, subtract_intervals
-from quiesce_core.repository.archive.outline import ArchiveOutline, describe_archive
+from quiesce_core.repository.archive.coverage import ArchiveCoverage, compute_coverage
 from quiesce_core.repository.repository import ObjectListing, Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.lineage import Lineage, is_timeline_of
@@ -42,10 +38,11 @@ class Period(msgspec.Struct, frozen=True, order=True):
     gap: str = ""
 
 
-class RecoveryRange(NamedTuple):
-    """The positions from a snapshot up to `end`, which can be restored from that snapshot and the changes in `span`.
+class RecoveryBase(NamedTuple):
+    """A base snapshot, and how far a restore can go by replaying the changes in `span` on top of it.
 
-    `end` is the next usable snapshot, or the end of the span. Without a span, the range covers only the snapshot.
+    `end` is the position of the next base snapshot, or the end of the span. If no archived changes follow the snapshot,
+    `span` is None, and only the snapshot's own position can be restored.
     """
 
     snapshot: Manifest
@@ -59,8 +56,8 @@ class RecoveryRange(NamedTuple):
         """The position of the snapshot."""
         return get_snapshot_position(self.snapshot)
 
-    def end_at(self, takeover: Takeover) -> RecoveryRange:
-        """Return the part of the range that a promoted standby received. It must not start after the takeover."""
+    def end_at(self, takeover: Takeover) -> RecoveryBase:
+        """Return a copy that reaches no further than a takeover. The snapshot must not be later than the takeover."""
         end_ms = max(min(self.end_ms, takeover.time_ms - 1), self.start_ms)
         return self._replace(end=min(self.end, takeover.position), end_ms=end_ms)
 
@@ -81,7 +78,7 @@ class Timeline:
         damaged_names: the objects that a repository check marked as damaged.
         takeover, successor_id: see `end_at`.
         repository_timelines: all timelines of the repository. If None, they are read when they are needed.
-        outlines: the outlines that were already read, by timeline id. Copies of a timeline share this cache.
+        coverages: the coverage of each archive that was already read, by timeline id. Copies share this cache.
     """
 
     archive: Archive
@@ -91,7 +88,7 @@ class Timeline:
     takeover: Takeover | None = None
     successor_id: str = ""
     repository_timelines: Sequence[Timeline] | None = field(default=None, repr=False)
-    outlines: dict[str, ArchiveOutline] = field(default_factory=dict, repr=False)
+    coverages: dict[str, ArchiveCoverage] = field(default_factory=dict, repr=False)
 
     @property
     def id(self) -> str:
@@ -99,54 +96,64 @@ class Timeline:
         return self.archive.timeline_id
 
     @property
-    def outline(self) -> ArchiveOutline:
+    def coverage(self) -> ArchiveCoverage:
         """What the archive covers."""
-        if self.id not in self.outlines:
-            self.outlines[self.id] = describe_archive(self.archive, self.damaged_names)
-        return self.outlines[self.id]
+        if self.id not in self.coverages:
+            self.coverages[self.id] = compute_coverage(self.archive, self.damaged_names)
+        return self.coverages[self.id]
+
+    @property
+    def takeover_position(self) -> ChangePosition | None:
+        """The last position that the successor received, or None if `end_at` has not cut off this timeline."""
+        return None if self.takeover is None else self.takeover.position
+
+    def list_spans_until_takeover(self) -> list[ArchiveSpan]:
+        """Return the spans, including gaps, that begin before the takeover, if any. The last may extend beyond it."""
+        end = self.takeover_position
+        return [span for span in self.coverage.spans if end is None or span.after < end]
 
     def end_at(self, takeover: Takeover, successor_id: str = "") -> Timeline:
-        """Return a copy whose ranges and periods end where a standby took over. Its archive is not truncated.
+        """Return a copy whose base snapshots and periods end where a standby took over. Its archive is not truncated.
 
-        It has no ranges if the standby followed another timeline of the cluster.
+        It has no base snapshots if the standby followed another timeline of the cluster.
         """
         return replace(self, takeover=takeover, successor_id=successor_id)
 
     def add_file(self, header: ChangeFileHeader) -> bool:
         """Append a new change file without reading the repository. Return False if the window must be recomputed."""
-        if (header.number, header.previous) != (self.outline.numbers.stop, self.outline.digest):
+        if (header.number, header.previous) != (self.coverage.numbers.stop, self.coverage.digest):
             return False
-        self.outline.add_header(header)
-        vars(self).pop("ranges", None)
+        self.coverage.add_header(header)
+        vars(self).pop("bases", None)
         # A clock jump may be a stop of the cluster, during which another history may have appeared in the repository.
         return bool(header.previous) and not header.span.gap and not header.span.clock_jumps
 
     @cached_attribute
-    def ranges(self) -> list[RecoveryRange]:
-        """The positions that can be restored, in order: one range for each undamaged snapshot of this timeline."""
-        ranges: list[RecoveryRange] = []
+    def bases(self) -> list[RecoveryBase]:
+        """The base snapshots, in log order. Damaged and abandoned snapshots are left out."""
+        bases: list[RecoveryBase] = []
         abandoned_ids = {snapshot_id for snapshot in self.snapshots for snapshot_id in snapshot.abandoned_snapshots}
         for snapshot in self.snapshots:
             is_usable = snapshot.snapshot_id not in self.damaged_ids and snapshot.snapshot_id not in abandoned_ids
-            new_range = self._build_range(snapshot) if is_usable else None
-            if new_range is None:
+            new_base = self._build_base(snapshot) if is_usable else None
+            if new_base is None:
                 continue
-            if ranges and new_range.span is not None and ranges[-1].span is new_range.span:
-                # Within a span, each range ends where the next snapshot takes over.
-                ranges[-1] = ranges[-1]._replace(end=new_range.start, end_ms=new_range.start_ms)
-            ranges.append(new_range)
+            if bases and new_base.span is not None and bases[-1].span is new_base.span:
+                # Within a span, a restore starts from the nearest snapshot, so the previous one ends here.
+                bases[-1] = bases[-1]._replace(end=new_base.start, end_ms=new_base.start_ms)
+            bases.append(new_base)
 
         if (takeover := self.takeover) is None:
-            return ranges
+            return bases
         if takeover.timeline_id != self.id:
             return []
-        return [part.end_at(takeover) for part in ranges if part.start <= takeover.position]
+        return [base.end_at(takeover) for base in bases if base.start <= takeover.position]
 
-    def _build_range(self, snapshot: Manifest) -> RecoveryRange | None:
-        """Return the range of states that can be restored by replaying archived changes on top of a snapshot.
+    def _build_base(self, snapshot: Manifest) -> RecoveryBase | None:
+        """Determine how far a restore can go by replaying archived changes on top of a snapshot.
 
-        It reaches to the end of the span (an unbroken stretch of the archive) that contains the snapshot's log
-        position. Without such a span, it covers only the snapshot itself.
+        It can go to the end of the unbroken span that contains the snapshot's log position. Without such a span, only
+        the snapshot itself can be restored.
 
         A matching position is not enough, because a cluster that was rolled back reuses positions. So the span must
         also record the creation of the checkpoint from which the snapshot was read. If it does not, the two come
@@ -154,7 +161,7 @@ class Timeline:
         """
         position = get_snapshot_position(snapshot)
         time_ms = snapshot.log_position.time_ms
-        for span in self.outline.ranges:
+        for span in self.coverage.unbroken_spans:
             if not span.after <= position <= span.until:
                 continue
             if not snapshot.checkpoint_log_time_ms:
@@ -170,41 +177,41 @@ class Timeline:
                 time_ms = max(checkpoint.time_ms, span.after_ms)
             # Exclude `until_ms` itself, because more changes with that timestamp may follow.
             end_ms = max(span.until_ms - 1, time_ms)
-            return RecoveryRange(snapshot, start_ms=time_ms, end=span.until, end_ms=end_ms, span=span)
-        return RecoveryRange(snapshot, start_ms=time_ms, end=position, end_ms=time_ms)
+            return RecoveryBase(snapshot, start_ms=time_ms, end=span.until, end_ms=end_ms, span=span)
+        return RecoveryBase(snapshot, start_ms=time_ms, end=position, end_ms=time_ms)
 
     def list_foreign_snapshots(self) -> list[Manifest]:
         """Return the snapshots that carry this timeline's id, but come from a different log than its archive."""
-        return [snapshot for snapshot in self.snapshots if self._build_range(snapshot) is None]
+        return [snapshot for snapshot in self.snapshots if self._build_base(snapshot) is None]
 
-    def find_range(self, position: ChangePosition) -> RecoveryRange | None:
-        """Return the range that restores a position from the nearest snapshot, or None."""
-        return next((part for part in reversed(self.ranges) if part.start <= position <= part.end), None)
+    def find_base(self, position: ChangePosition) -> RecoveryBase | None:
+        """Return the nearest base snapshot from which a position can be restored, or None."""
+        return next((base for base in reversed(self.bases) if base.start <= position <= base.end), None)
 
-    def list_joined_ranges(self, part: RecoveryRange) -> list[RecoveryRange]:
-        """Return `part` and all ranges that are connected to it without a gap, in order."""
-        return [other for other in self.ranges if other is part or (part.span and other.span is part.span)]
+    def list_joined_bases(self, base: RecoveryBase) -> list[RecoveryBase]:
+        """Return `base` and all base snapshots that are connected to it without a gap, in order."""
+        return [other for other in self.bases if other is base or (base.span and other.span is base.span)]
 
     @property
     def end(self) -> ChangePosition:
         """The latest position that the repository has any evidence of, even if it cannot be restored."""
         ends = []
-        if self.outline.spans:
-            ends.append(self.outline.spans[-1].until)
+        if self.coverage.spans:
+            ends.append(self.coverage.spans[-1].until)
         if self.snapshots:
             ends.append(get_snapshot_position(self.snapshots[-1]))
         return max(ends, default=ChangePosition(0))
 
     def list_times_ms(self) -> list[int]:
         """Return the start and end times of all archive spans, and the times of all snapshots."""
-        times_ms = [time_ms for span in self.outline.spans for time_ms in (span.after_ms, span.until_ms)]
+        times_ms = [time_ms for span in self.coverage.spans for time_ms in (span.after_ms, span.until_ms)]
         return [*times_ms, *(snapshot.log_position.time_ms for snapshot in self.snapshots)]
 
     def explain_lost_end(self) -> str:
         """Return why the newest state cannot be restored, or an empty string if it can."""
-        reached = self.ranges[-1].end if self.ranges else ChangePosition(0)
-        for gap in reversed(self.outline.gaps):
-            has_unknown_end = gap is self.outline.spans[-1] and gap.after == gap.until
+        reached = self.bases[-1].end if self.bases else ChangePosition(0)
+        for gap in reversed(self.coverage.gaps):
+            has_unknown_end = gap is self.coverage.spans[-1] and gap.after == gap.until
             if gap.until > reached or gap.after >= reached or has_unknown_end:
                 return f"the archive has a gap ({gap.gap}), and no snapshot follows it"
         if reached >= self.end:
@@ -215,7 +222,7 @@ class Timeline:
 
     def list_clock_errors(self) -> list[Period]:
         """Return the periods in which the clocks are known to have been wrong."""
-        wrong = [interval for span in self.outline.spans for interval in span.skewed_ms or ()]
+        wrong = [interval for span in self.coverage.spans for interval in span.skewed_ms or ()]
         wrong += (interval for interval, is_certain in self._find_wrong_times() if is_certain)
         return [Period(*interval, "the clocks jumped or disagreed") for interval in merge_intervals(wrong)]
 
@@ -224,7 +231,7 @@ class Timeline:
         return [interval for interval, is_certain in self._find_wrong_times() if not is_certain]
 
     def _find_wrong_times(self) -> Iterator[tuple[Interval, bool]]:
-        return find_wrong_times([jump for span in self.outline.spans for jump in span.clock_jumps])
+        return find_wrong_times([jump for span in self.coverage.spans for jump in span.clock_jumps])
 
     def list_clock_gaps(self) -> list[Period]:
         """Return the periods that can be restored by position, but not by time: clock errors, and doubtful stops.
@@ -233,10 +240,12 @@ class Timeline:
         """
         errors = self.list_clock_errors()
         stops = self._list_stops()
-        change_minutes = sorted(self.outline.changes_by_minute) if stops else []
+        change_minutes = sorted(self.coverage.changes_by_minute) if stops else []
         gaps = list(errors)
         for start_ms, end_ms in stops:
-            is_unbroken = any(span.after_ms <= start_ms and end_ms <= span.until_ms for span in self.outline.ranges)
+            is_unbroken = any(
+                span.after_ms <= start_ms and end_ms <= span.until_ms for span in self.coverage.unbroken_spans
+            )
             # The minutes at both ends also contain the changes just before and after the stop.
             later = bisect_right(change_minutes, start_ms // MINUTE_MS)
             has_changes = later < len(change_minutes) and change_minutes[later] < end_ms // MINUTE_MS
@@ -275,28 +284,28 @@ class Timeline:
             return False  # the history of a replaced primary ends at the takeover, even if it keeps running
         return lineage.name == other_lineage.name or not set(lineage.cluster_ids).isdisjoint(other_lineage.cluster_ids)
 
-    def list_restorable_times(self, ranges: Collection[RecoveryRange]) -> list[Period]:
-        """Return the periods within these ranges that can be restored by time."""
+    def list_restorable_times(self, bases: Collection[RecoveryBase]) -> list[Period]:
+        """Return the periods that can be restored by time from these base snapshots."""
         unreliable = [(gap.start_ms, gap.end_ms) for gap in self.list_clock_gaps()]
-        covered = merge_intervals((part.start_ms, part.end_ms) for part in ranges)
+        covered = merge_intervals((base.start_ms, base.end_ms) for base in bases)
         return [Period(*times) for interval in covered for times in subtract_intervals(interval, unreliable)]
 
-    def measure_ranges_ms(self, ranges: Sequence[RecoveryRange]) -> list[int]:
-        """Return how much each range counts towards the length of a policy's window.
+    def measure_restorable_ms(self, bases: Sequence[RecoveryBase]) -> list[int]:
+        """Return how much time each base snapshot adds to the length of a policy's window.
 
         Clock errors and stops do not count. Otherwise, one restart with a clock that is a week ahead would expire a
         whole window of seven days.
         """
         excluded = [*((error.start_ms, error.end_ms) for error in self.list_clock_errors()), *self._list_stops()]
         return [
-            sum(end_ms - start_ms for start_ms, end_ms in subtract_intervals((part.start_ms, part.end_ms), excluded))
-            for part in ranges
+            sum(end_ms - start_ms for start_ms, end_ms in subtract_intervals((base.start_ms, base.end_ms), excluded))
+            for base in bases
         ]
 
     def find_window_start(
-        self, ranges: Sequence[RecoveryRange], window_ms: int, is_owned: Callable[[Manifest], bool]
-    ) -> RecoveryRange | None:
-        """Return the range with which a policy's window of `window_ms` starts, or None if `ranges` do not fill it.
+        self, bases: Sequence[RecoveryBase], window_ms: int, is_owned: Callable[[Manifest], bool]
+    ) -> RecoveryBase | None:
+        """Return the base snapshot that starts a policy's window of `window_ms`, or None if `bases` do not fill it.
 
         This is the one definition of a policy's window: retention keeps it, and the status checks it. The window starts
         at the policy's newest snapshot that is followed by `window_ms` of archived time. Only snapshots that pass
@@ -306,22 +315,22 @@ class Timeline:
         stopped archiver can therefore make retention delete the window.
         """
         remaining_ms = window_ms
-        for part, length_ms in zip(reversed(ranges), reversed(self.measure_ranges_ms(ranges)), strict=True):
+        for base, length_ms in zip(reversed(bases), reversed(self.measure_restorable_ms(bases)), strict=True):
             remaining_ms -= length_ms
-            if remaining_ms <= 0 and part.span and is_owned(part.snapshot):
-                return part
+            if remaining_ms <= 0 and base.span and is_owned(base.snapshot):
+                return base
         return None
 
     def list_gaps(self) -> Iterator[Period]:
         """Yield the period that each archive gap makes unrestorable, which lasts until the next snapshot."""
-        for gap in self.outline.gaps:
+        for gap in self.coverage.gaps:
             start_ms = gap.after_ms if gap.after.log_index else min(self.list_times_ms())
-            later_ms = (part.start_ms for part in self.ranges if part.span and part.start >= gap.until)
-            yield Period(start_ms, next(later_ms, self.outline.spans[-1].until_ms), gap.gap)
+            later_ms = (base.start_ms for base in self.bases if base.span and base.start >= gap.until)
+            yield Period(start_ms, next(later_ms, self.coverage.spans[-1].until_ms), gap.gap)
 
     def list_periods(self) -> list[Period]:
         """Return the archive's restorable periods and its gaps, in order."""
-        restorable = self.list_restorable_times([part for part in self.ranges if part.span])
+        restorable = self.list_restorable_times([base for base in self.bases if base.span])
         end_ms = math.inf if self.takeover is None else self.takeover.time_ms
         gaps = [gap for gap in (*self.list_gaps(), *self.list_clock_gaps()) if gap.start_ms < end_ms]
         return sorted([*restorable, *gaps])
@@ -368,12 +377,12 @@ class RecoveryWindow:
         starts: dict[str, int] = {}
         remaining_ms = window_ms
         for timeline in map(self.get_timeline, timeline_ids):
-            if (first := timeline.find_window_start(timeline.ranges, remaining_ms, is_owned)) is not None:
+            if (first := timeline.find_window_start(timeline.bases, remaining_ms, is_owned)) is not None:
                 return starts | {timeline.id: first.start.log_index}
-            remaining_ms -= sum(timeline.measure_ranges_ms(timeline.ranges))
+            remaining_ms -= sum(timeline.measure_restorable_ms(timeline.bases))
             # This timeline is too short to fill the window, so keep all of it.
-            if timeline.outline.spans:
-                starts[timeline.id] = timeline.outline.spans[0].after.log_index
+            if timeline.coverage.spans:
+                starts[timeline.id] = timeline.coverage.spans[0].after.log_index
             elif not starts:
                 # The archive may still arrive, because a repository copy receives snapshots before change files.
                 starts[timeline.id] = 0
@@ -382,11 +391,11 @@ class RecoveryWindow:
     def find_sole_base_end_ms(self, manifest: Manifest) -> int:
         """Return the end of the period that can be restored only from this snapshot, or 0 if there is none."""
         timeline = self.get_timeline(manifest.timeline_id)
-        part = timeline.find_range(get_snapshot_position(manifest))
-        if part is None or part.span is None:
+        base = timeline.find_base(get_snapshot_position(manifest))
+        if base is None or base.span is None:
             return 0
-        first_snapshot = timeline.list_joined_ranges(part)[0].snapshot
-        return part.end_ms if first_snapshot.snapshot_id == manifest.snapshot_id else 0
+        first_snapshot = timeline.list_joined_bases(base)[0].snapshot
+        return base.end_ms if first_snapshot.snapshot_id == manifest.snapshot_id else 0
 
 
 def compute_window(repository: Repository) -> RecoveryWindow:

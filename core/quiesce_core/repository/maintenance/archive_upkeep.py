@@ -22,9 +22,9 @@ from quiesce_core.repository import markers
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd, list_archived_timelines
 from quiesce_core.repository.archive.archive_format import ChangeFile
-from quiesce_core.repository.archive.outline import (
+from quiesce_core.repository.archive.coverage import (
     build_summary,
-    describe_archive,
+    compute_coverage,
     read_summary_headers,
     summarize_full_groups,
 )
@@ -56,7 +56,7 @@ def _read_intact_files(archive: Archive, numbers: range, throttle: Throttle | No
 def repair_archive(archive: Archive, source: Archive | None, damaged_names: Collection[str]) -> None:
     """Replace damaged and missing change files with copies from `source`, and rebuild damaged summaries."""
     if source is not None:
-        fill_holes(source, archive, describe_archive(archive, damaged_names).lost_numbers)
+        fill_holes(source, archive, compute_coverage(archive, damaged_names).lost_numbers)
     for name in damaged_names:
         group = archive_format.parse_summary_group(name)
         if group is not None and name == archive_format.format_summary_name(archive.timeline_id, group):
@@ -134,7 +134,7 @@ def copy_archive(
     if target_end is None:
         _begin_empty_archive(target, first_group)
     else:
-        _check_same_chain(source, target, source_end, target_end)
+        _check_same_archive(source, target, source_end, target_end)
         first_number = max(first_number, target_end.number + 1)
     numbers = range(first_number, source_end.number + 1)
     if not numbers:
@@ -176,11 +176,11 @@ def _begin_empty_archive(archive: Archive, first_group: int) -> None:
         starts.remove(name)
 
 
-def _check_same_chain(source: Archive, target: Archive, source_end: ArchiveEnd, target_end: ArchiveEnd) -> None:
+def _check_same_archive(source: Archive, target: Archive, source_end: ArchiveEnd, target_end: ArchiveEnd) -> None:
     """Check that one archive is a continuation of the other. See `copy_archive` for the errors."""
     last_common = min(source_end.number, target_end.number)
-    # Retention may have deleted that file, so also compare positions: in one chain, the shorter archive cannot
-    # contain later changes.
+    # Retention may have deleted that file, so also compare positions: of two copies of an archive, the shorter
+    # cannot contain later changes.
     shorter_source_is_ahead = (
         source_end.number == last_common and source_end.position > target_end.position and bool(target_end.digest)
     )
@@ -301,7 +301,7 @@ def delete_abandoned_archives(window: RecoveryWindow, cluster_ids: Collection[st
         if timeline.id == live_id:
             continue
         archive = timeline.archive
-        spans = timeline.outline.spans
+        spans = timeline.coverage.spans
         with deleter.defer_failure():
             if not spans:
                 # Finish an earlier deletion that may have been interrupted after writing its start marker.
@@ -311,7 +311,7 @@ def delete_abandoned_archives(window: RecoveryWindow, cluster_ids: Collection[st
             snapshot_positions = map(get_snapshot_position, timeline.snapshots)
             if is_idle and not any(spans[0].after <= position <= spans[-1].until for position in snapshot_positions):
                 event_log.debug("found an abandoned archive: it has ended and has no snapshot", archive=archive.folder)
-                last_group = archive_format.get_group(timeline.outline.numbers[-1])
+                last_group = archive_format.get_group(timeline.coverage.numbers[-1])
                 deleted += prune_archive(archive, last_group + 1, now_ms)
     deleter.raise_failures()
     return deleted

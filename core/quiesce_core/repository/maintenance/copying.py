@@ -195,7 +195,7 @@ def heal_copy(
     for timeline in list(copy.timelines.values()):
         source_archive = Archive(source, timeline.id)
         target_archive = Archive(copy.repository, timeline.id)
-        count += fill_holes(source_archive, target_archive, timeline.outline.lost_numbers, throttle)
+        count += fill_holes(source_archive, target_archive, timeline.coverage.lost_numbers, throttle)
 
     for snapshot_id in sorted({*copy.damaged_ids, *copy.damaged_manifests, *vanished_ids}, reverse=True):
         # A snapshot that cannot be repaired is skipped. It is reported again when the window is next computed.

@@ -178,7 +178,7 @@ def _build_report(
     # For each pack, the (raw, stored) lengths of the segments that snapshots still use.
     lengths = {name: segments.values() for name, segments in findings.used_segments.items()}
     used_bytes = {name: compute_pack_size([stored for _, stored in lengths[name]]) for name in lengths}
-    change_bytes = sum(timeline.outline.listed_bytes for timeline in window.timelines.values())
+    change_bytes = sum(timeline.coverage.listed_bytes for timeline in window.timelines.values())
     return CheckReport(
         snapshots=len(window.manifests),
         objects=len(findings.sizes) + len(manifest_sizes) + change_files,

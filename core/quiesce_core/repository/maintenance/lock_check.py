@@ -62,7 +62,7 @@ def _list_change_files(repository: Repository, manifest: Manifest) -> list[str]:
     """Return the names of the change files that a restore applies to this snapshot."""
     timeline = compute_window(repository).get_timeline(manifest.timeline_id)
     archive = timeline.archive
-    until = next((part.end for part in timeline.ranges if part.snapshot.snapshot_id == manifest.snapshot_id), None)
+    until = next((base.end for base in timeline.bases if base.snapshot.snapshot_id == manifest.snapshot_id), None)
     if until is None:
         return []
     numbers = archive.find_files(get_snapshot_position(manifest), until)

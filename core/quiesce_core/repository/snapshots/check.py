@@ -28,7 +28,7 @@ from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import SummaryHeader
 from quiesce_core.repository.archive.clocks import subtract_intervals
-from quiesce_core.repository.archive.outline import describe_archive
+from quiesce_core.repository.archive.coverage import compute_coverage
 from quiesce_core.repository.archive.window import Timeline
 from quiesce_core.repository.repository import ObjectListing, Repository, list_objects_of_snapshots
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
@@ -193,11 +193,11 @@ def _count_segments(table: PageTable, findings: RepositoryFindings) -> None:
 def _verify_archive_headers(timeline: Timeline, findings: RepositoryFindings) -> None:
     """Verify all change file headers and group summaries. A run of missing files is reported once, under its first."""
     archive = timeline.archive
-    outline = describe_archive(archive, (), trust_summaries=False)
-    timeline.outlines[timeline.id] = outline
+    coverage = compute_coverage(archive, (), trust_summaries=False)
+    timeline.coverages[timeline.id] = coverage
 
-    details = dict.fromkeys(outline.unchained_numbers, "it or the file before it was replaced")
-    for lost in outline.lost_numbers:
+    details = dict.fromkeys(coverage.unchained_numbers, "it or the file before it was replaced")
+    for lost in coverage.lost_numbers:
         others = f", and so are the next {len(lost) - 1:,} files" if len(lost) > 1 else ""
         details[lost.start] = f"it is missing{others}"
         details |= {number: "its header or its length is wrong" for number, _ in archive.list_range(lost)}
@@ -205,7 +205,7 @@ def _verify_archive_headers(timeline: Timeline, findings: RepositoryFindings) ->
         name = archive.format_name(number)
         findings.errors[name] = archive.repository.build_damage_error(name, detail), timeline.id
 
-    for group in archive.list_summarized_groups(archive_format.get_group(outline.numbers.start)):
+    for group in archive.list_summarized_groups(archive_format.get_group(coverage.numbers.start)):
         name = archive_format.format_summary_name(timeline.id, group)
         with findings.collect_damage(name, timeline.id):
             archive.read_object(name, group, SummaryHeader)
@@ -221,14 +221,14 @@ def _list_needed_objects(
         yield NeededObject(name, entry.size, partial(repository.get_verified, name, entry.digest, entry.size))
     for timeline in timelines:
         archive = timeline.archive
-        outline = timeline.outline
+        coverage = timeline.coverage
         # Of the lost files, skip the missing ones. Files that exist are read, so that they can be unmarked if intact.
-        holes = [(hole[0], hole[-1]) for hole in outline.lost_numbers]
-        intact_runs = subtract_intervals((outline.numbers.start, outline.numbers.stop - 1), holes)
+        holes = [(hole[0], hole[-1]) for hole in coverage.lost_numbers]
+        intact_runs = subtract_intervals((coverage.numbers.start, coverage.numbers.stop - 1), holes)
         intact_ranges = [range(first, last + 1) for first, last in intact_runs]
-        damaged_numbers = (number for hole in outline.lost_numbers for number, _ in archive.list_range(hole))
+        damaged_numbers = (number for hole in coverage.lost_numbers for number, _ in archive.list_range(hole))
         for number in chain(damaged_numbers, *intact_ranges):
-            size = outline.listed_bytes // len(outline.numbers) or 1
+            size = coverage.listed_bytes // len(coverage.numbers) or 1
             read = partial(_read_change_file, archive, number)
             yield NeededObject(archive.format_name(number), size, read, timeline.id)
 

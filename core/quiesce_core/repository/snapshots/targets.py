@@ -3,9 +3,8 @@
 The result is a base snapshot and a log position; the snapshot's records are not read. A command resolves its target
 once, and passes the result to every node and every retry (docs/decisions/0125-a-target-becomes-one-position.md).
 
-A repository may contain several timelines, each an unbroken sequence of changes from one cluster. Restoring a
-cluster, promoting a standby (a "takeover") or rolling back the nodes' disks starts a new timeline.
-archive/lineage_rule.py decides which timelines are searched. An ambiguous target is an error, never a guess.
+A repository may contain several timelines (docs/formats/archive.md, "Terms"), and archive/lineage_rule.py decides which
+of them are searched. An ambiguous target is an error, never a guess.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ from quiesce.text import DAY_MS, clock_ms, format_exact_time, format_time
 from quiesce.v1.changes_pb2 import ChangeLogStatus
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.repository.archive.archive import Archive, format_restore_command
-from quiesce_core.repository.archive.history import StatementFilter, find_statements, list_statements, scan_changes
 from quiesce_core.repository.archive.lineage_rule import MAX_IDLE_S, LineageRule, is_cluster_selected_by_id
+from quiesce_core.repository.archive.search import StatementFilter, find_statements, list_statements, scan_changes
 from quiesce_core.repository.archive.window import (
     Period,
-    RecoveryRange,
+    RecoveryBase,
     RecoveryWindow,
     Timeline,
     compute_window,
@@ -67,7 +66,7 @@ class _SearchScope(NamedTuple):
 
 
 class _Boundary(NamedTuple):
-    """A point at the edge of a restorable range, which an error can suggest as an alternative target."""
+    """A point at the edge of a restorable period, which an error can suggest as an alternative target."""
 
     time_ms: int
     position: ChangePosition
@@ -317,17 +316,17 @@ def _check_ancestor_overlap(
             point.warnings.extend(rule.describe_idle_ancestors(snapshot))
         return
 
-    generation = lineage.cluster_ids.index(point.cluster_id)
-    if generation == 0:
+    lineage_index = lineage.cluster_ids.index(point.cluster_id)
+    if lineage_index == 0:
         return  # the point belongs to the calling cluster itself
-    ancestor = lineage.ancestors[generation - 1]
+    ancestor = lineage.ancestors[lineage_index - 1]
     is_inherited = ancestor.takeover is not None or point.position.index <= ancestor.index
     if is_inherited:
         return  # the descendant took over from this ancestor, or was restored from this point or a later one
 
     rule.refuse_invalid_promotion_markers(ancestor.cluster_id)
     same_name_ids = {manifest.cluster_id for manifest in manifests if manifest.cluster_name == snapshot.cluster_name}
-    descendant_ids = same_name_ids.intersection(lineage.cluster_ids[:generation])
+    descendant_ids = same_name_ids.intersection(lineage.cluster_ids[:lineage_index])
     # `end_index` is where the ancestor's log ended at the time of the restore, or 0 if that is unknown.
     was_written_after_restore = 0 < ancestor.end_index < point.position.index
     if target.time_ms and descendant_ids and was_written_after_restore:
@@ -377,9 +376,8 @@ def _resolve_in_history(scope: _SearchScope, target: RecoveryTarget, database: s
 
 
 def _resolve_end(rule: LineageRule, timeline: Timeline, target: RecoveryTarget, selector: str) -> ResolvedTarget:
-    """Resolve the target `end` to the newest restorable point of a timeline, which is one cluster's unbroken history.
+    """Resolve the target `end` to the newest restorable point of a timeline.
 
-    The point is in the last of `timeline.ranges`, each of which is a snapshot plus the changes archived after it.
     A user who asks for `end` expects to lose nothing, so fail if newer data may exist: a standby took over, another
     timeline may be the current one, or the newest changes are lost or cannot be attributed to a cluster.
 
@@ -394,15 +392,15 @@ def _resolve_end(rule: LineageRule, timeline: Timeline, target: RecoveryTarget, 
 
     reason = timeline.explain_lost_end() or _explain_hidden_end(window, timeline, selector)
     if reason:
-        if timeline.ranges:
-            last = timeline.ranges[-1]
+        if timeline.bases:
+            last = timeline.bases[-1]
             reason += (
                 f'. The last good position is from {format_time(last.end_ms)} (`at="{last.end}"`). To restore it, run '
                 f"`{format_restore_command(repository, last.snapshot, last.end)}`"
             )
         raise _build_window_error(repository, target, reason)
 
-    last = timeline.ranges[-1]
+    last = timeline.bases[-1]
     with (
         timeline.archive.explain_damage(last.snapshot),
         closing(scan_changes(timeline.archive, last.start, last.end)) as changes,
@@ -410,7 +408,7 @@ def _resolve_end(rule: LineageRule, timeline: Timeline, target: RecoveryTarget, 
         has_changes_after_snapshot = next(changes, None) is not None
     # Without changes, the snapshot already is the final state, and its own position needs no replay.
     position = last.end if has_changes_after_snapshot else last.start
-    point = _describe_range_point(timeline, last, position, last.end_ms)
+    point = _describe_point_with_fallback(timeline, last, position, last.end_ms)
     has_archive = last.span is not None
     if not has_archive:
         point.warnings.append(f"the repository has no archived changes after snapshot {point.snapshot_id}")
@@ -437,7 +435,7 @@ def _explain_hidden_end(window: RecoveryWindow, timeline: Timeline, selector: st
     Such data would be in objects that cannot be attributed to a cluster: a snapshot with a damaged manifest, or an
     archive that has no snapshot.
     """
-    last = timeline.ranges[-1]
+    last = timeline.bases[-1]
     # Snapshot ids sort by time, so turn the end of the archive into an id for the comparison.
     archive_end_id = build_snapshot_id(last.end_ms, -1) if last.span else ""
     damaged_id = max(window.damaged_manifests, default="")
@@ -449,10 +447,10 @@ def _explain_hidden_end(window: RecoveryWindow, timeline: Timeline, selector: st
         return ""
     known = window.list_timelines(*Lineage.from_manifest(last.snapshot).cluster_ids, *last.snapshot.unrelated_clusters)
     for other in window.timelines.values():
-        if other in known or other.snapshots or not other.outline.spans:
+        if other in known or other.snapshots or not other.coverage.spans:
             continue
         has_wrong_times = any(candidate.list_clock_errors() for candidate in (timeline, other))
-        if has_wrong_times or other.outline.spans[-1].until_ms > last.end_ms:
+        if has_wrong_times or other.coverage.spans[-1].until_ms > last.end_ms:
             return f"the archive of cluster {other.id} has no snapshot, and may be newer"
     return ""
 
@@ -464,10 +462,10 @@ def _resolve_idle_time(
     if live_log is None:
         return None
     live_timeline_id, change_log = live_log
-    if live_timeline_id != timeline.id or timeline.takeover is not None or not timeline.outline.spans:
+    if live_timeline_id != timeline.id or timeline.takeover is not None or not timeline.coverage.spans:
         return None
 
-    span = timeline.outline.spans[-1]
+    span = timeline.coverage.spans[-1]
     is_between_end_and_now = span.until_ms <= time_ms < change_log.time_ms
     is_fully_archived = ChangePosition.from_message(change_log.last) <= span.until
     if not (is_between_end_and_now and is_fully_archived):
@@ -483,9 +481,9 @@ def _wait_for_time(timeline: Timeline, time_ms: int, on_wait: Callable[[str], No
     From the repository alone, an idle cluster looks the same as a lost one. But even an idle cluster writes a file
     within MAX_IDLE_S of the previous one, so the wait stops after that time.
     """
-    outline = timeline.outline
+    coverage = timeline.coverage
     archive = timeline.archive
-    end_ms = outline.spans[-1].until_ms if outline.spans else 0
+    end_ms = coverage.spans[-1].until_ms if coverage.spans else 0
     if not end_ms <= time_ms <= clock_ms():
         return
     wait_s = MAX_IDLE_S - (clock_ms() - end_ms) / 1000
@@ -497,8 +495,8 @@ def _wait_for_time(timeline: Timeline, time_ms: int, on_wait: Callable[[str], No
         "If the cluster is lost, use `--at end`."
     )
     deadline_s = time.monotonic() + wait_s
-    while outline.spans[-1].until_ms <= time_ms and time.monotonic() < deadline_s:
-        next_number = outline.numbers.stop
+    while coverage.spans[-1].until_ms <= time_ms and time.monotonic() < deadline_s:
+        next_number = coverage.numbers.stop
         was_extended = archive.has_file(next_number) and timeline.add_file(archive.read_file_header(next_number))
         if not was_extended:
             time.sleep(1)
@@ -523,63 +521,66 @@ def _resolve_in_timeline(timeline: Timeline, target: RecoveryTarget, database: s
 
 def _resolve_time(timeline: Timeline, time_ms: int) -> ResolvedTarget | None:
     """Resolve a time in one timeline. Return None if it is not covered, or if the clocks were unreliable then."""
-    parts = [part for part in timeline.ranges if part.start_ms <= time_ms <= part.end_ms]
-    if not any(period.start_ms <= time_ms <= period.end_ms for period in timeline.list_restorable_times(parts)):
+    bases = [base for base in timeline.bases if base.start_ms <= time_ms <= base.end_ms]
+    if not any(period.start_ms <= time_ms <= period.end_ms for period in timeline.list_restorable_times(bases)):
         return None
-    # Prefer the newest range with archived changes, because unlike a lone snapshot, the archive records clock jumps.
-    part = max(reversed(parts), key=lambda part: part.span is not None)
-    jumps = [jump for span in timeline.outline.spans for jump in span.clock_jumps]
-    if part.span is None and any(jump.after_ms <= time_ms < jump.before_ms for jump in jumps):
+    # Prefer the newest snapshot with archived changes, because unlike a lone snapshot, the archive records clock jumps.
+    base = max(reversed(bases), key=lambda base: base.span is not None)
+    jumps = [jump for span in timeline.coverage.spans for jump in span.clock_jumps]
+    if base.span is None and any(jump.after_ms <= time_ms < jump.before_ms for jump in jumps):
         # The clocks passed this time twice, and the snapshot may date from when they were behind.
         return None
-    point = _describe_range_point(timeline, part, _find_position(timeline.archive, part, time_ms), time_ms)
+    point = _describe_point_with_fallback(timeline, base, _find_position(timeline.archive, base, time_ms), time_ms)
     if any(jump.is_certain for jump in jumps):
         point.warnings.append("the node clocks jumped within this archive, so its timestamps may differ from real time")
     return point
 
 
-def _find_position(archive: Archive, part: RecoveryRange, time_ms: int) -> ChangePosition:
-    """Return the position at a time, clamped to the range `part`."""
+def _find_position(archive: Archive, base: RecoveryBase, time_ms: int) -> ChangePosition:
+    """Return the position at a time, clamped to what can be restored from `base`."""
     # If the cluster was idle, the archive may start later than its first snapshot.
-    if part.span is None or time_ms < part.span.after_ms:
-        return part.start
-    if time_ms >= part.span.until_ms:
-        return part.end
-    with archive.explain_damage(part.snapshot):
-        return min(max(archive.find_position(time_ms), part.start), part.end)
+    if base.span is None or time_ms < base.span.after_ms:
+        return base.start
+    if time_ms >= base.span.until_ms:
+        return base.end
+    with archive.explain_damage(base.snapshot):
+        return min(max(archive.find_position(time_ms), base.start), base.end)
 
 
 def resolve_position(timeline: Timeline, position: ChangePosition, time_ms: int = 0) -> ResolvedTarget | None:
     """Return the point at a position, or None if a timeline cannot restore it. `time_ms` is its time, if known."""
-    part = timeline.find_range(position)
-    return None if part is None else _describe_range_point(timeline, part, position, time_ms)
+    base = timeline.find_base(position)
+    return None if base is None else _describe_point_with_fallback(timeline, base, position, time_ms)
 
 
-def _describe_range_point(
-    timeline: Timeline, part: RecoveryRange, position: ChangePosition, time_ms: int
+def _describe_point_with_fallback(
+    timeline: Timeline, base: RecoveryBase, position: ChangePosition, time_ms: int
 ) -> ResolvedTarget:
     """Like `_describe_point`, but also record the previous snapshot that can reach the position, as a fallback."""
-    point = _describe_point(timeline.archive, part.snapshot, position, time_ms)
-    earlier = [other.snapshot.snapshot_id for other in timeline.list_joined_ranges(part) if other.start < part.start]
+    point = _describe_point(timeline.archive, base.snapshot, position, time_ms)
+    earlier = [other.snapshot.snapshot_id for other in timeline.list_joined_bases(base) if other.start < base.start]
     point.fallback_snapshot_id = earlier[-1] if earlier else ""
     return point
 
 
-def _describe_point(archive: Archive, base: Manifest, position: ChangePosition, time_ms: int = 0) -> ResolvedTarget:
+def _describe_point(archive: Archive, snapshot: Manifest, position: ChangePosition, time_ms: int = 0) -> ResolvedTarget:
     """Build the resolved target for a position. If `time_ms` is 0, look up the time of the last change up to it."""
-    if position < get_snapshot_position(base):
-        raise InvalidRequest(detail=f"snapshot {base.snapshot_id} was taken after log position {position}")
+    if position < get_snapshot_position(snapshot):
+        raise InvalidRequest(detail=f"snapshot {snapshot.snapshot_id} was taken after log position {position}")
     if not time_ms:
-        time_ms = base.log_position.time_ms
-        with archive.explain_damage(base):
-            for number in archive.find_files(max(position.previous(), get_snapshot_position(base)), position):
+        time_ms = snapshot.log_position.time_ms
+        with archive.explain_damage(snapshot):
+            for number in archive.find_files(max(position.previous(), get_snapshot_position(snapshot)), position):
                 file = archive.read_file(number)
                 time_ms = max(time_ms, file.header.span.after_ms)
                 for change in archive.decode_changes(file):
                     if ChangePosition.from_message(change.position) <= position:
                         time_ms = max(time_ms, change.time_ms)
     return ResolvedTarget(
-        snapshot_id=base.snapshot_id, cluster_id=base.cluster_id, position=position.to_message(), time_ms=time_ms
+        snapshot_id=snapshot.snapshot_id,
+        cluster_id=snapshot.cluster_id,
+        position=position.to_message(),
+        time_ms=time_ms,
     )
 
 
@@ -632,13 +633,13 @@ def _describe_nearest(timelines: Sequence[Timeline], target: RecoveryTarget) -> 
 
 def _explain_unrestorable(timelines: Sequence[Timeline], position: ChangePosition, time_ms: int) -> str:
     """Return why a position, or a time if `time_ms` is set, cannot be restored. A gap overrides the generic reason."""
-    if any(timeline.outline.spans for timeline in timelines):
+    if any(timeline.coverage.spans for timeline in timelines):
         reason = "it is outside the recovery window (see `quiesce status --help`)"
     else:
         reason = "no changes are archived. To enable archiving, see `--continuous` in `quiesce policies update --help`"
 
     for timeline in timelines:
-        for span, gap in zip(timeline.outline.gaps, timeline.list_gaps(), strict=True):
+        for span, gap in zip(timeline.coverage.gaps, timeline.list_gaps(), strict=True):
             if gap.start_ms <= time_ms <= gap.end_ms or span.after < position <= span.until:
                 reason = (
                     f"the archive has a gap from {format_time(gap.start_ms)} to {format_time(gap.end_ms)} ({gap.gap})"
@@ -652,14 +653,14 @@ def _explain_unrestorable(timelines: Sequence[Timeline], position: ChangePositio
 
 
 def _list_boundaries(timeline: Timeline, time_ms: int) -> list[_Boundary]:
-    """Return both ends of each restorable range, and of each period of unreliable clocks around `time_ms`."""
+    """Return both ends of what each base snapshot restores, and of each clock gap around `time_ms`."""
     boundaries = []
-    for part in timeline.ranges:
-        boundaries += [_Boundary(part.start_ms, part.start), _Boundary(part.end_ms, part.end)]
+    for base in timeline.bases:
+        boundaries += [_Boundary(base.start_ms, base.start), _Boundary(base.end_ms, base.end)]
     for gap in _list_clock_gaps_at(timeline, time_ms):
         for edge_ms in (gap.start_ms, gap.end_ms):
-            parts = [part for part in timeline.ranges if part.start_ms <= edge_ms <= part.end_ms]
-            boundaries += [_Boundary(edge_ms, _find_position(timeline.archive, part, edge_ms)) for part in parts]
+            bases = [base for base in timeline.bases if base.start_ms <= edge_ms <= base.end_ms]
+            boundaries += [_Boundary(edge_ms, _find_position(timeline.archive, base, edge_ms)) for base in bases]
     return boundaries
 
 

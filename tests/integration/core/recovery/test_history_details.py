@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from quiesce_core.recovery.history import summarize_statement
-from quiesce_core.repository.archive.history import ArchivedStatement
+from quiesce_core.repository.archive.search import ArchivedStatement
 from quiesce_node.state import change_log
 from tests.support.core.archived_site import ArchivedSite
 from tests.support.nodes.changes import read_changes
@@ -96,6 +96,7 @@ def test_summary_in_a_job_has_no_field_names(site: ArchivedSite) -> None:
     """Users without the `read` right can see jobs."""
     site.sql("UPDATE P SET diagnosis = 1")
     change = read_changes(site.replica.state.store)[-1]
-    (statement := ArchivedStatement.from_last_change(change, generation=0)).add_earlier_change(change, generation=0)
+    statement = ArchivedStatement.from_last_change(change, timeline_index=0)
+    statement.add_earlier_change(change, timeline_index=0)
     assert "diagnosis" in describe_newest(site)
     assert "diagnosis" not in str(summarize_statement(statement))

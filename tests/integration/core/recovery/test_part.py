@@ -467,7 +467,7 @@ def test_partial_recovery_accepts_ancestor_snapshots_only_up_to_the_restore(site
     site.cluster.lineage = Lineage("c2", "c2")
     with pytest.raises(PartOfOtherDatabase, match="belongs to another cluster"):
         site.recover(earlier, ADA)
-    site.cluster.lineage = Lineage("c1", "c1").derive_successor("c2", restored.manifest.log_position.index)
+    site.cluster.lineage = Lineage("c1", "c1").derive_descendant("c2", restored.manifest.log_position.index)
     site.sql("CREATE VERTEX Person SET name = 'Eve'")
     with pytest.raises(PartOfOtherDatabase, match="newer than the one from which this cluster was restored"):
         site.recover(abandoned, "Person", on_conflict="overwrite")

@@ -1,4 +1,4 @@
-"""The archive of change files: writers, readers, the outline, and searches."""
+"""The archive of change files: writers, readers, the coverage, and searches."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from quiesce.records.changes import ChangePosition, derive_statement_id, generat
 from quiesce.v1.changes_pb2 import Change
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive import archive_format
-from quiesce_core.repository.archive import outline as archive_outline
+from quiesce_core.repository.archive import coverage as archive_coverage
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
-from quiesce_core.repository.archive.chain import ChangeRange
-from quiesce_core.repository.archive.history import (
+from quiesce_core.repository.archive.coverage import compute_coverage, summarize_full_groups
+from quiesce_core.repository.archive.history import ChangeRange
+from quiesce_core.repository.archive.search import (
     StatementFilter,
     find_statements,
     list_statements,
     read_record_changes,
 )
-from quiesce_core.repository.archive.outline import describe_archive, summarize_full_groups
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost", "small_groups")
 CLUSTER = "c0ffee"
@@ -47,7 +47,7 @@ def test_changes_are_read_back_from_each_kind_of_storage(make_address: Callable[
     assert summarize_full_groups(archive) == 2
     assert list(archive.read_changes(ORIGIN)) == changes
     assert list_archived_timelines(repository) == ["old name/1"]
-    [span] = describe_archive(Archive(repository, "old name/1")).ranges
+    [span] = compute_coverage(Archive(repository, "old name/1")).unbroken_spans
     assert (span.after, span.until) == (ORIGIN, ChangePosition(20))
 
 
@@ -122,11 +122,11 @@ def test_gap_is_reported_and_reads_across_it_fail(repository: Repository) -> Non
     archive.append_gap(end, ChangePosition(10), START_MS + 10_000, "the change log was trimmed")
     write_archive(repository, CLUSTER, changes[10:])
     for _ in range(2):
-        outline = describe_archive(archive)
-        assert [(span.after.log_index, span.until.log_index) for span in outline.ranges] == [(0, 5), (10, 30)]
-        assert [gap.gap for gap in outline.gaps] == ["the change log was trimmed"]
+        coverage = compute_coverage(archive)
+        assert [(span.after.log_index, span.until.log_index) for span in coverage.unbroken_spans] == [(0, 5), (10, 30)]
+        assert [gap.gap for gap in coverage.gaps] == ["the change log was trimmed"]
         assert (
-            sum(outline.changes_by_minute.values())
+            sum(coverage.changes_by_minute.values())
             == len(list_statements(read_timeline(archive), StatementFilter(), 99))
             == 25
         )
@@ -148,13 +148,13 @@ def test_a_writer_continues_after_a_damaged_last_file(repository: Repository) ->
     repository.objects.replace(archive.format_name(3), b"cut")
     with pytest.raises(DamagedObject):
         list(archive.read_changes(ORIGIN))
-    assert [gap.gap for gap in describe_archive(archive).gaps] == ["change file 3 is missing or damaged"]
+    assert [gap.gap for gap in compute_coverage(archive).gaps] == ["change file 3 is missing or damaged"]
     write_archive(repository, CLUSTER, changes[6:])
     assert list(archive.read_changes(ChangePosition(6))) == changes[6:]
-    assert len(describe_archive(archive).ranges) == 2
+    assert len(compute_coverage(archive).unbroken_spans) == 2
 
 
-@pytest.mark.parametrize("summaries", ["none", "whole", "outline only", "damaged"])
+@pytest.mark.parametrize("summaries", ["none", "whole", "headers only", "damaged"])
 def test_search_results_do_not_depend_on_summaries(
     repository: Repository, monkeypatch: pytest.MonkeyPatch, summaries: str
 ) -> None:
@@ -167,8 +167,8 @@ def test_search_results_do_not_depend_on_summaries(
     changes[1].clusters[0].kinds[0] = 0
     changes[4].statement_id = 77
     archive = write_archive(repository, CLUSTER, changes)
-    if summaries == "outline only":
-        monkeypatch.setattr(archive_outline, "MAX_SUMMARY_BYTES", 1)
+    if summaries == "headers only":
+        monkeypatch.setattr(archive_coverage, "MAX_SUMMARY_BYTES", 1)
     if summaries != "none":
         assert summarize_full_groups(archive) == 3
     if summaries == "damaged":

@@ -22,7 +22,7 @@ from quiesce_core.base.paths import build_past_address
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository import repository as repository_module
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.archive.outline import describe_archive, summarize_full_groups
+from quiesce_core.repository.archive.coverage import compute_coverage, summarize_full_groups
 from quiesce_core.repository.archive.standby_reports import StandbyReport, StandbyReports
 from quiesce_core.repository.keys.keys import create_repository, generate_key, rotate_keys
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive
@@ -124,7 +124,9 @@ def test_change_files_and_their_copies_survive_an_attack(s3: S3Server, address: 
     attack(s3, address)
     past = Archive(open_repository(build_past_address(address, before)), "c1")
     assert list(past.read_changes(origin)) == changes
-    assert [(span.after, span.until) for span in describe_archive(past).ranges] == [(origin, ChangePosition(18))]
+    assert [(span.after, span.until) for span in compute_coverage(past).unbroken_spans] == [
+        (origin, ChangePosition(18))
+    ]
 
 
 def test_the_check_of_locks_covers_the_change_files_of_a_snapshot(s3: S3Server, tmp_path: Path) -> None:

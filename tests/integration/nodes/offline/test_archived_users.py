@@ -19,8 +19,8 @@ from quiesce_cli.terminal.main import run
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.archive.history import StatementFilter, list_statements
-from quiesce_core.repository.archive.outline import summarize_full_groups
+from quiesce_core.repository.archive.coverage import summarize_full_groups
+from quiesce_core.repository.archive.search import StatementFilter, list_statements
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive
 from quiesce_core.repository.maintenance.damage import repair_repository, report_damage
 from quiesce_core.repository.storage import storage

@@ -65,7 +65,7 @@ async def read_overview(
 
 async def test_restored_cluster_has_the_snapshots_of_its_history() -> None:
     snapshots = {"default": [make_snapshot(5), make_snapshot(9), make_snapshot(4, "other")], "offsite": []}
-    overview = await read_overview(REPOSITORIES, snapshots, Lineage("old", "shop").derive_successor("new", 5))
+    overview = await read_overview(REPOSITORIES, snapshots, Lineage("old", "shop").derive_descendant("new", 5))
     assert overview["answer"].parts == ("Yes, to ", 5, ".")
     assert [snapshot["id"] for snapshot in overview["snapshots"]] == ["s5"]
 
@@ -109,7 +109,7 @@ async def test_end_of_the_archive_is_offered_unless_a_snapshot_is_newer(index: i
 
 async def test_restored_cluster_offers_the_end_of_the_earlier_archive() -> None:
     archive = ArchiveStatus(repository="default", earlier=[make_archive(9, "")])
-    lineage = Lineage("old", "shop").derive_successor("new", 9)
+    lineage = Lineage("old", "shop").derive_descendant("new", 9)
     overview = await read_overview(REPOSITORIES[1:], {"default": [make_snapshot(5)]}, lineage, archive)
     assert overview["archive"]["restore_command"] == "quiesce restore s5 --at end --repository /backups --data restored"
 

@@ -33,7 +33,7 @@ from quiesce_coordinator.upkeep.window import WindowRequirement, WindowState, as
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
-from quiesce_core.repository.archive.outline import describe_archive, summarize_full_groups
+from quiesce_core.repository.archive.coverage import compute_coverage, summarize_full_groups
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.storage import DirectoryStore
 from quiesce_core.snapshot.manifest import ManifestPosition, build_snapshot_id, decode_manifest
@@ -96,7 +96,7 @@ class LoggingCluster(InProcessCluster):
         self.repository.publish_manifest(replace(draft, log_position=ManifestPosition(1, self.index, self.time_ms, 1)))
 
     def read_archived(self) -> list[Change]:
-        return list(self.archive.read_changes(describe_archive(self.archive).ranges[-1].after))
+        return list(self.archive.read_changes(compute_coverage(self.archive).unbroken_spans[-1].after))
 
 
 class RunningArchiver:
@@ -188,7 +188,7 @@ async def test_each_archiver_continues_where_the_last_one_ended(busy_cluster: Lo
         busy_cluster.write(count)
         await archive_all(busy_cluster)
         assert busy_cluster.read_archived() == busy_cluster.changes
-    assert describe_archive(busy_cluster.archive).gaps == []
+    assert compute_coverage(busy_cluster.archive).gaps == []
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
@@ -280,7 +280,7 @@ async def test_time_without_change_log_is_a_gap(busy_cluster: LoggingCluster) ->
     busy_cluster.turn_off_and_on()
     busy_cluster.write(2)
     assert (await archive_all(busy_cluster)).needs_snapshot
-    assert [gap.gap for gap in describe_archive(busy_cluster.archive).gaps] == ["continuous backup was off"]
+    assert [gap.gap for gap in compute_coverage(busy_cluster.archive).gaps] == ["continuous backup was off"]
     assert busy_cluster.read_archived() == busy_cluster.changes
 
 
@@ -321,7 +321,7 @@ async def test_lost_last_groups_are_a_gap_although_their_summaries_remain(
         shutil.rmtree(Path(cluster.repository.location) / "ends")
     async with archiving(cluster) as running:
         await running.catch_up()
-    gaps = describe_archive(cluster.archive).gaps
+    gaps = compute_coverage(cluster.archive).gaps
     assert ("missing" if has_end_markers or is_remembered else "has lost") in gaps[0].gap
     window = await archive_all(cluster)
     assert (window.needs_snapshot, window.gap and window.gap.gap) == (True, gaps[-1].gap)
@@ -380,7 +380,7 @@ async def test_diverged_replica_neither_spoils_nor_stops_the_archive(
         await running.catch_up()
         write_with_divergence(cluster, node, kind)
         await running.catch_up()
-    assert describe_archive(cluster.archive).spans[-1].until_ms <= cluster.time_ms
+    assert compute_coverage(cluster.archive).spans[-1].until_ms <= cluster.time_ms
     # Each new archiver compares the end of the archive with the cluster.
     for _ in range(3):
         cluster.async_client = cluster.connect()
@@ -389,7 +389,7 @@ async def test_diverged_replica_neither_spoils_nor_stops_the_archive(
         status = await fetch_change_log(cluster.async_client)
         assert ChangePosition.from_message(status.complete_after) < ChangePosition(5)
     assert cluster.read_archived() == cluster.changes
-    assert describe_archive(cluster.archive).gaps == []
+    assert compute_coverage(cluster.archive).gaps == []
 
 
 async def test_archive_continues_with_one_node_down_and_one_drained(three_nodes: LoggingCluster) -> None:
@@ -474,7 +474,7 @@ async def test_idle_cluster_gives_a_file_only_for_a_snapshot(cluster: LoggingClu
         cluster.advance(entries.release_backup_lease(epoch))
         await running.wait_for(lambda: cluster.archive.find_last_number() != number)
     assert cluster.archive.find_last_number() == number + 1
-    assert (len(describe_archive(cluster.archive).spans[0].checkpoints), cluster.read_archived()) == (1, [])
+    assert (len(compute_coverage(cluster.archive).spans[0].checkpoints), cluster.read_archived()) == (1, [])
 
 
 async def test_idle_hour_needs_at_most_200_requests(
@@ -575,7 +575,7 @@ async def test_incrementally_updated_window_matches_the_repository(busy_cluster:
         await running.catch_up()
         followed = read_timeline(busy_cluster.archive)
         known_reports = len(running.reports)
-        assert followed.ranges
+        assert followed.bases
         for _ in range(3):
             busy_cluster.write(20)
             await running.catch_up()

@@ -57,7 +57,7 @@ async def test_retention_keeps_the_whole_window_restorable(tmp_path: Path) -> No
     result = await coordinator.keeper.apply_retention("nightly")
     assert (result.removed, result.removed_change_files) == (["c1-2", "c1-9"], 12)
     assert "12 change files deleted: no restore needs them" in await coordinator.events()
-    ranges = read_timeline(archive).ranges
+    ranges = read_timeline(archive).bases
     assert (ranges[0].start, ranges[-1].end) == (ChangePosition(13), ChangePosition(30))
     assert list(other.read_changes(ChangePosition(0))) == CHANGES
 
@@ -95,7 +95,7 @@ async def test_abandoned_archive_is_deleted_after_its_last_snapshot(tmp_path: Pa
     coordinator.time_ms = later_ms
     assert (await coordinator.keeper.apply_retention("nightly")).removed_change_files == 32
     write_archive(archive.repository, "c1", [make_change(50)], after=ChangePosition(45))
-    assert read_timeline(archive).outline.gaps == []
+    assert read_timeline(archive).coverage.gaps == []
 
 
 async def test_clock_that_is_ahead_does_not_shorten_the_window(tmp_path: Path) -> None:

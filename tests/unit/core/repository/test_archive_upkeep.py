@@ -27,7 +27,7 @@ from quiesce_cli.terminal.main import run
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.archive.outline import describe_archive, summarize_full_groups
+from quiesce_core.repository.archive.coverage import compute_coverage, summarize_full_groups
 from quiesce_core.repository.keys.keys import create_repository, generate_key, rotate_keys
 from quiesce_core.repository.maintenance import archive_upkeep
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive, find_first_needed_group, prune_archive
@@ -107,11 +107,11 @@ def test_damage_in_the_middle_is_reported_and_repaired(tmp_path: Path, kind: str
         assert list(archive.read_changes(ChangePosition(12))) == CHANGES[12:], "later changes can still be read"
         assert list_damaged(repository, 1 if kind == "changed" else 0)
         assert list_damaged(repository), "the next check does not forget it"
-        assert describe_archive(archive).gaps
+        assert compute_coverage(archive).gaps
         assert repair_repository(repository, None, 0, clock_ms()).remaining_damages
         assert not repair_repository(repository, copy, 0, clock_ms()).remaining_damages
         assert list(archive.read_changes(ORIGIN)) == CHANGES
-        assert not describe_archive(Archive(repository, CLUSTER)).gaps
+        assert not compute_coverage(Archive(repository, CLUSTER)).gaps
 
 
 def test_lost_last_groups_and_damaged_summaries_are_reported(tmp_path: Path) -> None:
@@ -122,7 +122,7 @@ def test_lost_last_groups_and_damaged_summaries_are_reported(tmp_path: Path) -> 
     assert repair_repository(repository, None, 0, clock_ms()).repaired == [summary]
     for group in (2, 3):
         shutil.rmtree(tmp_path / archive_format.format_group_name(CLUSTER, group))
-    assert [gap.gap for gap in describe_archive(archive).gaps] == ["change files 8 to 14 are missing or damaged"]
+    assert [gap.gap for gap in compute_coverage(archive).gaps] == ["change files 8 to 14 are missing or damaged"]
     assert list_damaged(repository) == [archive.format_name(8)]
 
 
@@ -137,7 +137,7 @@ def test_the_window_begins_with_the_first_complete_snapshot_of_each_range(tmp_pa
     for index in (0, 3, 5, 7, 10, 14):
         publish_empty_snapshot(repository, CLUSTER, index)
     timeline = read_timeline(archive)
-    assert [(part.start.log_index, part.end.log_index) for part in timeline.ranges if part.span] == [
+    assert [(base.start.log_index, base.end.log_index) for base in timeline.bases if base.span] == [
         (3, 5),
         (5, 6),
         (10, 13),
@@ -173,7 +173,7 @@ def test_a_copy_continues_after_any_failure_and_has_the_same_window(tmp_path: Pa
     # benbjohnson/litestream#771: files got new times, and recovery points vanished.
     for path in (tmp_path / "target").rglob("*.changes"):
         os.utime(path, (1, 1))
-    assert describe_archive(target) == describe_archive(source)
+    assert compute_coverage(target) == compute_coverage(source)
     assert summarize_full_groups(target) == 0
     assert list(target.read_changes(ORIGIN)) == CHANGES
     assert not list_damaged(target.repository, 1)
@@ -185,7 +185,7 @@ def test_copy_continues_past_damage_and_refuses_another_archive(tmp_path: Path) 
     source.repository.objects.delete(source.format_name(7))
     with pytest.raises(DamagedObject, match=r"007\.changes"):
         copy_archive(source, target)
-    assert [gap.gap for gap in describe_archive(target).gaps] == ["change file 7 is missing or damaged"]
+    assert [gap.gap for gap in compute_coverage(target).gaps] == ["change file 7 is missing or damaged"]
     assert list(target.read_changes(ChangePosition(7, 0))) == CHANGES[7:]
     other = write_archive(create(tmp_path / "other"), CLUSTER, CHANGES[:2])
     with pytest.raises(RepositoryUnusable, match="differs from the one in"):
@@ -238,7 +238,7 @@ def test_pruning_deletes_whole_old_groups_and_is_no_damage(tmp_path: Path) -> No
     assert copy_archive(archive, copy).files == 7
     for pruned in (archive, copy):
         assert not list_damaged(pruned.repository, 1)
-        assert not describe_archive(pruned).gaps
+        assert not compute_coverage(pruned).gaps
 
 
 def test_paused_writer_does_not_write_into_a_pruned_group(tmp_path: Path) -> None:
@@ -312,7 +312,7 @@ def test_pruning_continues_after_a_crash(tmp_path: Path, monkeypatch: pytest.Mon
         prune_archive(archive, 2, clock_ms())
     archive = Archive(repository := open_repository(tmp_path), CLUSTER)
     assert not list_damaged(repository)
-    assert [span.after for span in describe_archive(archive).ranges] == [ChangePosition(7, 0)]
+    assert [span.after for span in compute_coverage(archive).unbroken_spans] == [ChangePosition(7, 0)]
     prune_archive(archive, 2, clock_ms())
     assert [group for group in archive.list_groups() if archive.list_files(group)] == [2, 3]
 

@@ -201,7 +201,7 @@ def test_clocks_that_are_far_ahead_need_a_position(source: ArchivedReplica) -> N
 def add_successor(source: ArchivedReplica, name: str, start_s: int, end_s: int) -> Lineage:
     """Add cluster c2, which was restored from s1, with a snapshot and an archive between two times."""
     first = source.repository.read_manifest("s1")
-    lineage = Lineage.from_manifest(first).derive_successor("c2", first.log_position.index, name)
+    lineage = Lineage.from_manifest(first).derive_descendant("c2", first.log_position.index, name)
     position = replace(first.log_position, index=10**9, time_ms=START_MS + start_s * 1000)
     identity = {"cluster_id": "c2", "cluster_name": lineage.name, "ancestors": list(lineage.ancestors)}
     source.repository.publish_manifest(replace(first, snapshot_id="t1", log_position=position, **identity))

@@ -1,4 +1,4 @@
-"""What `latest` means if a repository has snapshots of several incarnations of a cluster."""
+"""What `latest` means if a repository has snapshots of several clusters with the same name."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_ancestors_belong_to_same_history() -> None:
     snapshots = (
         build_manifest(FIRST_LINEAGE, 10),
         build_manifest(FIRST_LINEAGE, 20),
-        build_manifest(RESTORED_LINEAGE.derive_successor("c3", LATER_INDEX), 2 * LATER_INDEX),
+        build_manifest(RESTORED_LINEAGE.derive_descendant("c3", LATER_INDEX), 2 * LATER_INDEX),
     )
     assert latest(*snapshots) == latest(*snapshots, selector="shop") == f"c3-{2 * LATER_INDEX}"
     assert latest(*snapshots, selector="a") == "a1-20"
@@ -56,7 +56,7 @@ def test_ancestors_belong_to_same_history() -> None:
         pytest.param(
             [
                 build_manifest(RESTORED_LINEAGE, LATER_INDEX),
-                build_manifest(FIRST_LINEAGE.derive_successor("c3", 20), LATER_INDEX),
+                build_manifest(FIRST_LINEAGE.derive_descendant("c3", 20), LATER_INDEX),
             ],
             id="siblings",
         ),
@@ -86,7 +86,7 @@ def test_an_abandoned_snapshot_is_never_the_latest() -> None:
 def test_the_number_of_ancestors_is_bounded() -> None:
     lineage = FIRST_LINEAGE
     for number in range(MAX_ANCESTORS + 1):
-        lineage = lineage.derive_successor(str(number), number)
+        lineage = lineage.derive_descendant(str(number), number)
     assert [ancestor.cluster_id for ancestor in lineage.ancestors] == [str(n) for n in reversed(range(MAX_ANCESTORS))]
 
 

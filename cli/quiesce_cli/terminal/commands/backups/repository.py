@@ -42,7 +42,7 @@ from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
-from quiesce_core.repository.archive.outline import describe_archive
+from quiesce_core.repository.archive.coverage import compute_coverage
 from quiesce_core.repository.archive.promotions import PromotionMarkers, list_marked_clusters
 from quiesce_core.repository.keys import keys as repository_keys
 from quiesce_core.repository.keys.encrypted import EncryptedStore
@@ -225,11 +225,11 @@ def copy_repository_snapshots(
             with output.show_progress("Copy changes", unit="files") as bar, _collect_damage(damages):
                 source_archive = Archive(source, timeline_id)
                 target_archive = Archive(destination, timeline_id)
-                holes = describe_archive(target_archive).lost_numbers
+                holes = compute_coverage(target_archive).lost_numbers
                 change_files += fill_holes(source_archive, target_archive, holes, throttle)
                 change_files += copy_archive(source_archive, target_archive, bar.update, throttle).files
                 # Report the first hole that remains, if any.
-                for hole in describe_archive(target_archive).lost_numbers:
+                for hole in compute_coverage(target_archive).lost_numbers:
                     raise destination.build_damage_error(
                         target_archive.format_name(hole.start), "it is also missing from the source"
                     )

@@ -1,9 +1,9 @@
-"""Computes the *outline* of an archive: the ranges of the log that it covers, and its gaps.
+"""Computes which parts of the log an archive covers, and where it has gaps. Start with `compute_coverage`.
 
-To avoid reading the header of every change file, each full group of 1,000 files gets a *summary* object. Summaries can
+To avoid reading the header of every change file, each full group of 1,000 files gets a summary object. Summaries can
 be rebuilt, and no restore depends on them. If a summary is missing or damaged, the file headers are read instead.
 
-A month of steady writes produces 1,300 groups, and a coordinator needs the outline several times an hour. Each process
+A month of steady writes produces 1,300 groups, and a coordinator needs the coverage several times an hour. Each process
 therefore caches the headers that it has read. Groups that it found complete are listed again only in rotation.
 """
 
@@ -36,8 +36,8 @@ from quiesce_core.repository.storage.storage import ObjectInfo
 MAX_SUMMARY_BYTES = 8 << 20
 # The memory reserved for listing one group, which allows 16 concurrent listings.
 _LISTING_BYTES = 2 << 20
-# Each outline lists this many complete groups again, or more if a full rotation would otherwise take more than
-# _MAX_TURNS outlines. A coordinator checks at least 48 times a day, so it detects a lost file within a day.
+# Each scan lists this many complete groups again, or more if a full rotation would otherwise take more than
+# _MAX_TURNS scans. A coordinator checks at least 48 times a day, so it detects a lost file within a day.
 RELISTED_GROUPS = 32
 _MAX_TURNS = 48
 # Enough for the groups that have no summary yet.
@@ -53,8 +53,8 @@ class SummarizedFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 @dataclass(slots=True)
-class ArchiveOutline:
-    """The unbroken ranges and the gaps of an archive, in order. Missing and damaged files are gaps, too."""
+class ArchiveCoverage:
+    """The spans of an archive, in order, including its gaps. Missing and damaged files are gaps, too."""
 
     # The file numbers that the archive should contain, and the ranges among them that are missing or damaged.
     numbers: range
@@ -70,7 +70,7 @@ class ArchiveOutline:
     listed_bytes: int = 0
 
     @property
-    def ranges(self) -> list[ArchiveSpan]:
+    def unbroken_spans(self) -> list[ArchiveSpan]:
         """The spans whose changes are all present."""
         return [span for span in self.spans if not span.gap]
 
@@ -80,7 +80,7 @@ class ArchiveOutline:
         return [span for span in self.spans if span.gap]
 
     def add_header(self, header: ChangeFileHeader | SummaryHeader) -> None:
-        """Extend the outline by one change file, or by a whole group of files given its summary.
+        """Extend the coverage by one change file, or by a whole group of files given its summary.
 
         Files are numbered consecutively, and each stores its predecessor's digest in `previous`. If a number is
         skipped or that digest does not match, a gap is inserted first.
@@ -103,7 +103,7 @@ class ArchiveOutline:
                 self.unchained_numbers.append(numbers.start)
             self.add_loss(numbers.start, spans[0].after, spans[0].after_ms)
 
-        # Merge the new ranges of log positions into the last one where possible.
+        # Merge the new spans into the last one where possible.
         self.spans[-1:] = join_spans([*self.spans[-1:], *spans])
         self.changes_by_minute.update(header.changes_by_minute)
         self.numbers = range(self.numbers.start, numbers.stop)
@@ -184,10 +184,10 @@ def _get_memory(archive: Archive) -> _ArchiveMemory:
     return _MEMORIES.setdefault(key, _ArchiveMemory())
 
 
-def describe_archive(
+def compute_coverage(
     archive: Archive, damaged_names: Collection[str] | None = None, *, trust_summaries: bool = True
-) -> ArchiveOutline:
-    """Compute which ranges an archive covers and where it has gaps, using only listings and headers.
+) -> ArchiveCoverage:
+    """Compute which parts of the log an archive covers and where it has gaps, using only listings and headers.
 
     Files that are missing or have the wrong size become gaps. Other corruption may be visible only through
     `damaged_names`, which defaults to the objects that repository checks marked as damaged.
@@ -204,22 +204,22 @@ def describe_archive(
     memory = _get_memory(archive) if trust_summaries else _ArchiveMemory()
     first_group = archive.read_first_group()
 
-    scan = _OutlineScan(archive, first_group, damaged_numbers, memory)
+    scan = _CoverageScan(archive, first_group, damaged_numbers, memory)
     scan.add_groups(trust_summaries=trust_summaries)
     if scan.has_new_loss and scan.has_skipped_groups:
         # Whatever damaged one group may have damaged the skipped groups too, so start again and list them all.
         memory.complete_groups.clear()
-        return describe_archive(archive, damaged_names)
+        return compute_coverage(archive, damaged_names)
 
-    outline = scan.finish()
-    if outline.lost_numbers and archive.read_first_group() > first_group:
+    coverage = scan.finish()
+    if coverage.lost_numbers and archive.read_first_group() > first_group:
         # Retention deleted files during the scan. Start again, so that they are not reported as lost.
-        return describe_archive(archive, damaged_names, trust_summaries=trust_summaries)
-    return outline
+        return compute_coverage(archive, damaged_names, trust_summaries=trust_summaries)
+    return coverage
 
 
-class _OutlineScan:
-    """One pass over an archive to build its outline: call `add_groups`, and then `finish`."""
+class _CoverageScan:
+    """One pass over an archive to compute its coverage: call `add_groups`, and then `finish`."""
 
     def __init__(self, archive: Archive, first_group: int, damaged_numbers: set[int], memory: _ArchiveMemory) -> None:
         self._archive = archive
@@ -230,7 +230,7 @@ class _OutlineScan:
         self._summaries = read_summary_headers(archive, first_group)
         self._groups = archive.list_groups(first_group)
         first_number = archive_format.list_group_numbers(first_group).start
-        self._outline = ArchiveOutline(range(first_number, first_number))
+        self._coverage = ArchiveCoverage(range(first_number, first_number))
         # One more than the highest file number that appears in a summary or a listing.
         self._next_number = archive_format.list_group_numbers(max(self._summaries, default=-1)).stop
         self._headers_to_cache: deque[tuple[ObjectInfo, ChangeFileHeader]] = deque(maxlen=_MAX_REMEMBERED_FILES)
@@ -249,8 +249,8 @@ class _OutlineScan:
         for group in self._groups:
             summary = self._summaries.get(group) if trust_summaries else None
             if summary is not None and group in skipped_groups:
-                self._outline.listed_bytes += summary.group_bytes
-                self._outline.add_header(summary)
+                self._coverage.listed_bytes += summary.group_bytes
+                self._coverage.add_header(summary)
             else:
                 self._add_listed_group(group, next(listings), summary)
         listings.close()
@@ -261,9 +261,9 @@ class _OutlineScan:
         memory = self._memory
         self._next_number = max(self._next_number, max(infos, default=-1) + 1)
         group_bytes = sum(info.size for info in infos.values())
-        self._outline.listed_bytes += group_bytes
+        self._coverage.listed_bytes += group_bytes
         if summary is not None and summary.group_bytes == group_bytes and self._damaged_numbers.isdisjoint(infos):
-            self._outline.add_header(summary)
+            self._coverage.add_header(summary)
             is_cacheable = all(info.version for info in infos.values())
             memory.record_listing(group, summary if is_cacheable else None)
             return
@@ -271,20 +271,20 @@ class _OutlineScan:
         self.has_new_loss |= group in memory.complete_groups
         memory.record_listing(group, None)
         for header in _read_listed_headers(self._archive, infos, self._recorded_end, self._damaged_numbers, memory):
-            self._outline.add_header(header)
+            self._coverage.add_header(header)
             if (info := infos.get(header.number)) and info.version:
                 self._headers_to_cache.append((info, header))
 
-    def finish(self) -> ArchiveOutline:
-        """Return the outline, with a gap for any files that are known to have existed after the last readable file."""
-        outline = self._outline
+    def finish(self) -> ArchiveCoverage:
+        """Return the coverage, with a gap for any files that are known to have existed after the last readable file."""
+        coverage = self._coverage
         recorded_end = self._recorded_end
-        if recorded_end and recorded_end.number >= outline.numbers.stop:
-            outline.add_loss(recorded_end.number + 1, recorded_end.position, recorded_end.time_ms)
-        if self._next_number > outline.numbers.stop:
+        if recorded_end and recorded_end.number >= coverage.numbers.stop:
+            coverage.add_loss(recorded_end.number + 1, recorded_end.position, recorded_end.time_ms)
+        if self._next_number > coverage.numbers.stop:
             # It is unknown where these files ended, so this gap has zero length.
-            outline.add_loss(self._next_number, ChangePosition(0), 0)
-        return outline
+            coverage.add_loss(self._next_number, ChangePosition(0), 0)
+        return coverage
 
 
 def _read_listed_headers(
