@@ -79,7 +79,7 @@ def test_a_long_command_prints_messages_and_progress_first(monkeypatch: pytest.M
     assert lines[3]["snapshot"].keys() >= SNAPSHOT
 
 
-def test_backup_prints_its_steps_only_in_wide_output(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_prints_its_steps_and_storage_details_only_in_wide_output(monkeypatch: pytest.MonkeyPatch) -> None:
     progress = JobProgress(job=JOB)
     progress.events.extend([JobEvent(at_ms=1, step="propose", text="x")] * 20)
     progress.job.backup.reread_reason = "a wrong stamp"
@@ -93,6 +93,10 @@ def test_backup_prints_its_steps_only_in_wide_output(monkeypatch: pytest.MonkeyP
         main.cli.main(arguments, prog_name="quiesce", obj=Output(out=stream, err=stream), standalone_mode=False)
     assert "propose" not in brief.getvalue()
     assert wide.getvalue().count("propose") == 20
+    for detail in ("Log position", "page"):
+        assert detail not in brief.getvalue()
+        assert detail in wide.getvalue()
+    assert "which was not drained" in brief.getvalue()
 
 
 def test_an_error_is_an_object_on_standard_error(capsys: pytest.CaptureFixture[str]) -> None:

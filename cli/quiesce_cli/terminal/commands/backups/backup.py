@@ -12,9 +12,10 @@ import click
 from quiesce.client.blocking.coordinator import Backups
 from quiesce.errors import NodesDiverged, Unavailable
 from quiesce.rpc.conversion import stream_protos, to_protos
-from quiesce.text import format_size
+from quiesce.text import format_amount, format_size
 from quiesce.v1.backups_pb2 import BackupCandidate
 from quiesce.v1.jobs_pb2 import Job, JobProgress
+from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from quiesce_cli.json_forms import format_enum
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.completion import complete_databases, complete_nodes, complete_policies
@@ -38,9 +39,6 @@ from quiesce_cli.terminal.options import (
 from quiesce_cli.terminal.output import Column, Output, StagedProgress, pass_output
 from quiesce_cli.terminal.source.files import add_passphrase_option
 from quiesce_core.base.advanced_option import AdvancedOption
-
-# Few enough that the default output, including the preceding messages and a warning, fits in ten lines.
-_BRIEF_PROPERTIES = ("Snapshot", "Label", "Databases", "Records", "Size", "Protection", "Retention")
 
 # The options that a single backup and a policy share. Each has the name of a key of `BackupOptions`.
 _BACKUP_OPTIONS = (
@@ -250,14 +248,27 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
         )
 
     details = connect_coordinator(coordinator).snapshots.get(job.snapshot_id, repository=job.repository).proto
-    properties = build_snapshot_properties(details.summary)
+    properties = (
+        build_snapshot_properties(details.summary) if detailed else _build_brief_properties(job, details.summary)
+    )
     properties["Retention"] = job.backup.retention
-    if not detailed:
-        properties = {name: properties[name] for name in _BRIEF_PROPERTIES}
     output.print_result(job, format_properties(properties), snapshot=details.summary)
     if job.backup.diverged_nodes:
         raise NodesDiverged(snapshot_id=job.snapshot_id, nodes=format_diverged_nodes(job))
     return job
+
+
+def _build_brief_properties(job: Job, summary: SnapshotSummary) -> dict[str, str]:
+    """Return what a backup contains and where it was read, without the details of how it is stored."""
+    properties = build_snapshot_properties(summary)
+    size = f"{format_amount(summary.records, 'records')}, {format_size(summary.bytes_raw)}"
+    state = "which was drained for the backup" if job.backup.drained else "which was not drained"
+    return {
+        **{name: properties[name] for name in ("Snapshot", "Label", "Databases")},
+        "Size": f"{size}, uploaded {format_size(summary.bytes_uploaded)}",
+        "Read from": f"node {summary.node_id}, {state}",
+        "Protection": properties["Protection"],
+    }
 
 
 def _show_backup_progress(output: Output, responses: Iterator[JobProgress], *, detailed: bool) -> Job:
