@@ -23,6 +23,7 @@ from dev.harness.paths import EXAMPLES, ROOT
 from quiesce import Client
 
 _FOLDERS_BY_WIDTH = {1100: ROOT / "docs" / "images", 390: ROOT / "build" / "screenshots"}
+_READS_PER_S = 60
 
 
 def run(command: str) -> None:
@@ -40,14 +41,17 @@ def write_for(duration_s: float) -> None:
 
 @contextmanager
 def read_continuously() -> Iterator[None]:
-    """Read about 100 times a second during the block, for the chart of the request rates."""
+    """Read at a steady rate during the block, for the chart of the request rates."""
     stop = threading.Event()
 
     def read() -> None:
         with Client("127.0.0.1:7101") as client:
             rid = next(iter(client.database("world").scan(class_name="Airport"))).rid
-            while not stop.wait(0.005):
+            # A fixed schedule keeps the total rate level, so that the chart shows only which node serves the reads.
+            next_read_s = time.monotonic()
+            while not stop.wait(next_read_s - time.monotonic()):
                 client.database("world").get([rid])
+                next_read_s += 1 / _READS_PER_S
 
     reader = threading.Thread(target=read)
     reader.start()
@@ -69,6 +73,20 @@ def take_picture(page: Page, name: str, last_element: str) -> None:
         # The menu needs this height.
         page.set_viewport_size({"width": width, "height": max(465, int(bottom) + 16)})
         page.screenshot(path=folder / f"status-{name}.png")
+
+
+def take_rotation_picture(page: Page) -> None:
+    """Take only the chart of the Backups view, after a backup has drained a node and returned it to service."""
+    page.set_viewport_size({"width": 1100, "height": 900})
+    # The chart begins 30 seconds before the backup, and the rate limit makes the backup last long enough to see.
+    page.wait_for_timeout(32_000)
+    run("backup --full --rate-limit 1500k")
+    page.wait_for_timeout(25_000)
+    box = page.locator(".traffic").evaluate("element => element.getBoundingClientRect().toJSON()")
+    page.screenshot(
+        path=ROOT / "docs" / "images" / "status-rotation.png",
+        clip={"x": box["x"] - 16, "y": box["y"] - 16, "width": box["width"] + 32, "height": box["height"] + 24},
+    )
 
 
 def main(minutes: float) -> None:
@@ -104,7 +122,9 @@ def main(minutes: float) -> None:
 
         stack.enter_context(read_continuously())
         page.get_by_role("link", name="Backups").click()
-        page.wait_for_timeout(35_000)
+        take_rotation_picture(page)
+
+        page.wait_for_timeout(10_000)
         # The rate limit keeps the node drained for long enough.
         start("backup", "--full", "--rate-limit", "400k")
         page.wait_for_function("() => document.querySelector('progress')?.value >= 40", timeout=120_000)

@@ -47,7 +47,7 @@ def test_runbook_is_safe_to_paste(page: Path) -> None:
 
 
 def test_shown_output_is_recorded() -> None:
-    commands = [(page.name, step) for page in PAGES for step in steps(page.read_text()) if step.language == "console"]
+    commands = [(page.name, step) for page in PAGES for step in steps(page.read_text()) if step.span]
     drafts = {name for name, step in commands if ALL_LINES in step.expected or DRAFT_GAP in "".join(step.expected)}
     assert not drafts, "run their tests in tests/e2e/pages with RECORD=1"
 

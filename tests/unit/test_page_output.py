@@ -42,3 +42,8 @@ def test_recording_completes_drafts_and_marks_omissions() -> None:
 def test_command_may_have_several_lines_and_a_comment() -> None:
     first, second = steps("```console\n$ a \\\n  b  # why\nout\n$ c\n```\n")
     assert (first.text, first.expected, second.text, second.expected) == ("a b", ("out",), "c", ())
+
+
+def test_block_to_paste_expects_only_the_text_block_that_follows_it_directly() -> None:
+    page = "```bash\na\nb\n```\n\n```text\nout\n```\n\n```bash\nc\n```\n\nA file:\n\n```text\nother\n```\n"
+    assert [(step.text, step.expected) for step in steps(page)] == [("a\nb\n", ("out",)), ("c\n", ())]

@@ -24,7 +24,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from dev.harness.cluster import CREDENTIAL_VARIABLES, STABLE_LEADER, free_port_range, reserve_loopback_subnet
@@ -47,8 +47,7 @@ _READ_ONLY = re.compile(
     r"|(status|doctor|history)\b[^;]*)"
 )
 _DAEMON = re.compile(r"quiesce (up|node|coordinator|web)( [^;]*)?")
-# The end of a command that starts a daemon in the background. The reader gives each daemon a log file anyway.
-_IN_BACKGROUND = re.compile(r" 2> \S+ &$")
+_END_OF_BLOCK = "END-OF-PASTED-BLOCK"
 _HOME = "/home/ada"
 
 
@@ -144,7 +143,8 @@ class Reader:
             return True
         began_s = time.monotonic()
         text = self._to_fixture(step.text)
-        daemon = self._start_daemon(text) if _DAEMON.fullmatch(text) else None
+        is_typed = step.language == "console"
+        daemon = self._start_daemon(text) if is_typed and _DAEMON.fullmatch(text) else None
         while True:
             if daemon:
                 code = daemon.exit_code or 0
@@ -156,7 +156,7 @@ class Reader:
             output = self._to_page(self.latest_output)
             problem = _find_problem(step, code, output)
             # The cluster may not know yet what has just happened. Then look again.
-            may_repeat = daemon.running if daemon else _READ_ONLY.fullmatch(step.text)
+            may_repeat = daemon.running if daemon else is_typed and _READ_ONLY.fullmatch(step.text)
             if not problem or not may_repeat or time.monotonic() > began_s + _PATIENCE_S:
                 break
             time.sleep(0.5)
@@ -253,7 +253,7 @@ class Reader:
         return process
 
     def _start_daemon(self, text: str) -> Daemon:
-        arguments = _split_arguments(_IN_BACKGROUND.sub("", text))
+        arguments = _split_arguments(text)
         assert arguments, text
         daemon = self._start(arguments, f"terminal-{len(self._background)}.log")
         self._background.append(daemon)
@@ -276,7 +276,10 @@ class Reader:
 
 
 class LoopbackReader(Reader):
-    """Types a page on which 127.0.0.1, 127.0.0.2 and so on are hosts with the default ports, as `quiesce init` sets."""
+    """Pastes the `bash` blocks of a page into one shell, without pauses or retries. Every command must succeed.
+
+    On the page, 127.0.0.1, 127.0.0.2 and so on are hosts with the default ports, as `quiesce init` sets.
+    """
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -284,6 +287,24 @@ class LoopbackReader(Reader):
         # The page's commands find the cluster through the context that `quiesce init` writes.
         del self._environment["QUIESCE_CLUSTER"]
         del self._environment["QUIESCE_COORDINATOR"]
+        self._log = directory / "shell.log"
+        with self._log.open("ab") as log:
+            self._shell = subprocess.Popen(
+                ["bash", "-e", "-o", "pipefail"], cwd=directory, env=self._environment | self._exported,
+                stdin=subprocess.PIPE, stdout=log, stderr=subprocess.STDOUT, bufsize=0, start_new_session=True,
+            )  # fmt: skip
+
+    def _execute(self, text: str) -> tuple[int, str]:
+        assert self._shell.stdin is not None
+        self._log.write_text("")
+        self._shell.stdin.write(f"{text}\necho {_END_OF_BLOCK}\n".encode())
+        until(lambda: self._shell.poll() is not None or _END_OF_BLOCK in self._log.read_text(), 200, text)
+        return self._shell.returncode or 0, self._log.read_text().replace(f"{_END_OF_BLOCK}\n", "")
+
+    def kill(self) -> None:
+        """Kill the shell, and the daemons that it started in the background."""
+        with self._shell, suppress(ProcessLookupError):
+            os.killpg(self._shell.pid, signal.SIGKILL)
 
     def _localize(self, text: str) -> str:
         return text.replace("127.0.0.", f"{self._subnet}.")

@@ -10,6 +10,7 @@ from tests.support.pages.output import OMISSION, find_missing
 
 _BLOCK = re.compile(
     r"^```(?P<language>console|python)\n(?P<content>.*?)^```$"
+    r"|^```bash\n(?P<script>.*?)^```$(?:\n\n```text\n(?P<output>.*?)^```$)?"
     r"|^<!-- (?P<directive>(?:lost|killed|stopped|read|unseen|until|let|on|deployed): .*?) -->$",
     re.MULTILINE | re.DOTALL,
 )
@@ -19,7 +20,10 @@ _PRINTED = re.compile(r"^ *print\(.*\)  # (.*)$", re.MULTILINE)
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A command line (`console`), a program (`python`) or a `directive`. `span` is where the page has `expected`."""
+    """A command line (`console`), a block to paste (`bash`), a program (`python`) or a `directive`.
+
+    `span` is where the page has `expected`.
+    """
 
     language: str
     text: str
@@ -42,10 +46,18 @@ class Step:
 
 
 def steps(page: str) -> Iterator[Step]:
-    """Yield the steps of a page. In Python, the comment after a `print` is what it must print."""
+    """Yield the steps of a page.
+
+    In Python, the comment after a `print` is what it must print. The output of a `bash` block is in a `text` block that
+    follows it directly, so that readers can copy the commands without it.
+    """
     for block in _BLOCK.finditer(page):
         if block["directive"]:
             yield Step("directive", block["directive"])
+        elif block["output"]:
+            yield Step("bash", block["script"], tuple(block["output"].splitlines()), block.span("output"))
+        elif block["script"]:
+            yield Step("bash", block["script"])
         elif block["language"] == "python":
             yield Step("python", block["content"], tuple(_PRINTED.findall(block["content"])))
         else:
