@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import re
@@ -69,6 +70,23 @@ def test_rolling_upgrade_from_the_last_published_version(tmp_path: Path) -> None
         if last_level < LEVEL:
             upgrade.is_refused(last)
         upgrade.serves_clients_of(THIS)
+
+
+@pytest.mark.parametrize("version", ["0.6.0"])
+def test_recorded_data_directory_is_opened_with_its_records_and_jobs(version: str, tmp_path: Path) -> None:
+    shutil.unpack_archive(get_archive_path(version), tmp_path)
+    cluster_name = json.loads((tmp_path / "node" / "identity.json").read_text())["cluster_name"]
+    cluster = Cluster(tmp_path, size=1, node_options={"cluster-name": cluster_name})
+    (tmp_path / "node").rename(cluster.data(1))
+    with cluster, cluster.client() as client:
+        assert sorted(row["name"] for row in client.database("shop").query("SELECT name FROM Person")) == NAMES
+        client.database("shop").command("INSERT INTO Person SET name = 'Edsger'")
+        coordinator = f"--coordinator={cluster.coordinator_address}"
+        # The coordinator stores its jobs in the cluster, so the directory has the job of the recorded backup.
+        answer = quiesce("jobs", coordinator)
+        assert "succeeded" in answer.output, answer.error
+        answer = quiesce("backup", coordinator)
+        assert answer.code == 0, answer.error
 
 
 def read_tree(directory: Path) -> dict[Path, tuple[int, bytes]]:
