@@ -9,23 +9,14 @@ import shutil
 import signal
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 
 import click
 import pytest
 
-from dev.benchmarks import (
-    archiver,
-    change_log,
-    orientdb_cases,
-    page,
-    parquet_export,
-    quiet_day,
-    recovery,
-    scale,
-)
+from dev.benchmarks import orientdb_cases, page
 from dev.benchmarks.cases import CASES
 from dev.benchmarks.cgroups import LimitsUnavailable
 from dev.benchmarks.etcd.cluster import require_etcd
@@ -44,7 +35,6 @@ from dev.benchmarks.profile import require_profiler
 from dev.benchmarks.report import write_json
 from dev.benchmarks.restic import require_restic
 from dev.benchmarks.summary import Case, render_summary
-from dev.benchmarks.terabyte import operations as terabyte
 from dev.harness.paths import PACKAGE_DIRECTORIES
 
 PEERS = {
@@ -54,26 +44,14 @@ PEERS = {
     "restic": require_restic,
 }
 CASES_BY_NAME = {case.name: case for case in CASES}
-DEFAULT = [case.name for case in CASES if case.is_default]
-# These do not compare systems, and report by themselves.
-OTHERS: dict[str, Callable[[Path], None]] = {
-    "archiver": archiver.run,
-    "change-log": change_log.run,
-    "parquet": parquet_export.run,
-    "quiet-day": quiet_day.run,
-    "recover": recovery.run_recoveries,
-    "replay": recovery.run_replay,
-    "scale": scale.run,
-    "terabyte": terabyte.run,
-}
 
 
 @click.command()
-@click.argument("names", nargs=-1, type=click.Choice([*CASES_BY_NAME, *OTHERS]))
+@click.argument("names", nargs=-1, type=click.Choice(list(CASES_BY_NAME)))
 @click.option("--rounds", type=click.IntRange(1, 50), help="Rounds of each case. More give narrower intervals.")
 @click.option("--cycles", type=click.IntRange(1, 200), help="Backups of each kind in the cases under load.")
 @click.option("--without", type=click.Choice(list(PEERS)), multiple=True, help="Leave out this system. Repeatable.")
-@click.option("--trial", is_flag=True, help="Use tiny sizes, to see whether the cases of the table run.")
+@click.option("--trial", is_flag=True, help="Use tiny sizes, to see whether the cases run.")
 @click.option(
     "--directory",
     type=click.Path(file_okay=False, path_type=Path),
@@ -93,16 +71,16 @@ def main(
     profile: bool,
     publish: bool,
 ) -> None:
-    """Measure NAMES and print their rows. Without NAMES, measure the main cases, in about two hours.
+    """Measure NAMES and print their rows. Without NAMES, measure all cases, in about 75 minutes.
 
     Each result is saved when its case ends. Without --publish, the page is written into the directory.
     """
     if publish and (trial or profile):
         raise click.UsageError("The figures of --trial and --profile must not be published.")
     signal.signal(signal.SIGTERM, _interrupt_once)
-    names = names or DEFAULT
+    names = names or list(CASES_BY_NAME)
     directory = directory.resolve()
-    cases = [CASES_BY_NAME[name] for name in names if name in CASES_BY_NAME]
+    cases = [CASES_BY_NAME[name] for name in names]
     versions = _prepare_programs(cases, without, profile)
     # Commands must not find the user's contexts, which belong to other clusters. Go has needed its settings until here.
     os.environ["XDG_CONFIG_HOME"] = str(directory)
@@ -114,9 +92,6 @@ def main(
     failed = []
     for name in names:
         try:
-            if name in OTHERS:
-                OTHERS[name](directory)
-                continue
             result = _measure(name, plan, versions, directory)
             if publish:
                 shutil.copy(result, page.FOLDER)
@@ -128,11 +103,10 @@ def main(
         except (Exception, pytest.fail.Exception, pytest.skip.Exception):  # noqa: BLE001
             traceback.print_exc()
             failed.append(name)
-    if cases:
-        stored = page.read_results(page_path.parent)
-        # The file of a failed case is from an earlier run.
-        results = {name: result for name, result in stored.items() if name in names and name not in failed}
-        click.echo(f"\n{render_summary(cases, results)}\n\n{page.render_conditions(results)}\n\nThe page: {page_path}")
+    stored = page.read_results(page_path.parent)
+    # The file of a failed case is from an earlier run.
+    results = {name: result for name, result in stored.items() if name in names and name not in failed}
+    click.echo(f"\n{render_summary(cases, results)}\n\n{page.render_conditions(results)}\n\nThe page: {page_path}")
     if failed:
         raise click.ClickException(f"no new results for: {' '.join(failed)}. Repeat these cases by their names.")
 

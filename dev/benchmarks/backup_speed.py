@@ -1,4 +1,4 @@
-"""The time of backups and restores, beside etcd, PostgreSQL, and the limit of one thread.
+"""The time of backups and restores, beside etcd and PostgreSQL.
 
 The systems take turns in each round. While one of them works, the others are idle.
 """
@@ -7,52 +7,32 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
-import time
 from collections.abc import Container, Mapping
 from contextlib import AsyncExitStack
 from pathlib import Path
 from random import Random
 
-from blake3 import blake3
-
 from dev.benchmarks.measure import Findings, Plan
-from dev.benchmarks.memory_use import resident_bytes
 from dev.benchmarks.postgresql import PostgresSystem
-from dev.benchmarks.records import body, choose_changes
+from dev.benchmarks.records import choose_changes
 from dev.benchmarks.systems import EtcdSystem, QuiesceSystem
-from dev.harness.cluster import Cluster
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 System = QuiesceSystem | EtcdSystem | PostgresSystem
 SYSTEMS: dict[str, type[System]] = {"quiesce": QuiesceSystem, "etcd": EtcdSystem, "postgresql": PostgresSystem}
-_PAGE_RECORDS = 1_024
 # Lets replicas catch up, and ends the work that follows writes.
 _SETTLE_S = 1.0
 
 
 async def measure(plan: Plan, directory: Path) -> Findings:
-    """Measure with few records, then with all, then with a unique index."""
+    """Measure full backups, restores and incremental backups, and then restores with a unique index."""
     findings = Findings()
     random = Random(1)
     async with AsyncExitStack() as stack:
         systems = await _start_systems(stack, plan.peers, directory)
         for system in systems.values():
-            await system.fill(range(plan.small_records))
-        # pgBackRest needs seconds for any backup, so a small one says nothing.
-        quick_systems = {name: system for name, system in systems.items() if name != "postgresql"}
+            await system.fill(range(plan.records))
         for _ in range(plan.rounds):
-            await _back_up_and_restore(quick_systems, "small", plan.small_records, findings)
-        for system in systems.values():
-            await system.fill(range(plan.small_records, plan.records))
-        pages = _build_pages(range(plan.records))
-        for _ in range(plan.rounds):
-            findings.add("limit large", full_s=_measure_one_thread(pages, directory / "limit"))
-            await _back_up_and_restore(systems, "large", plan.records, findings)
+            await _back_up_and_restore(systems, plan.records, findings)
             await _back_up_changes(systems, choose_changes(plan.records, 0.01, random), findings)
         await _restore_with_index(systems, plan, findings)
     return findings
@@ -83,18 +63,15 @@ async def _start_systems(stack: AsyncExitStack, peers: Container[str], directory
     return systems
 
 
-async def _back_up_and_restore(systems: Mapping[str, System], size: str, records: int, findings: Findings) -> None:
+async def _back_up_and_restore(systems: Mapping[str, System], records: int, findings: Findings) -> None:
     backups = {}
     for name, system in systems.items():
         await _settle()
         backups[name] = backup = await system.back_up(full=True)
-        findings.add(f"{name} {size}", full_s=backup.seconds, full_bytes=backup.stored_bytes)
+        findings.add(f"{name} large", full_s=backup.seconds, full_bytes=backup.stored_bytes)
     for name, system in systems.items():
         await _settle()
-        findings.add(f"{name} {size}", restore_s=await system.restore(backups[name], records - 1))
-        if isinstance(system, QuiesceSystem):
-            memory_mib = max(resident_bytes(node.pid) for node in system.cluster.nodes.values()) / 2**20
-            findings.add(f"{name} {size}", memory_mib=memory_mib)
+        findings.add(f"{name} large", restore_s=await system.restore(backups[name], records - 1))
 
 
 async def _back_up_changes(systems: Mapping[str, System], changes: Mapping[int, bytes], findings: Findings) -> None:
@@ -108,7 +85,7 @@ async def _back_up_changes(systems: Mapping[str, System], changes: Mapping[int, 
 
 
 async def _restore_with_index(systems: Mapping[str, System], plan: Plan, findings: Findings) -> None:
-    """Quiesce builds the index during the restore. PostgreSQL copies it. Also measure the restart of a node."""
+    """Quiesce builds the index during the restore. PostgreSQL copies it."""
     indexed = {name: system for name, system in systems.items() if not isinstance(system, EtcdSystem)}
     backups = {}
     for name, system in indexed.items():
@@ -118,40 +95,9 @@ async def _restore_with_index(systems: Mapping[str, System], plan: Plan, finding
         for name, system in indexed.items():
             await _settle()
             findings.add(f"{name} indexed", restore_s=await system.restore(backups[name], plan.records - 1))
-            if isinstance(system, QuiesceSystem):
-                findings.add(f"{name} large", restart_s=await asyncio.to_thread(_restart_follower, system.cluster))
 
 
 async def _settle() -> None:
     # Otherwise the fsync of one system would wait for the files of another.
     os.sync()
     await asyncio.sleep(_SETTLE_S)
-
-
-def _build_pages(numbers: range) -> list[bytes]:
-    return [b"".join(map(body, numbers[first : first + _PAGE_RECORDS])) for first in numbers[::_PAGE_RECORDS]]
-
-
-def _measure_one_thread(pages: list[bytes], path: Path) -> float:
-    """Return the seconds in which one thread hashes, compresses, writes and syncs pages that are in memory."""
-    os.sync()
-    began = time.perf_counter()
-    with path.open("wb") as file:
-        for page in pages:
-            file.write(blake3(page).digest())
-            file.write(zstd.compress(page, 1))
-        file.flush()
-        os.fsync(file.fileno())
-    seconds = time.perf_counter() - began
-    path.unlink()
-    return seconds
-
-
-def _restart_follower(cluster: Cluster) -> float:
-    """Kill a follower, start it, and return the seconds until it serves again."""
-    node = cluster.nodes[cluster.followers()[0]]
-    node.kill()
-    began = time.perf_counter()
-    node.start()
-    cluster.wait_until_serving()
-    return time.perf_counter() - began

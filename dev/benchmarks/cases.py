@@ -12,16 +12,12 @@ from functools import partial
 from dev.benchmarks import (
     backup_latency,
     backup_speed,
-    command_startup,
     drain,
-    graphs,
-    index_build,
     links,
     orientdb_cases,
     request_rates,
     scattered_changes,
     sql_statements,
-    standby,
 )
 from dev.benchmarks.summary import NAMES, Case, Row
 
@@ -38,7 +34,7 @@ _FULL_BACKUPS = Case(
     "full-backups",
     "Full backups by size",
     backup_speed.measure_full_backups,
-    minutes=7,
+    minutes=8,
     peers=["etcd"],
     rows=[
         _compare_costs("Full backup of {small_records} records", "small full_s", "etcd", 1.0),
@@ -55,7 +51,6 @@ _BACKUP_SPEED = Case(
     peers=["etcd", "postgresql"],
     rows=[
         _compare_costs("Full backup of {records} records", "large full_s", "etcd", 1.5),
-        _compare_costs("Full backup of {records} records", "large full_s", "limit", 0.7),
         _compare_costs("Full backup of {records} records", "large full_s", "postgresql"),
         Row("Backup after 1 % changed", "quiesce large changed_s", "quiesce large full_s", "full backup", 1 / 0.6),
         _compare_costs("Backup after 1 % changed", "large changed_s", "postgresql"),
@@ -79,15 +74,13 @@ _BACKUP_LATENCY = Case(
     "backup-latency",
     "A full backup under load, on shared cores",
     backup_latency.measure,
-    minutes=8,
-    peers=["etcd"],
+    minutes=7,
     needs_load_generator=True,
     rows=[
         Row("Backup under load", "quiesce backup_s", "quiesce idle_s", "no clients", 1 / 2.5),
         Row("Backup under load", "quiesce backup_s", "quiesce undrained_s", "`--drain never`"),
         *_list_p99_rows("writes"),
         *_list_p99_rows("reads"),
-        _compare_costs("p99 of writes", "writes backup p99_ms", "etcd"),
     ],
 )
 
@@ -137,30 +130,26 @@ _DRAIN = Case(
     "drain",
     "A full backup under load, with limits for each node",
     drain.measure,
-    minutes=30,
+    minutes=20,
     peers=["etcd"],
     needs_load_generator=True,
     rows=[row for layout in drain.LAYOUTS for row in _list_drain_rows(layout) + _list_etcd_drain_rows(layout)],
 )
 
 
-def _compare_bytes(text: str, share: str, fact: str, goal: float | None = None) -> Row:
-    label = f"{text} after {share} changed"
-    return Row(label, f"{share} {fact}_bytes", f"{share} full_bytes", "full backup", goal)
+def _compare_bytes(text: str, fact: str, goal: float) -> Row:
+    return Row(f"{text} after 1 % changed", f"1 % {fact}_bytes", "1 % full_bytes", "full backup", goal)
 
 
 _SCATTERED_CHANGES = Case(
     "scattered-changes",
     "Bytes of incremental backups",
-    scattered_changes.measure_uploads,
-    minutes=10,
+    scattered_changes.measure,
+    minutes=6,
     rows=[
-        _compare_bytes("First upload", "0.1 %", "first_upload", 1 / 0.01),
-        _compare_bytes("Mean upload", "0.1 %", "mean_upload", 1 / 0.07),
-        _compare_bytes("Mean download", "0.1 %", "mean_download"),
-        _compare_bytes("First upload", "1 %", "first_upload", 1 / 0.03),
-        _compare_bytes("Mean upload", "1 %", "mean_upload", 1 / 0.2),
-        _compare_bytes("Mean download", "1 %", "mean_download", 1 / 0.1),
+        _compare_bytes("First upload", "first_upload", 1 / 0.03),
+        _compare_bytes("Mean upload", "mean_upload", 1 / 0.2),
+        _compare_bytes("Mean download", "mean_download", 1 / 0.1),
     ],
 )
 
@@ -173,46 +162,18 @@ def _list_link_rows(transfer: str) -> list[Row]:
     return rows
 
 
-_SLOW_LINK = Case(
-    "slow-link",
-    "A distant bucket behind a slow link",
-    links.measure_slow_link,
-    minutes=10,
-    peers=["restic"],
-    rows=_list_link_rows("{slow_link_mb} MB at 2 Mbit/s"),
-)
-
 _LIMITED_CONNECTIONS = "Backup of {fast_link_mb} MB at 5 MB/s for each connection"
 _FAST_LINK = Case(
     "fast-link",
-    "A distant bucket behind a fast link",
-    links.measure_fast_link,
-    minutes=16,
+    "A distant bucket",
+    links.measure,
+    minutes=8,
     peers=["restic"],
     rows=[
         *_list_link_rows("{fast_link_mb} MB at 100 Mbit/s"),
         Row(_LIMITED_CONNECTIONS, "quiesce limited_backup_s", "connection transfer_s", "one connection", 4),
         _compare_costs(_LIMITED_CONNECTIONS, "limited_backup_s", "restic"),
     ],
-)
-
-
-def _list_interruption_rows(operation: str) -> list[Row]:
-    text = f"Repeated by a {operation} of {{interrupted_mb}} MB"
-    fact = f"{operation} repeated_bytes"
-    return [
-        Row(text, f"quiesce {fact}", "data useful_bytes", "the data", 1 / 0.1),
-        _compare_costs(text, fact, "restic"),
-    ]
-
-
-_INTERRUPTIONS = Case(
-    "interruptions",
-    "Bytes that are transferred again after a kill at 80 %",
-    links.measure_interruptions,
-    minutes=14,
-    peers=["restic"],
-    rows=[*_list_interruption_rows("backup"), *_list_interruption_rows("restore")],
 )
 
 
@@ -235,7 +196,7 @@ _REQUESTS = Case(
     "requests",
     "Single requests, without TLS and tokens",
     partial(request_rates.measure_single_requests, is_secure=False),
-    minutes=3,
+    minutes=2,
     peers=["etcd"],
     needs_load_generator=True,
     rows=_list_request_rows(),
@@ -252,7 +213,7 @@ _BATCHES = Case(
     "batches",
     "Reads and writes in batches",
     request_rates.measure_batches,
-    minutes=4,
+    minutes=2,
     peers=["etcd"],
     needs_load_generator=True,
     rows=[
@@ -262,138 +223,22 @@ _BATCHES = Case(
     ],
 )
 
-_STARTUP = Case(
-    "startup",
-    "Processor time of commands",
-    command_startup.measure,
-    minutes=1,
-    rows=[
-        Row("`quiesce status`", "status processor_ms", "grpc processor_ms", "`import grpc`", 1 / 3),
-        Row("`quiesce console` with one SELECT", "console processor_ms", "grpc processor_ms", "`import grpc`", 1 / 4),
-    ],
-)
-
-_INDEX_BUILD = Case(
-    "index-build",
-    "Build of a unique index",
-    index_build.measure,
-    minutes=15,
-    is_default=False,
-    rows=[
-        Row("Index of ten million records", "medium build_s", "medium restore_index_s", "its part of a restore", 1 / 2),
-        Row("Time for each of 30 million records", "large record_us", "small record_us", "3 million", 1 / 1.3),
-    ],
-)
-
-
-def _compare_aged_restores(changes: str, snapshot: str, goal: float | None = None) -> Row:
-    return Row(f"Restore after {changes}", f"{snapshot} wall_s", "first wall_s", "first snapshot", goal)
-
-
-_AGED_RESTORE = Case(
-    "aged-restore",
-    "An aged repository in a distant bucket",
-    scattered_changes.measure_aged_restores,
-    minutes=14,
-    is_default=False,
-    rows=[
-        _compare_aged_restores("{series_backups} backups of 100 changes", "few changes", 1 / 1.5),
-        _compare_aged_restores("{series_backups} more backups of 1 %", "many changes"),
-        Row("Restore of the first snapshot", "first wall_s", "near wall_s", "no delay"),
-        Row("Download for one record", "one record fetched_bytes", "snapshot stored_bytes", "snapshot", 1 / 0.01),
-    ],
-)
-
 
 def _compare_statements(text: str, kind: str) -> Row:
-    return _compare_costs(text, f"{kind} processor_ms", "orientdb")
-
-
-def _compare_index_statements(text: str, kind: str) -> list[Row]:
-    small, large = (f"quiesce {size} {kind} processor_ms" for size in ("small", "large"))
-    return [
-        _compare_statements(text, f"small {kind}"),
-        _compare_statements(f"{text}, among {{records}}", f"large {kind}"),
-        Row(f"{text}, among {{records}}", large, small, "small database", 1 / 2),
-    ]
+    return _compare_costs(text, f"small {kind} processor_ms", "orientdb")
 
 
 _SQL = Case(
     "sql",
     "Processor time of SQL statements",
     sql_statements.measure,
-    minutes=15,
-    peers=["orientdb"],
-    is_default=False,
-    rows=[
-        _compare_statements("One of {small_records} records by its key", "small point"),
-        *_compare_index_statements("Range of 100 keys", "range"),
-        *_compare_index_statements("ORDER BY a key, LIMIT 10", "order"),
-        *_compare_index_statements("Prefix of a key, 100 rows", "prefix"),
-        *_compare_index_statements("Two keys with OR", "or"),
-        _compare_statements("Two hops to 100 ends", "small hops"),
-    ],
-)
-
-
-def _list_failure_rows(writer_count: int) -> list[Row]:
-    text = f"Successful CREATE EDGE with {writer_count} writers at one vertex"
-    fact = f"{writer_count} writers created_edges"
-    return [
-        Row(text, f"quiesce {fact}", f"{writer_count} writers sent_edges", "sent", 1, is_rate=True),
-        _compare_rates(text, fact, "orientdb"),
-    ]
-
-
-def _compare_bulk_loads(text: str, order: str) -> list[Row]:
-    baseline = f"{order} records rate"
-    return [
-        Row(f"{text}, ends by {ends}", f"{order} edges by {ends} rate", baseline, "plain records", 1 / 3, is_rate=True)
-        for ends in ("id", "key")
-    ]
-
-
-_BULK_EDGES = Case(
-    "bulk-edges",
-    "Edges loaded in bulk",
-    graphs.measure_bulk_loads,
-    minutes=2,
-    peers=[],
-    rows=[
-        *_compare_bulk_loads(f"Grouped by source, {graphs.EDGES_PER_SOURCE} edges each", "grouped"),
-        *_compare_bulk_loads("In random order", "random"),
-    ],
-)
-
-_HUB_EDGE = "One more edge at a vertex with {hub_edges} edges"
-_ONE_VERTEX = f"Edges from {graphs.THREADS} threads to one vertex"
-_CHANGE_LOG = "Change log for {logged_edges} single edges to one vertex"
-_NEIGHBOURS = f"The first {graphs.FIRST_NEIGHBOURS} of {{hub_neighbours}} neighbours"
-_GRAPHS = Case(
-    "graphs",
-    "Graphs and scans",
-    graphs.measure,
-    minutes=8,
+    minutes=5,
     peers=["orientdb"],
     rows=[
-        Row(_HUB_EDGE, "quiesce hub_edge_ms", "quiesce first_edge_ms", "vertex without edges", 1 / 2),
-        _compare_costs(_HUB_EDGE, "hub_edge_ms", "orientdb"),
-        _compare_costs("The first edge of a vertex", "first_edge_ms", "orientdb"),
-        Row(
-            _ONE_VERTEX,
-            "quiesce one_vertex_rate",
-            "quiesce different_vertices_rate",
-            "different vertices",
-            0.8,
-            is_rate=True,
-        ),
-        _compare_rates(_ONE_VERTEX, "one_vertex_rate", "orientdb"),
-        *(row for writer_count in graphs.WRITER_COUNTS for row in _list_failure_rows(writer_count)),
-        Row(_CHANGE_LOG, "change log added_bytes", "change log goal_bytes", "limit", 1),
-        Row(_NEIGHBOURS, "quiesce many_neighbours_ms", "quiesce few_neighbours_ms", "small vertex", 1 / 3),
-        _compare_costs(_NEIGHBOURS, "many_neighbours_ms", "orientdb"),
-        _compare_costs("Processor time of a scan with a condition", "scan processor_ms", "orientdb", 1 / 1.5),
-        _compare_costs("Processor time of GROUP BY", "group processor_ms", "orientdb", 1 / 2),
+        _compare_statements("One of {small_records} records by its key", "point"),
+        _compare_statements("Range of 100 keys", "range"),
+        _compare_statements("ORDER BY a key, LIMIT 10", "order"),
+        _compare_statements("Two hops to 100 ends", "hops"),
     ],
 )
 
@@ -401,26 +246,11 @@ _ORIENTDB = Case(
     "orientdb",
     "Import and export",
     orientdb_cases.measure,
-    minutes=8,
+    minutes=6,
     peers=["orientdb"],
-    is_default=False,
     rows=[
         _compare_rates("Records imported from a file", "import_rate", "orientdb", 6),
         _compare_rates("Records exported to a file", "export_rate", "orientdb"),
-    ],
-)
-
-_STANDBY = Case(
-    "standby",
-    "A standby",
-    standby.measure,
-    minutes=12,
-    rows=[
-        Row("p99 of the lag", "direct lag_s", "direct goal_s", "limit", 1),
-        Row("p99 of the lag through a copy", "copy lag_s", "copy goal_s", "limit", 1),
-        Row("Records applied from a backlog", "backlog apply_rate", "backlog write_rate", "primary", 1, is_rate=True),
-        Row("Promotion with ten times {records} records", "large promotion_s", "large goal_s", "limit", 1),
-        Row("Promotion, against {small_records} records", "large promotion_s", "small promotion_s", "small", 1 / 1.5),
     ],
 )
 
@@ -431,18 +261,10 @@ CASES = [
     _DRAIN,
     _BACKUP_LATENCY,
     _SCATTERED_CHANGES,
-    _SLOW_LINK,
     _FAST_LINK,
-    _INTERRUPTIONS,
     _REQUESTS,
     _SECURE_REQUESTS,
     _BATCHES,
-    _GRAPHS,
-    _BULK_EDGES,
-    _STARTUP,
-    _STANDBY,
-    _INDEX_BUILD,
-    _AGED_RESTORE,
     _SQL,
     _ORIENTDB,
 ]

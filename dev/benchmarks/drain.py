@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -19,9 +18,9 @@ from functools import partial
 from pathlib import Path
 
 from dev.benchmarks.cgroups import Container, Limits, create_container, find_disk, keep_cores_awake
-from dev.benchmarks.cycles import SETTLE_S, Cycles, Rates, Recording, Window, add_p99_ratios
-from dev.benchmarks.estimates import compute_pooled_p99, estimate_p99_ratio, estimate_ratio
-from dev.benchmarks.measure import Backup, Findings, Plan, Timeline, cpu_seconds
+from dev.benchmarks.cycles import Cycles, Rates, Recording, add_p99_ratios
+from dev.benchmarks.estimates import estimate_p99_ratio, estimate_ratio
+from dev.benchmarks.measure import Backup, Findings, Plan, cpu_seconds
 from dev.benchmarks.page_cache import evict_files
 from dev.benchmarks.records import build_random_body
 from dev.benchmarks.systems import EtcdSystem, QuiesceSystem
@@ -33,8 +32,6 @@ _NODES = 3
 _IDLE_CORES = 0.2
 _IDLE_SAMPLE_S = 2.0
 _IDLE_TIMEOUT_S = 300.0
-# A timeline has one value for each step. A step is as long as the period of a CPU limit.
-_TIMELINE_STEP_S = 0.1
 
 BackUp = Callable[[], Awaitable[Backup]]
 
@@ -51,7 +48,7 @@ class Layout:
 
 
 # The goals for latency were set for this layout, and a p99 needs thousands of requests to decide them.
-CPU_LAYOUT = Layout("cpu", "0.4 cores", Limits(cores=0.4), cycle_factor=3)
+CPU_LAYOUT = Layout("cpu", "0.4 cores", Limits(cores=0.4), cycle_factor=2)
 # What a follower leaves of its limit under our load.
 _ISOLATED_WORKER_LIMITS = Limits(cores=0.3)
 LAYOUTS = (CPU_LAYOUT, Layout("disk", "20 MB/s of disk reads", Limits(read_bytes_per_s=20_000_000)))
@@ -157,8 +154,6 @@ class _Experiment:
         self._set_limits(Limits())
 
         add_p99_ratios(self.findings, subject, cycles.recording)
-        for kind in backups:
-            self.findings.timelines[f"{subject} {kind}"] = build_timeline(cycles.recording, kind)
         return cycles.recording
 
     def _move_nodes_into_containers(self, system: QuiesceSystem | EtcdSystem) -> None:
@@ -205,21 +200,3 @@ def _add_ratios_to_etcd(findings: Findings, layout: Layout, quiesce: Recording, 
             findings.ratios[f"{ours} / {theirs}"] = estimate_p99_ratio(
                 quiesce.list_latencies_ms(operation, kind)[:cycle_count], etcd.list_latencies_ms(operation, kind)
             )
-
-
-def build_timeline(recording: Recording, kind: str) -> Timeline:
-    """Return the latencies around a typical backup of a kind: the median one, by the p99 of its reads."""
-    p99s_ms = [compute_pooled_p99([block or [0]]) for block in recording.list_latencies_ms("reads", kind)]
-    ranked = sorted(zip(p99s_ms, recording.windows[kind], strict=True))
-    _, backup = ranked[len(ranked) // 2]
-    # Outside of this margin, another backup may run.
-    margin_steps = math.floor(SETTLE_S / _TIMELINE_STEP_S) - 1
-    backup_s = backup.end_s - backup.start_s
-    steps = range(-margin_steps, math.floor(backup_s / _TIMELINE_STEP_S) + margin_steps)
-    slowest_ms: dict[str, list[float | None]] = {operation: [] for operation in recording.requests}
-    for step in steps:
-        start_s = backup.start_s + step * _TIMELINE_STEP_S
-        for operation, values in slowest_ms.items():
-            requests = recording.select_requests(operation, Window(start_s, start_s + _TIMELINE_STEP_S))
-            values.append(max((request.latency_s * 1e3 for request in requests), default=None))
-    return Timeline(steps.start * _TIMELINE_STEP_S, _TIMELINE_STEP_S, backup_s, slowest_ms)

@@ -1,4 +1,4 @@
-"""Backups and restores over slow links, and after a kill, beside restic. docs/benchmarks.md has the method.
+"""Backups and restores over a limited link, beside restic. docs/benchmarks.md has the method.
 
 Each system reaches MinIO through a proxy of its own, which limits the bandwidth and counts the bytes. So the figures
 do not rest on what a system reports about itself.
@@ -7,7 +7,6 @@ do not rest on what a system reports about itself.
 from __future__ import annotations
 
 import base64
-import itertools
 import math
 import os
 import shutil
@@ -24,88 +23,43 @@ from pathlib import Path
 from random import Random
 
 from dev.benchmarks.measure import Findings, Plan
-from dev.benchmarks.memory_use import list_descendants
 from dev.benchmarks.records import CLASS, DATABASE
 from dev.benchmarks.restic import build_restic_command
 from dev.harness.cluster import Cluster, set_variables
 from dev.harness.s3_proxy import Proxy, running_proxy
 from dev.harness.s3_server import S3Server, running_s3
-from dev.harness.waiting import until
 from quiesce.records import create
 from quiesce.text import clock_ms
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 
 DELAY_S = 0.080
-SLOW_BYTES_PER_S = 250_000
-FAST_BYTES_PER_S = 12_500_000
+LINK_BYTES_PER_S = 12_500_000
 CONNECTION_BYTES_PER_S = 5_000_000
-# The bytes in flight at the kill depend on the rate. This one is high enough for all parallel transfers.
-INTERRUPTED_BYTES_PER_S = 50_000_000
-KILL_SHARE = 0.8
 _RANDOM_BYTES_PER_RECORD = 4_000
 _RECORDS_PER_MB = 1_000_000 // _RANDOM_BYTES_PER_RECORD
 _FILE_MB = 50
 _TIMEOUT_S = 1_800
 
-# Returns True when it is time for the kill.
-KillCondition = Callable[[], bool]
 
-
-async def measure_slow_link(plan: Plan, directory: Path) -> Findings:
-    """Measure backups and restores at 2 Mbit/s. They hardly need the processors, so all rounds run at once."""
-    findings = Findings()
-    with _open_systems(plan, directory, plan.slow_link_mb, copies=plan.long_rounds, repositories=1) as systems:
-        _measure_transfers(findings, systems, plan.slow_link_mb, SLOW_BYTES_PER_S)
-    return findings
-
-
-async def measure_fast_link(plan: Plan, directory: Path) -> Findings:
+async def measure(plan: Plan, directory: Path) -> Findings:
     """Measure backups and restores at 100 Mbit/s, and backups over a link that limits only each connection."""
     findings = Findings()
-    with _open_systems(plan, directory, plan.fast_link_mb, copies=1, repositories=2 * plan.long_rounds) as systems:
+    data_bytes = plan.fast_link_mb * 1e6
+
+    def back_up_and_restore(system: _System) -> None:
+        findings.add(system.name, backup_s=_time_call(system.back_up), restore_s=_time_call(system.restore))
+
+    with _open_systems(plan, directory, repositories=2 * plan.long_rounds) as systems:
         for _ in range(plan.long_rounds):
-            _measure_transfers(findings, systems, plan.fast_link_mb, FAST_BYTES_PER_S)
-            findings.add("connection", transfer_s=plan.fast_link_mb * 1e6 / CONNECTION_BYTES_PER_S)
+            findings.add("link", transfer_s=data_bytes / LINK_BYTES_PER_S)
+            for system in systems:
+                system.begin_round(bytes_per_s=LINK_BYTES_PER_S)
+            _run_at_once(back_up_and_restore, systems)
+            findings.add("connection", transfer_s=data_bytes / CONNECTION_BYTES_PER_S)
             for system in systems:
                 system.begin_round(connection_bytes_per_s=CONNECTION_BYTES_PER_S)
                 findings.add(system.name, limited_backup_s=_time_call(system.back_up))
     return findings
-
-
-async def measure_interruptions(plan: Plan, directory: Path) -> Findings:
-    """Count the bytes that cross the link beyond the size of the data, if a backup or a restore is killed once."""
-    findings = Findings()
-    useful_bytes = plan.interrupted_mb * 1_000_000
-
-    def count_repeated_bytes(transfer: Callable[[KillCondition], None], read_counter: Callable[[], int]) -> int:
-        earlier_bytes = read_counter()
-        transfer(lambda: read_counter() - earlier_bytes >= KILL_SHARE * useful_bytes)
-        return read_counter() - earlier_bytes - useful_bytes
-
-    def interrupt_transfers(system: _System) -> None:
-        uploaded_bytes = count_repeated_bytes(system.back_up, lambda: system.link.uploaded_bytes)
-        findings.add(f"{system.name} backup", repeated_bytes=uploaded_bytes)
-        downloaded_bytes = count_repeated_bytes(system.restore, lambda: system.link.downloaded_bytes)
-        findings.add(f"{system.name} restore", repeated_bytes=downloaded_bytes)
-
-    with _open_systems(plan, directory, plan.interrupted_mb, copies=1, repositories=plan.long_rounds) as systems:
-        for _ in range(plan.long_rounds):
-            findings.add("data", useful_bytes=useful_bytes)
-            for system in systems:
-                system.begin_round(bytes_per_s=INTERRUPTED_BYTES_PER_S)
-            _run_at_once(interrupt_transfers, systems)
-    return findings
-
-
-def _measure_transfers(findings: Findings, systems: Sequence[_System], data_mb: int, bytes_per_s: float) -> None:
-    def back_up_and_restore(system: _System) -> None:
-        findings.add(system.name, backup_s=_time_call(system.back_up), restore_s=_time_call(system.restore))
-
-    for system in systems:
-        system.begin_round(bytes_per_s=bytes_per_s)
-        if isinstance(system, _Quiesce):
-            findings.add("link", transfer_s=data_mb * 1e6 / bytes_per_s)
-    _run_at_once(back_up_and_restore, systems)
 
 
 def _run_at_once(work: Callable[[_System], None], systems: Sequence[_System]) -> None:
@@ -132,10 +86,8 @@ def _generate_megabytes(data_mb: int) -> Iterator[list[bytes]]:
 
 
 @contextmanager
-def _open_systems(
-    plan: Plan, directory: Path, data_mb: int, *, copies: int, repositories: int
-) -> Iterator[list[_System]]:
-    """Yield `copies` of each system, with their data. Each can begin `repositories` rounds."""
+def _open_systems(plan: Plan, directory: Path, *, repositories: int) -> Iterator[list[_System]]:
+    """Yield the systems with their data. Each can begin `repositories` rounds."""
     key_file = directory / "key"
     key_file.write_text(generate_key())
     kinds: list[type[_Quiesce | _Restic]] = [_Quiesce, _Restic] if "restic" in plan.peers else [_Quiesce]
@@ -143,11 +95,11 @@ def _open_systems(
         s3 = resources.enter_context(running_s3(directory / "s3"))
         resources.enter_context(set_variables(QUIESCE_KEY_FILE=str(key_file)))
         systems: list[_System] = []
-        for number, kind in itertools.product(range(copies), kinds):
+        for kind in kinds:
             link = resources.enter_context(running_proxy(s3.endpoint))
-            system = kind(directory / f"{kind.name}-{number}", s3, link, repositories)
+            system = kind(directory / kind.name, s3, link, repositories)
             resources.callback(system.close)
-            system.load(data_mb)
+            system.load(plan.fast_link_mb)
             systems.append(system)
         yield systems
 
@@ -172,8 +124,8 @@ class _System(ABC):
         """Create the data and the repositories."""
 
     @abstractmethod
-    def back_up(self, kill_when: KillCondition | None = None) -> None:
-        """Take a backup. With `kill_when`, kill it once, and finish it afterwards."""
+    def back_up(self) -> None:
+        """Take a backup."""
 
     @abstractmethod
     def _build_restore_command(self, target: Path) -> list[str]: ...
@@ -186,31 +138,22 @@ class _System(ABC):
         self.link.bytes_per_s = bytes_per_s
         self.link.connection_bytes_per_s = connection_bytes_per_s
 
-    def restore(self, kill_when: KillCondition | None = None) -> None:
-        """Restore the backup of this round into a new directory. With `kill_when`, kill it once, and repeat it."""
-        target = self._directory / "restored"
-        if kill_when:
-            self._run_command(self._build_restore_command(target), kill_when)
-        self._run_command(self._build_restore_command(target))
+    def restore(self) -> None:
+        """Restore the backup of this round into a new directory."""
+        self._run_command(self._build_restore_command(self._directory / "restored"))
 
     def close(self) -> None:
         """End all processes."""
-        self._kill_command()
-
-    def _run_command(self, command: Sequence[str], kill_when: KillCondition | None = None) -> None:
-        with tempfile.TemporaryFile() as log:
-            process = self._process = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
-            if kill_when:
-                until(lambda: kill_when() or process.poll() is not None, _TIMEOUT_S, "it is time to kill", 0.01)
-                self._kill_command()
-            if process.wait(_TIMEOUT_S) != (-signal.SIGKILL if kill_when else 0):
-                log.seek(0)
-                raise RuntimeError(f"{command} ended with {process.returncode}:\n{log.read().decode()[-2000:]}")
-
-    def _kill_command(self) -> None:
         if self._process is not None and self._process.poll() is None:
             with suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
+
+    def _run_command(self, command: Sequence[str]) -> None:
+        with tempfile.TemporaryFile() as log:
+            process = self._process = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
+            if process.wait(_TIMEOUT_S) != 0:
+                log.seek(0)
+                raise RuntimeError(f"{command} ended with {process.returncode}:\n{log.read().decode()[-2000:]}")
 
 
 class _Quiesce(_System):
@@ -226,8 +169,9 @@ class _Quiesce(_System):
         for address in addresses.values():
             create_repository(address, {"cluster": key}, clock_ms())
         options = {"repositories": ",".join(f"{name}={address}" for name, address in addresses.items())}
-        options["repository"] = ""
         self._cluster = Cluster(self._directory / "cluster", size=1, coordinator_options=options)
+        # The default repository stays unused, but it must accept the same key.
+        create_repository(str(self._cluster.repository), {"cluster": key}, clock_ms())
         self._cluster.start()
         with self._cluster.client() as client:
             client.create_database(DATABASE)
@@ -245,26 +189,11 @@ class _Quiesce(_System):
             backups.list()
         super().begin_round(bytes_per_s, connection_bytes_per_s)
 
-    def back_up(self, kill_when: KillCondition | None = None) -> None:
-        """Take a backup. The kill includes the worker, which could otherwise finish its uploads."""
+    def back_up(self) -> None:
+        """Take a backup."""
         assert self._cluster is not None
         with self._cluster.backups() as backups:
-            job_id = backups.create(repository=self._prefix).id
-        if kill_when:
-            until(kill_when, _TIMEOUT_S, "it is time to kill", 0.01)
-            daemon_pids = [self._cluster.coordinator.pid, self._cluster.nodes[1].pid]
-            child_pids = [pid for daemon_pid in daemon_pids for pid, _ in list_descendants(daemon_pid)]
-            for pid in (*daemon_pids, *child_pids):
-                with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
-            for daemon in (self._cluster.coordinator, self._cluster.nodes[1]):
-                daemon.wait(_TIMEOUT_S)
-            self._cluster.start()
-        with self._cluster.backups() as backups:
-            for _ in backups.watch(job_id):
-                pass
-            if kill_when and backups.get(job_id).attempts == 1:
-                raise RuntimeError("The backup had ended before the kill.")
+            backups.create(repository=self._prefix).wait(_TIMEOUT_S)
 
     def close(self) -> None:
         """End all processes."""
@@ -291,15 +220,10 @@ class _Restic(_System):
         for prefix in self._prefixes:
             self._run_command([*build_restic_command(self._directory, self.link.endpoint, prefix), "init"])
 
-    def back_up(self, kill_when: KillCondition | None = None) -> None:
-        """Take a backup. After the kill, a new index tells restic which data it has already uploaded."""
+    def back_up(self) -> None:
+        """Take a backup."""
         restic = build_restic_command(self._directory, self.link.endpoint, self._prefix)
-        backup = [*restic, "backup", str(self._directory / "data")]
-        if kill_when:
-            self._run_command(backup, kill_when)
-            self._run_command([*restic, "unlock", "--remove-all"])
-            self._run_command([*restic, "rebuild-index"])
-        self._run_command(backup)
+        self._run_command([*restic, "backup", str(self._directory / "data")])
 
     def _build_restore_command(self, target: Path) -> list[str]:
         restic = build_restic_command(self._directory, self.link.endpoint, self._prefix)

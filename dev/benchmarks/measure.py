@@ -48,42 +48,20 @@ class Plan:
     load_s: float = 2.5
     single_load_s: float = 1.5
     # The backups of each kind whose latencies are pooled.
-    cycles: int = 12
+    cycles: int = 10
     # A series of incremental backups.
     series_backups: int = 30
     series_records: int = 200_000
-    # The data that crosses a link of 2 Mbit/s, a link of 100 Mbit/s, and a link whose transfer is killed.
-    slow_link_mb: int = 60
-    fast_link_mb: int = 1_000
-    interrupted_mb: int = 2_000
-    # The edges of the vertex that gets more edges, and of the vertex whose neighbours are read.
-    hub_edges: int = 40_000
-    hub_neighbours: int = 20_000
-    # The edges of one round, from concurrent writers and in bulk.
-    concurrent_edges: int = 320
-    bulk_edges: int = 10_000
-    # The single edges whose bytes in the change log are counted.
-    logged_edges: int = 10_000
+    # The data that crosses the link to a distant bucket.
+    fast_link_mb: int = 500
 
 
 # Shows that the cases run. Its figures mean nothing.
 TRIAL = Plan(
     records=4_000, small_records=1_000, drain_records=40_000, rounds=2, long_rounds=2, load_s=1, cycles=2,
-    series_backups=2, series_records=3_000, slow_link_mb=1, fast_link_mb=20, interrupted_mb=100,
-    medium_records=2_000, huge_records=4_000, request_records=1_000,
-    hub_edges=400, hub_neighbours=200, concurrent_edges=32, bulk_edges=200, logged_edges=100,
+    series_backups=2, series_records=3_000, fast_link_mb=20, medium_records=2_000, huge_records=4_000,
+    request_records=1_000,
 )  # fmt: skip
-
-
-@dataclass(frozen=True, slots=True)
-class Timeline:
-    """The latencies before, during and after one backup. Times count from the start of the backup."""
-
-    start_s: float
-    step_s: float
-    backup_s: float
-    # By operation: the latency of the slowest request that was due in each step. None: no request was due.
-    slowest_ms: dict[str, list[float | None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +73,6 @@ class Findings:
 
     samples: dict[str, list[float]] = field(default_factory=dict)
     ratios: dict[str, Estimate] = field(default_factory=dict)
-    timelines: dict[str, Timeline] = field(default_factory=dict)
     # Facts about the machine that only this case depends on.
     notes: list[str] = field(default_factory=list)
 
@@ -145,19 +122,6 @@ class Run:
         """Return the latency that `share` of the operations did not exceed, in seconds."""
         ordered = sorted(self.latencies)
         return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
-
-
-@dataclass(frozen=True, slots=True)
-class Spread:
-    """The same number over several runs."""
-
-    median: float
-    minimum: float
-    maximum: float
-
-    @classmethod
-    def of(cls, values: Sequence[float]) -> Spread:
-        return cls(statistics.median(values), min(values), max(values))
 
 
 async def closed_loop(

@@ -32,13 +32,13 @@ def require_orientdb() -> str:
 async def measure(plan: Plan, directory: Path) -> Findings:
     """Import a file into a new database, and export the database."""
     findings = Findings()
-    file = _prepare_export(directory, plan.records)
+    file = _prepare_export(directory, plan.medium_records)
     systems = {"quiesce": _quiesce} | ({"orientdb": _orientdb} if "orientdb" in plan.peers else {})
     for _ in range(plan.long_rounds):
         for name, import_and_export in systems.items():
             with fresh_directory(directory) as fresh:
                 import_s, export_s = import_and_export(fresh, file)
-            findings.add(name, import_rate=plan.records / import_s, export_rate=plan.records / export_s)
+            findings.add(name, import_rate=plan.medium_records / import_s, export_rate=plan.medium_records / export_s)
     return findings
 
 

@@ -46,10 +46,9 @@ def write_page(folder: Path) -> None:
 
 
 def read_results(folder: Path) -> Results:
-    """Return the results by name of their case. Files that older benchmarks have left have no samples."""
+    """Return the results by name of their case."""
     paths = [folder / f"{case.name}.json" for case in CASES]
-    stored = {path.stem: json.loads(path.read_text()) for path in paths if path.exists()}
-    return {case: result for case, result in stored.items() if "samples" in result}
+    return {path.stem: json.loads(path.read_text()) for path in paths if path.exists()}
 
 
 def render_page(results: Results) -> str:
@@ -67,12 +66,12 @@ def _list_conditions(case: str, result: Result) -> list[str]:
     machine = result["machine"]
     fsync_ms = statistics.median(noise["fsync_ms"] for noise in result["noise"])
     hardware = f"{machine['cores']} cores, {machine['memory_gib']} GiB, fsync in {fsync_ms:.1f} ms"
-    software = [machine["system"], *result.get("notes", []), f"Python {machine['python']}"]
+    software = [machine["system"], *result["notes"], f"Python {machine['python']}"]
     return [
         f"[`{case}`]({case}.json)",
         f"{machine['quiesce']}, {machine['date']}",
         ", ".join([hardware, *software]),
-        f"{100 * result['steal']:.1f} %" if "steal" in result else "not recorded",
+        f"{100 * result['steal']:.1f} %",
         f"{100 * max(noise['busy'] for noise in result['noise']):.0f} %",
         ", ".join(f"{NAMES[peer]} {version}" for peer, version in result["versions"].items()),
     ]

@@ -1,7 +1,7 @@
 """PostgreSQL with pgBackRest: a primary, and a standby from which backups are taken.
 
-Settings are the defaults, fsync included, with these exceptions: pgBackRest compresses with lz4, makes
-block-incremental backups, and does not wait for the next scheduled checkpoint (`start-fast`).
+Settings are the defaults, fsync included, with these exceptions: pgBackRest runs one process for each core, compresses
+with lz4, makes block-incremental backups, and does not wait for the next scheduled checkpoint (`start-fast`).
 """
 
 from __future__ import annotations
@@ -26,12 +26,13 @@ from dev.harness.waiting import until
 
 INSTALL = "apt-get install postgresql pgbackrest (and, if it starts by itself: systemctl disable --now postgresql)"
 TIMEOUT_S = 600
+_PROCESSES = os.cpu_count() or 1
 # PostgreSQL refuses to run as root. Debian's package creates this user.
 USER = "postgres" if os.geteuid() == 0 else getpass.getuser()
 
 
 def require_postgresql() -> str:
-    """Return the versions of both programs.
+    """Return the versions of both programs, and the number of pgBackRest's processes.
 
     Raises:
         ProgramMissing: with the command that installs them.
@@ -42,7 +43,7 @@ def require_postgresql() -> str:
     except FileNotFoundError as error:
         raise ProgramMissing(f"PostgreSQL or pgBackRest is not installed; install them with: {INSTALL}") from error
     remark = " (its block-incremental backups are a beta)" if _are_blocks_beta() else ""
-    return f"{server.split()[2]} with pgBackRest {version}{remark}"
+    return f"{server.split()[2]} with pgBackRest {version} and `process-max={_PROCESSES}`{remark}"
 
 
 def _read_pgbackrest_version() -> str:
@@ -127,7 +128,7 @@ class PostgresSystem:
         beta = "beta=y\n" if _are_blocks_beta() else ""
         self._configuration.write_text(
             "[global]\nbackup-standby=y\nstart-fast=y\ncompress-type=lz4\nlog-level-console=warn\nlog-level-file=off\n"
-            f"repo1-bundle=y\nrepo1-block=y\n{beta}"
+            f"process-max={_PROCESSES}\nrepo1-bundle=y\nrepo1-block=y\n{beta}"
             f"repo1-path={self._directory}/repository\nlock-path={self._directory}/lock\n"
             f"spool-path={self._directory}/spool\n[bench]\n"
             + "".join(

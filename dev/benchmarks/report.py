@@ -10,8 +10,6 @@ from collections.abc import Mapping, Sequence
 from importlib.metadata import version
 from pathlib import Path
 
-from dev.benchmarks.measure import Spread
-
 
 def machine() -> dict[str, object]:
     """Return what the numbers depend on."""
@@ -23,14 +21,6 @@ def machine() -> dict[str, object]:
         "python": platform.python_version(),
         "quiesce": version("quiesce"),
     }
-
-
-def spread_text(values: Sequence[float]) -> str:
-    """Return the median, and the extremes in brackets."""
-    spread = Spread.of(values)
-    if len(values) == 1:
-        return _number(spread.median)
-    return f"{_number(spread.median)} ({_number(spread.minimum)}–{_number(spread.maximum)})"
 
 
 def _number(value: float) -> str:

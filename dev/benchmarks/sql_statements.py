@@ -19,6 +19,7 @@ from dev.benchmarks.profile import profiled
 from dev.harness.cluster import Cluster
 from dev.harness.orientdb.http_servers import ROOT_AUTHORIZATION, run_orientdb_server, run_web_server
 
+_DATABASE = "small"
 _TIMEOUT_S = 300
 _LOAD_BATCH_RECORDS = 2_000
 # Each of the first vertices has ten edges to others of them.
@@ -75,7 +76,7 @@ class StatementKind(NamedTuple):
     """A row of the table. `build` returns the text for a running number and the number of records."""
 
     build: Callable[[int, int], str]
-    # Statements in each round, if the small database has 100,000 records.
+    # Statements in each round, if the database has 100,000 records.
     repeats: int
 
 
@@ -83,17 +84,12 @@ def _pick_id(number: int, records: int) -> int:
     return number * 7_919 % (records - 100)
 
 
-INDEX_KINDS = {
+KINDS = {
+    "point": StatementKind(lambda n, size: f"SELECT name FROM P WHERE id = {_pick_id(n, size)}", 200),
     "range": StatementKind(
         lambda n, size: f"SELECT id FROM P WHERE id BETWEEN {_pick_id(n, size)} AND {_pick_id(n, size) + 99}", 200
     ),
     "order": StatementKind(lambda *_: "SELECT score FROM P ORDER BY score DESC LIMIT 10", 200),
-    "prefix": StatementKind(lambda n, size: f"SELECT id FROM P WHERE a = {n % (size // 100)}", 200),
-    "or": StatementKind(lambda n, size: f"SELECT id FROM P WHERE id = {_pick_id(n, size)} OR id = 777", 200),
-}
-KINDS = {
-    "point": StatementKind(lambda n, size: f"SELECT name FROM P WHERE id = {_pick_id(n, size)}", 200),
-    **INDEX_KINDS,
     "hops": StatementKind(
         lambda n, *_: f"SELECT out('K').out('K').size() AS n FROM P WHERE id = {n % _LINKED_VERTICES}", 100
     ),
@@ -101,8 +97,8 @@ KINDS = {
 
 
 @contextmanager
-def run_servers(plan: Plan, directory: Path) -> Iterator[tuple[Cluster, dict[str, HttpSqlServer]]]:
-    """Provide a cluster, and the servers by the name of their system. The first of their `pids` answers HTTP."""
+def _run_servers(plan: Plan, directory: Path) -> Iterator[dict[str, HttpSqlServer]]:
+    """Provide the servers by the name of their system. The first of their `pids` answers HTTP."""
     with ExitStack() as cleanup:
         cluster = cleanup.enter_context(Cluster(directory / "quiesce"))
         port, web_pid = cleanup.enter_context(run_web_server(cluster, directory))
@@ -112,54 +108,51 @@ def run_servers(plan: Plan, directory: Path) -> Iterator[tuple[Cluster, dict[str
             servers["orientdb"] = HttpSqlServer(port, [pid])
         for server in servers.values():
             cleanup.enter_context(closing(server))
-        yield cluster, servers
+        yield servers
 
 
 async def measure(plan: Plan, directory: Path) -> Findings:
-    """Run all kinds on the small database, and those that indexes answer on the large one too."""
+    """Run each kind of statement on both systems in turn, and check that they return the same rows."""
     findings = Findings()
-    databases = {"small": (plan.small_records, KINDS), "large": (plan.records, INDEX_KINDS)}
-    with run_servers(plan, directory) as (_, servers):
+    records = plan.small_records
+    with _run_servers(plan, directory) as servers:
         for server in servers.values():
-            for database, (records, _) in databases.items():
-                load_vertices(server, database, records)
-            _load_edges(server, "small")
+            _load_vertices(server, _DATABASE, records)
+            _load_edges(server, _DATABASE)
         if "orientdb" in servers:
-            _warm_up(servers["orientdb"], plan.small_records)
+            _warm_up(servers["orientdb"], records)
         # The first round is not counted. It fills the caches.
         for round_number in range(plan.rounds + 1):
-            for database, (records, kinds) in databases.items():
-                for name, kind in kinds.items():
-                    count = _count_statements(kind, plan.small_records)
-                    numbers = range(round_number * count, (round_number + 1) * count)
-                    answers = []
-                    for system, server in servers.items():
-                        texts = [kind.build(number, records) for number in numbers]
-                        profiles = plan.profiles if system == "quiesce" and round_number == plan.rounds else None
-                        target = profiles / f"sql.{database}.{name}.profile" if profiles else None
-                        with profiled(server.pids[0], target):
-                            processor_ms, rows = time_statements(server, database, texts)
-                        answers.append(rows)
-                        if round_number:
-                            findings.add(f"{system} {database} {name}", processor_ms=processor_ms)
-                    if answers[0] != answers[-1]:
-                        raise RuntimeError(f"the systems give different rows for: {texts[-1]}")
+            for name, kind in KINDS.items():
+                count = _count_statements(kind, records)
+                numbers = range(round_number * count, (round_number + 1) * count)
+                texts = [kind.build(number, records) for number in numbers]
+                answers = []
+                for system, server in servers.items():
+                    profiles = plan.profiles if system == "quiesce" and round_number == plan.rounds else None
+                    with profiled(server.pids[0], profiles / f"sql.{name}.profile" if profiles else None):
+                        processor_ms, rows = _time_statements(server, _DATABASE, texts)
+                    answers.append(rows)
+                    if round_number:
+                        findings.add(f"{system} {_DATABASE} {name}", processor_ms=processor_ms)
+                if answers[0] != answers[-1]:
+                    raise RuntimeError(f"the systems give different rows for: {texts[-1]}")
     return findings
 
 
-def _count_statements(kind: StatementKind, small_records: int) -> int:
+def _count_statements(kind: StatementKind, records: int) -> int:
     """Return the statements of a kind in each round. A trial has fewer."""
-    return max(1, kind.repeats * min(small_records + 10_000, 100_000) // 100_000)
+    return max(1, kind.repeats * min(records + 10_000, 100_000) // 100_000)
 
 
-def _warm_up(server: HttpSqlServer, small_records: int) -> None:
-    """Repeat the queries that an index answers, so that the peer is measured at its best."""
-    for number in range(_WARM_UP_ROUNDS * _count_statements(KINDS["point"], small_records)):
-        for name in ("point", *INDEX_KINDS):
-            server.run("small", KINDS[name].build(number, small_records))
+def _warm_up(server: HttpSqlServer, records: int) -> None:
+    """Repeat all kinds of statement, so that the peer is measured at its best."""
+    for number in range(_WARM_UP_ROUNDS * _count_statements(KINDS["point"], records)):
+        for kind in KINDS.values():
+            server.run(_DATABASE, kind.build(number, records))
 
 
-def time_statements(server: HttpSqlServer, database: str, texts: Sequence[str]) -> tuple[float, object]:
+def _time_statements(server: HttpSqlServer, database: str, texts: Sequence[str]) -> tuple[float, object]:
     """Return the processor time of one statement in milliseconds, and the last answer in a comparable form."""
     # A server ends connections and sessions that were idle.
     server.close()
@@ -172,22 +165,20 @@ def time_statements(server: HttpSqlServer, database: str, texts: Sequence[str]) 
     return processor_ms, sorted(columns)
 
 
-def load_vertices(server: HttpSqlServer, database: str, records: int) -> None:
+def _load_vertices(server: HttpSqlServer, database: str, records: int) -> None:
     """Create a database with the edge class K, and with indexed vertices of class P."""
     random = Random(1)
     server.close()
     server.post("database", database, "/plocal", "")
     for statement in (
         *("CREATE CLASS P EXTENDS V", "CREATE CLASS K EXTENDS E"),
-        *(f"CREATE PROPERTY P.{name} INTEGER" for name in ("id", "score", "a", "b")),
-        *("CREATE INDEX P.id UNIQUE", "CREATE INDEX P.score NOTUNIQUE", "CREATE INDEX P.ab ON P (a, b) NOTUNIQUE"),
+        *(f"CREATE PROPERTY P.{name} INTEGER" for name in ("id", "score")),
+        *("CREATE INDEX P.id UNIQUE", "CREATE INDEX P.score NOTUNIQUE"),
     ):
         server.run(database, statement)
-    prefixes = records // 100
     for first in range(0, records, _LOAD_BATCH_RECORDS):
         vertices = (
-            {"@class": "P", "id": n, "score": random.randrange(10**6), "a": n % prefixes, "b": n // prefixes}
-            | {"g": n % 20, "x": random.randrange(1_000), "name": f"person {n}"}
+            {"@class": "P", "id": n, "score": random.randrange(10**6), "name": f"person {n}"}
             for n in range(first, min(records, first + _LOAD_BATCH_RECORDS))
         )
         operations = [{"type": "c", "record": vertex} for vertex in vertices]

@@ -26,7 +26,6 @@ NAMES = {
     "postgresql": "PostgreSQL",
     "orientdb": "OrientDB",
     "restic": "restic",
-    "limit": "one thread",
 }
 _HEADER = ["", "Quiesce", "compared with", "ratio (95 % interval)", "goal", "result"]
 
@@ -64,8 +63,6 @@ class Case:
     minutes: int
     peers: Sequence[str] = ()
     needs_load_generator: bool = False
-    # False: the case runs only by name.
-    is_default: bool = True
 
 
 def estimate_row(row: Row, result: Result | None) -> Estimate | None:
@@ -84,8 +81,8 @@ def _divide_samples(numerator: str, denominator: str, result: Result) -> Estimat
 
 
 def is_disturbed(result: Result) -> bool:
-    """Return whether the case lacked a part of the processors. Older results have no steal time."""
-    return result.get("steal", 0) > MAX_STEAL or any(noise["busy"] > MAX_BUSY for noise in result["noise"])
+    """Return whether the case lacked a part of the processors."""
+    return result["steal"] > MAX_STEAL or any(noise["busy"] > MAX_BUSY for noise in result["noise"])
 
 
 def format_sizes(text: str, result: Result) -> str:
@@ -143,7 +140,7 @@ def format_median(name: str, result: Result) -> str:
     unit = name.replace(" ", "_").rpartition("_")[2]
     if unit == "bytes":
         value, unit = (value / 1e6, "MB") if value >= 1e6 else (value / 1e3, "kB")
-    return f"{float(f'{value:.3g}'):,.12g}" + {"rate": "/s", "us": " µs"}.get(unit, f" {unit}")
+    return f"{float(f'{value:.3g}'):,.12g}" + ("/s" if unit == "rate" else f" {unit}")
 
 
 def _describe_outcome(row: Row, estimate: Estimate, result: Result) -> str:

@@ -84,9 +84,6 @@ class QuiesceSystem:
         answer = await self.client.database(DATABASE).write(operations)
         self._rids.update(zip(numbers, (record.rid for record in answer), strict=True))
 
-    async def write(self, number: int) -> None:
-        await self.client.database(DATABASE).write([create(body(number), class_name=CLASS)])
-
     def server_pids(self) -> Sequence[int]:
         return [daemon.pid for daemon in [*self.cluster.nodes.values(), self.cluster.coordinator]]
 

@@ -2,7 +2,7 @@
 
 import json
 import math
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from xml.etree import ElementTree as ET
@@ -12,7 +12,6 @@ import pytest
 from dev.benchmarks import page
 from dev.benchmarks.cases import CASES
 from dev.benchmarks.cycles import Recording, Window, add_p99_ratios
-from dev.benchmarks.drain import LAYOUTS, build_timeline
 from dev.benchmarks.drain_plot import draw_drain
 from dev.benchmarks.estimates import (
     Estimate,
@@ -25,7 +24,7 @@ from dev.benchmarks.estimates import (
     judge,
 )
 from dev.benchmarks.load import Request
-from dev.benchmarks.measure import Findings, Timeline, measure_processor_shares, read_processor_ticks
+from dev.benchmarks.measure import Findings, measure_processor_shares, read_processor_ticks
 from dev.benchmarks.plot import draw_goals
 from dev.benchmarks.records import RECORD_BYTES, body, choose_changes
 from dev.benchmarks.summary import Row, render_summary
@@ -126,35 +125,15 @@ def test_request_belongs_to_the_window_in_which_it_was_due() -> None:
     assert findings.samples["etcd reads backup failed"] == [1]
 
 
-def test_timeline_shows_the_median_backup_and_not_the_best() -> None:
-    windows = [Window(10, 11), Window(20, 21), Window(30, 32)]
-    latencies_s = {10.5: 0.001, 20.5: 0.9, 29.55: 0.004, 30.52: 0.002, 30.58: 0.05}
-    reads = [Request(due_s, latency_s, True) for due_s, latency_s in latencies_s.items()]
-    timeline = build_timeline(Recording({"backup": windows}, {"reads": reads}), "backup")
-    points = {
-        round(timeline.start_s + step * timeline.step_s, 1): latency_ms
-        for step, latency_ms in enumerate(timeline.slowest_ms["reads"])
-        if latency_ms is not None
-    }
-    assert timeline.backup_s == 2
-    assert points == {-0.5: 4, 0.5: 50}
-
-
-def test_drain_plot_shades_the_backup_and_needs_no_etcd() -> None:
-    timeline = Timeline(start_s=-1, step_s=1, backup_s=1, slowest_ms={"reads": [2, 80, None, 2]})
-    result = {"sizes": {"cycles": 8}, "noise": [], "samples": {}, "timelines": {}}
-    for layout in LAYOUTS:
-        result["timelines"][f"{layout.name} quiesce backup"] = asdict(timeline)
-        for operation in ("reads", "writes"):
-            result["samples"][f"{layout.name} quiesce {operation} backup p99_ms"] = [80]
-            result["samples"][f"{layout.name} quiesce {operation} baseline p99_ms"] = [2]
-    plot = ET.fromstring(draw_drain(result))  # noqa: S314 - our own text
-    shade = plot.findall("*[@class='shade']")[-1].attrib
-    numbers = [int(word) for word in plot.findall("*[@class='line reads']")[-1].attrib["d"][1:].split()]
-    shaded_xs = range(int(shade["x"]), int(shade["x"]) + int(shade["width"]))
-    assert [x in shaded_xs for x in numbers[::2]] == [False, True, False]
-    assert numbers[3] < numbers[1] == numbers[5]
-    assert "p99 80 ms, no backup 2 ms" in plot.itertext()
+def test_drain_plot_has_a_linear_scale_and_needs_no_etcd() -> None:
+    samples = {"cpu quiesce backup_s": [4]}
+    for operation, baseline_ms, backup_ms in (("reads", 10, 20), ("writes", 20, 40)):
+        samples[f"cpu quiesce {operation} baseline p99_ms"] = [baseline_ms]
+        samples[f"cpu quiesce {operation} backup p99_ms"] = [backup_ms]
+    plot = ET.fromstring(draw_drain({"noise": [], "steal": 0, "samples": samples}))  # noqa: S314 - our own text
+    _legend, reads, writes = (int(bar.attrib["width"]) for bar in plot.findall("*[@class='backup']"))
+    assert writes == 2 * reads
+    assert [text for text in plot.itertext() if text.endswith(" ms")] == ["10 ms", "20 ms", "20 ms", "40 ms"]
 
 
 def test_changes_are_scattered_and_have_new_texts() -> None:
@@ -205,11 +184,6 @@ def test_summary_says_if_the_control_is_as_noisy_as_the_effect(control_high: flo
     text = render_rows([row], {"backup_ms": [7], "baseline_ms": [5]}, ratios)
     assert "**0.71** (0.50 to 0.80) | 0.87 | **missed**" in text
     assert ("within the noise" in text) is is_said
-
-
-def test_results_of_older_benchmarks_are_ignored(tmp_path: Path) -> None:
-    (tmp_path / "backup-latency.json").write_text('{"p99_ratio": {"median": 0.9}}')
-    assert page.read_results(tmp_path) == {}
 
 
 def test_page_shows_the_stored_results() -> None:
