@@ -114,6 +114,11 @@ class Output:
         return self.output_format in ("json", "yaml")
 
     @property
+    def is_terminal(self) -> bool:
+        """Whether results are printed to a terminal, rather than to a file or a pipe."""
+        return self._out.isatty()
+
+    @property
     def animated(self) -> bool:
         """Whether progress is shown as a bar or as JSON, rather than as text lines between the messages."""
         return self.json or self._err.isatty()

@@ -111,6 +111,22 @@ class Authenticator:
         # Return a copy, because each session has its own expiry time.
         return replace(login)
 
+    async def log_in_with_token(self, exchange: Exchange, token: str) -> WebSession:
+        """Admit the request as the owner of a user's token, and return a session with no database.
+
+        The token stays valid when the session ends, because its owner also uses it for commands.
+
+        Raises:
+            NotAuthenticated: the cluster rejects the token.
+        """
+        client = AsyncClient(self._cluster, name="web, login link", **(self._client.credentials | {"token": token}))
+        self._sessions.adopt_client(client)
+        self._sessions.retain_client(client, exchange.cleanup)
+        caller = Caller.from_user((await client.users.who_am_i()).proto)
+        session = WebSession(user=caller.name, database="", client=client, principal=caller.principal)
+        self.admit(exchange, session)
+        return session
+
     async def _log_in_at_cluster(self, exchange: Exchange, source: LogInSource, password: str) -> WebSession | None:
         """Ask the cluster to check a password that is not in the cache. Return the login, or None if it failed.
 

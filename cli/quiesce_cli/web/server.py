@@ -10,7 +10,7 @@ import base64
 import contextlib
 import logging
 import mimetypes
-import signal
+import socket
 import ssl
 import zipfile
 from collections.abc import Awaitable, Callable
@@ -48,6 +48,7 @@ from quiesce_cli.web.databases import (
     read_database,
 )
 from quiesce_cli.web.documents import create_document, delete_document, read_document, run_batch, update_document
+from quiesce_cli.web.login_links import LoginLinks
 from quiesce_cli.web.query import QUERY_SERVICE, QueryService, create_query_server
 from quiesce_cli.web.requests import (
     JSON,
@@ -66,9 +67,10 @@ from quiesce_cli.web.status import (
     StatusPage,
     build_login_required_response,
     build_page_error_response,
+    parse_link_body,
     parse_login_body,
 )
-from quiesce_core.server.server import open_listening_socket, reserve_connection_limit
+from quiesce_core.server.server import reserve_connection_limit
 
 _log = logging.getLogger(__name__)
 _COOKIE = "OSESSIONID"
@@ -151,7 +153,8 @@ class Studio:
 class WebServer:
     """The ASGI application that serves OrientDB's HTTP interface and the status page for one cluster.
 
-    `names` lists the host names, besides `localhost`, that browsers may use to reach this server.
+    `names` lists the host names, besides `localhost`, that browsers may use to reach this server. Without `links`,
+    users can log in only with a password.
     """
 
     def __init__(
@@ -163,7 +166,9 @@ class WebServer:
         names: frozenset[str] = frozenset(),
         studio: Studio | None = None,
         coordinator: str = "",
+        links: LoginLinks | None = None,
     ) -> None:
+        self._links = links
         self._has_users = bool(client.credentials["ca"])
         self._host_names = {"localhost", *(name.lower() for name in names)}
         self._studio = studio
@@ -341,9 +346,9 @@ class WebServer:
         return session, self.sessions.add(session)
 
     async def _serve_status_request(self, exchange: Exchange, arguments: list[str]) -> Response:
-        """Handle a request under /status/. If the cluster has users, every path except `session` requires a login.
+        """Handle a request under /status/. If the cluster has users, it requires a login.
 
-        /status/session is exempt because the page uses it to log in. The page has its own cookie, and does not accept
+        Only the paths that the page uses to log in are exempt. The page has its own cookie, and does not accept
         sessions from OrientDB's API, which are recognizable because they belong to a database.
         """
         cookie = exchange.request.cookies.get(_PAGE_COOKIE, "")
@@ -368,6 +373,11 @@ class WebServer:
             request = WebRequest(exchange.request, arguments, session, self.capacity, exchange.cleanup)
             if arguments == ["session"]:
                 return await self._handle_page_session(exchange, request, cookie, user)
+            if request.method == "POST" and arguments == ["redeem-link"]:
+                return await self._log_in_with_link(exchange, request, cookie)
+            if request.method == "POST" and arguments == ["print-link"] and self._links is not None:
+                self._links.print_link()
+                return Response(None, HTTPStatus.NO_CONTENT)
             needs_login = user is None
             if needs_login:
                 return build_login_required_response()
@@ -385,7 +395,8 @@ class WebServer:
     ) -> Response:
         """Handle /status/session: GET returns the current user, POST logs in, and any other method logs out."""
         if request.method == "GET":
-            return build_json_response({"user": user, "studio": self._studio is not None})
+            features = {"studio": self._studio is not None, "links": self._links is not None}
+            return build_json_response({"user": user, **features})
         self.sessions.end_session(cookie)
         cookie = _NO_SESSION
         if request.method == "POST":
@@ -393,8 +404,25 @@ class WebServer:
             if session is None:
                 return build_login_required_response("Incorrect user name or password.")
             cookie = self.sessions.add(session)
-        headers = {"Set-Cookie": f"{_PAGE_COOKIE}={cookie}; Path=/status/; HttpOnly; SameSite=Strict"}
-        return Response(None, HTTPStatus.NO_CONTENT, headers)
+        return _build_page_cookie_response(cookie)
+
+    async def _log_in_with_link(self, exchange: Exchange, request: WebRequest, cookie: str) -> Response:
+        """Exchange the secret of a login link for a session, which replaces the session of `cookie`.
+
+        If the link is invalid, the old session continues, so that opening a link twice does not log its owner out.
+        """
+        secret = parse_link_body(await request.read_body())
+        if self._links is None or not self._links.redeem_link(secret):
+            return build_login_required_response("This login link has expired, or was already used.")
+        try:
+            session = await self._authenticator.log_in_with_token(exchange, self._links.token)
+        except NotAuthenticated:
+            return build_login_required_response(
+                "The cluster rejects the token with which this server was started. Log in with a password, or run "
+                "`quiesce users login` and restart the server."
+            )
+        self.sessions.end_session(cookie)
+        return _build_page_cookie_response(self.sessions.add(session))
 
     def _disconnect(self, request: Request) -> Response:
         """Log out. As in OrientDB, respond with 401 so that the browser discards its cached password."""
@@ -472,6 +500,11 @@ def _build_unauthorized_error(headers: Headers, database: str) -> HttpError:
     return HttpError(HTTPStatus.UNAUTHORIZED, "401 Unauthorized.", response_headers)
 
 
+def _build_page_cookie_response(cookie: str) -> Response:
+    headers = {"Set-Cookie": f"{_PAGE_COOKIE}={cookie}; Path=/status/; HttpOnly; SameSite=Strict"}
+    return Response(None, HTTPStatus.NO_CONTENT, headers)
+
+
 def _format_session_cookie(value: str) -> str:
     return f"{_COOKIE}={value}; Path=/; HttpOnly; SameSite=Strict"
 
@@ -493,23 +526,29 @@ def create_https_context(certificate: Path, key: Path) -> ssl.SSLContext:
 async def serve_web(
     cluster: str,
     address: str,
+    listener: socket.socket,
+    stop: asyncio.Event,
     *,
     credentials: Credentials,
     coordinator: str = "",
-    names: frozenset[str],
-    studio: Path | None,
-    https: ssl.SSLContext | None,
+    links: LoginLinks | None = None,
+    names: frozenset[str] = frozenset(),
+    studio: Path | None = None,
+    https: ssl.SSLContext | None = None,
     grpc: str = "",
     certificate: tuple[bytes, bytes] | None = None,
-    ready: Callable[[], None],
+    ready: Callable[[], None] = lambda: None,
 ) -> None:
-    """Run the web server until SIGINT or SIGTERM, then give open requests SHUTDOWN_GRACE_S seconds to finish.
+    """Run the web server until `stop` is set, then give open requests SHUTDOWN_GRACE_S seconds to finish.
 
     Args:
         cluster: the node addresses.
-        address: `host:port` to listen on.
+        address: the `host:port` of `listener`.
+        listener: the listening socket, which the server takes over.
+        stop: set by the caller to shut the server down.
         credentials: this process's credentials. Each user's client uses them with the user's own token.
         coordinator: the coordinator addresses. If empty, the status page shows no backups.
+        links: the login links that the status page accepts, if any.
         names: host names that browsers may use.
         studio: the ZIP archive of OrientDB Studio, or None to disable Studio.
         https: a context from `create_https_context`, or None for plain HTTP.
@@ -521,15 +560,10 @@ async def serve_web(
         CannotListen, FileUnusable: the server cannot start.
     """
     files = None if studio is None else Studio(studio)
-    stop = asyncio.Event()
-    for signal_number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(signal_number, stop.set)
-
     async with AsyncClient(cluster, name=f"web {address}", **credentials) as client:
         # Raise the process's open file limit, which is often too low for the maximum number of connections.
         reserve_connection_limit()
-        listener = open_listening_socket(address)
-        web = WebServer(client, cluster, address, names=names, studio=files, coordinator=coordinator)
+        web = WebServer(client, cluster, address, names=names, studio=files, coordinator=coordinator, links=links)
         grpc_server = None
         if grpc:
             query_service = QueryService(web.sessions, web.capacity, cluster, client)

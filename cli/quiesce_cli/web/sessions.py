@@ -116,10 +116,14 @@ class WebSessions:
         session = self.find(session_key)
         if session is None:
             session = WebSession(user="", database="", client=connect(token))
-            self._revoke_on_close[session.client] = False
+            self.adopt_client(session.client)
             self.add(session, session_key)
         self.retain_client(session.client, cleanup)
         return session.client
+
+    def adopt_client(self, client: AsyncClient) -> None:
+        """Close a client once it is unused, but leave its token valid. The caller must take a reference immediately."""
+        self._revoke_on_close[client] = False
 
     def retain_client(self, client: AsyncClient, cleanup: contextlib.ExitStack) -> None:
         """Hold a reference to a login's client until the request's `cleanup` stack closes."""

@@ -331,6 +331,16 @@ def parse_login_body(body: bytes) -> tuple[str, str]:
         raise InvalidRequest(detail="a login requires the `user` and `password` fields") from None
 
 
+def parse_link_body(body: bytes) -> str:
+    """Return the secret from a request to redeem a login link. Raises InvalidRequest if it is missing."""
+    try:
+        payload: dict[str, str] = decode_submitted_json(body, dict[str, str])
+        return payload["secret"]
+    except (InvalidDocument, KeyError):
+        # Suppress the cause, because it may contain the secret.
+        raise InvalidRequest(detail="a login with a link requires the `secret` field") from None
+
+
 async def list_databases(request: WebRequest) -> dict[str, Any]:
     """Return the names of the databases."""
     return {"databases": [database.name for database in await request.session.client.raw.list_databases()]}

@@ -371,8 +371,7 @@ class Authorizer:
             QuiesceError: this server cannot check tokens right now, but another node may be able to.
         """
         token = read_bearer_token(context)
-        # Daemons send JSON Web Tokens, which consist of three dot-separated parts.
-        if token.count(".") == 2:
+        if is_daemon_token(token):
             return self._authenticate_daemon(token)
         if self.authenticate_user is None:
             raise self.build_not_ready_error()
@@ -637,6 +636,11 @@ class MethodAccess:
 def generate_token() -> str:
     """Return a new random token for a user. It contains no dots, which tells it apart from a daemon's token."""
     return secrets.token_urlsafe(32)
+
+
+def is_daemon_token(token: str) -> bool:
+    """Return whether a token claims a daemon's rights. Daemons send JSON Web Tokens, which have three parts."""
+    return token.count(".") == 2
 
 
 def hash_token(token: str) -> str:

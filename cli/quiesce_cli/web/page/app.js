@@ -12,6 +12,7 @@ import { NodesView } from "./nodes.js";
 import { RepositoriesView } from "./repositories.js";
 import { RestoreView, SnapshotsView } from "./restore.js";
 
+const LOGIN_LINK_PREFIX = "#login=";
 const VIEWS = {
   restore: { title: "Restore", view: RestoreView },
   backups: { title: "Backups", view: BackupsView },
@@ -43,9 +44,27 @@ function useRoute() {
   return route;
 }
 
+/** Tell a person without a password how to log in. `hasLinks` is true if the server prints login links. */
+function LoginHint({ hasLinks }) {
+  const [result, setResult] = useState("");
+  const printLink = () => fetchJson("print-link", {}).then(
+    () => setResult("Open the newest link in that terminal."),
+    (error) => setResult(error.message),
+  );
+  if (!hasLinks) {
+    return html`<p class="hint">No password? Run <code>quiesce web</code> in a terminal in which your other commands
+      work, and open the link that it prints. Or ask an administrator for a password.</p>`;
+  }
+  return html`
+    <p class="hint">No password? This server can print a login link in the terminal in which it was started.</p>
+    <button type="button" onClick=${printLink}>Print a login link</button>
+    <p role="status"><${Message} text=${result} /></p>`;
+}
+
 /** Ask for a user name and password, create a session, and then call `onLogIn`. */
-function LoginForm({ onLogIn }) {
+function LoginForm({ session, onLogIn }) {
   const [error, setError] = useState("");
+  const shownError = error || session.linkError;
   const [busy, setBusy] = useState(false);
   async function submitForm(event) {
     event.preventDefault();
@@ -63,8 +82,9 @@ function LoginForm({ onLogIn }) {
     <h1>Quiesce</h1>
     <label>User<input name="user" autocomplete="username" autocapitalize="off" required autofocus /></label>
     <label>Password<input name="password" type="password" autocomplete="current-password" required /></label>
-    ${error && html`<p role="alert"><${Message} text=${error} /></p>`}
+    ${shownError && html`<p role="alert"><${Message} text=${shownError} /></p>`}
     <button class="primary" type="submit" disabled=${busy}>Log in</button>
+    <${LoginHint} hasLinks=${session.links} />
   </form></main>`;
 }
 
@@ -161,13 +181,33 @@ function Layout({ session, onLogOut }) {
         jobs=${jobs} /></main>`;
 }
 
+/** If the address is a login link, exchange its secret for a session. Return the error message if that fails. */
+async function redeemLoginLink() {
+  if (!location.hash.startsWith(LOGIN_LINK_PREFIX)) return "";
+  const secret = location.hash.slice(LOGIN_LINK_PREFIX.length);
+  // Remove the secret from the address bar and from the tab's history.
+  location.replace("#/backups");
+  return fetchJson("redeem-link", { secret }).then(() => "", (error) => error.message);
+}
+
 function App() {
   const [session, setSession] = useState();
-  const loadSession = () => fetchJson("session").then(setSession, (error) => setSession({ error }));
-  useEffect(() => { loadSession(); }, []);
+  async function loadSession() {
+    const linkError = await redeemLoginLink();
+    const loaded = await fetchJson("session").catch((error) => ({ error }));
+    // The error is only of interest if it leaves the user at the login form.
+    setSession(loaded.user === null ? { ...loaded, linkError } : loaded);
+  }
+  useLayoutEffect(() => {
+    loadSession();
+    // Pasting a link into a tab that already shows the page does not reload the page.
+    const loadIfLink = () => location.hash.startsWith(LOGIN_LINK_PREFIX) && loadSession();
+    addEventListener("hashchange", loadIfLink);
+    return () => removeEventListener("hashchange", loadIfLink);
+  }, []);
   if (session === undefined) return null;
   if (session.error) return html`<main><p role="alert"><${Message} text=${session.error.message} /></p></main>`;
-  if (session.user === null) return html`<${LoginForm} onLogIn=${loadSession} />`;
+  if (session.user === null) return html`<${LoginForm} session=${session} onLogIn=${loadSession} />`;
   return html`<${Layout} session=${session} onLogOut=${() => setSession({ ...session, user: null })} />`;
 }
 

@@ -5,7 +5,7 @@ node's data, `certs/` the certificates, and `logs/` the daemons' output. `reposi
 snapshots. `quiesce restore --data` creates a directory with the same structure.
 
 The command also creates an administrator and saves a token in a context, so that the user's other commands and
-applications can use the cluster immediately.
+applications can use the cluster immediately. It serves the status page itself, with that token for login links.
 """
 
 from __future__ import annotations
@@ -43,6 +43,11 @@ from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
 from quiesce_cli.administrators import choose_admin_name, is_token_usable
 from quiesce_cli.context_file import write_contexts
 from quiesce_cli.terminal.child_command import QUIESCE_COMMAND
+from quiesce_cli.terminal.commands.cluster.status_page import (
+    create_login_links,
+    open_local_page_socket,
+    serve_local_page,
+)
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.formatting import get_os_user_name
 from quiesce_cli.terminal.options import DIRECTORY, FIRST_PORT, NEW_REPOSITORY, count_option, resolve_addresses
@@ -127,6 +132,9 @@ def start_local_cluster(
     $ quiesce up --data shop --nodes 3
 
     If the directory already contains a cluster, for example a restored one, that cluster is started.
+
+    The status page is served at 127.0.0.1:7180, or on a free port if that port is in use. In a terminal, this command
+    prints a link that logs you in to the page once.
     """
     output = ctx.find_object(Output) or Output()
     # Other users of this machine must not read the records.
@@ -224,30 +232,36 @@ async def _run_cluster(
     *,
     is_new: bool,
 ) -> None:
-    """Run the daemons until they stop or a signal arrives, and print the welcome message once they are ready.
+    """Run the daemons until they stop or a signal arrives, and serve the status page once they are ready.
 
     `children` maps each process name to its command line.
     """
     processes = Supervisor(children, directory / "logs", output.print_message)
+    output.print_message(f"Starting {format_amount(len(layout.members), 'nodes')} and a coordinator in {directory}")
+    page = asyncio.create_task(
+        _announce_and_serve_page(output, directory, layout, certificates, processes, is_new=is_new)
+    )
+    # The daemons stop after the page, which needs them to finish its requests and to revoke its sessions' tokens.
+    # They also stop if the task fails because the cluster did not start.
+    page.add_done_callback(lambda _: processes.stop())
+
+    def handle_signal() -> None:
+        if page.done():
+            processes.stop()
+        else:
+            page.cancel()
+        output.print_message("Stopping. Press Ctrl-C again to force.")
+
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(signal_number, _stop_processes, output, processes)
-    output.print_message(f"Starting {format_amount(len(layout.members), 'nodes')} and a coordinator in {directory}")
-    announcement = asyncio.create_task(
-        _announce_when_ready(output, processes, directory, layout, certificates, is_new=is_new)
-    )
+        loop.add_signal_handler(signal_number, handle_signal)
     try:
         await processes.run()
     finally:
-        announcement.cancel()
+        page.cancel()
         with contextlib.suppress(asyncio.CancelledError):
-            await announcement
+            await page
     output.print_message("All processes have stopped.")
-
-
-def _stop_processes(output: Output, processes: Supervisor) -> None:
-    processes.stop()
-    output.print_message("Stopping. Press Ctrl-C again to force.")
 
 
 def _connect_nodes(layout: ClusterLayout, timeout_s: float) -> AsyncClient:
@@ -257,40 +271,50 @@ def _connect_nodes(layout: ClusterLayout, timeout_s: float) -> AsyncClient:
     )
 
 
-async def _announce_when_ready(
+async def _announce_and_serve_page(
     output: Output,
-    processes: Supervisor,
     directory: Path,
     layout: ClusterLayout,
     certificates: Path | None,
+    processes: Supervisor,
     *,
     is_new: bool,
 ) -> None:
-    """Wait for the cluster to start, save its context, and print how to use it. On failure, stop all daemons."""
-    try:
-        leader = await wait_until_ready(layout)
-        async with _connect_nodes(layout, READY_TIMEOUT_S) as client:
-            cluster_id = (await client.admin.members()).cluster_id
-        access = await _store_cluster_context(layout, cluster_id, certificates)
-    except BaseException:
-        processes.stop()
-        raise
-    json_form = {
-        "cluster_id": cluster_id,
-        "cluster_name": layout.cluster_name,
-        "members": {str(node_id): address for node_id, address in layout.members.items()},
-        "coordinator": layout.coordinator,
-        "repository": layout.repository,
-        "repositories": layout.repositories,
-        "leader_id": leader,
-        "pids": processes.pids,
-        "directory": str(directory),
-        **access,
-    }
-    output.print_result(json_form, _format_welcome(layout, leader, access, is_new=is_new))
+    """Wait for the cluster to start, save its context, print how to use it, and serve its page until cancelled."""
+    leader = await wait_until_ready(layout)
+    async with _connect_nodes(layout, READY_TIMEOUT_S) as client:
+        cluster_id = (await client.admin.members()).cluster_id
+    context, access = await _store_cluster_context(layout, cluster_id, certificates)
+
+    with open_local_page_socket() as listener:
+        page_address = join_address(*listener.getsockname())
+        page_url = f"http://{page_address}/"
+        json_form = {
+            "cluster_id": cluster_id,
+            "cluster_name": layout.cluster_name,
+            "members": {str(node_id): address for node_id, address in layout.members.items()},
+            "coordinator": layout.coordinator,
+            "repository": layout.repository,
+            "repositories": layout.repositories,
+            "status_page": page_url,
+            "leader_id": leader,
+            "pids": processes.pids,
+            "directory": str(directory),
+            **access,
+        }
+        output.print_result(json_form, _format_welcome(layout, leader, access, page_url, is_new=is_new))
+
+        # This process has a daemon's rights, which the web server must not get.
+        credentials = get_daemon_credentials() | {"token": context.token}
+        links = create_login_links(output, "http", page_address, credentials)
+        if links is not None:
+            links.print_link()
+        await serve_local_page(listener, layout, credentials, links)
 
 
-async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certificates: Path | None) -> dict[str, str]:
+async def _store_cluster_context(
+    layout: ClusterLayout, cluster_id: str, certificates: Path | None
+) -> tuple[ClusterContext, dict[str, str]]:
     """Save the cluster's addresses in a context, along with an admin token if the cluster uses TLS.
 
     A context is a named connection profile, which lets later commands reach this cluster without logging in. Its
@@ -298,7 +322,8 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
     and an admin user too if needed.
 
     Returns:
-        Details for the welcome message: the `context` name, plus `user` and `password` if a user was created.
+        The context, and details for the welcome message: the `context` name, plus `user` and `password` if a user was
+        created.
     """
     _, port = split_address(layout.coordinator)
     nodes = ",".join(layout.members.values())
@@ -316,7 +341,7 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
     if context != previous:
         contexts.contexts[name] = context
         write_contexts(contexts)
-    return access
+    return context, access
 
 
 async def _obtain_admin_token(client: AsyncClient, previous_token: str, access: dict[str, str]) -> str:
@@ -346,7 +371,7 @@ async def _obtain_admin_token(client: AsyncClient, previous_token: str, access: 
         await asyncio.sleep(_POLL_INTERVAL_S)
 
 
-def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], *, is_new: bool) -> str:
+def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], page_url: str, *, is_new: bool) -> str:
     """Format the startup message: the addresses, a new administrator's password, and commands to try next.
 
     `access` contains the name of the saved `context`, plus `user` and `password` if an administrator was created.
@@ -354,7 +379,8 @@ def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], 
     lines = ["", f"Cluster {layout.cluster_name} is ready. Node {leader} is the leader."]
     lines += [f"  node {node_id}       {address}" for node_id, address in layout.members.items()]
     lines += [f"  coordinator  {layout.coordinator}", f"  snapshots    {layout.repository}"]
-    lines += [f"  {name:11}  {address}" for name, address in layout.repositories.items()] + [""]
+    lines += [f"  {name:11}  {address}" for name, address in layout.repositories.items()]
+    lines += [f"  status page  {page_url}", ""]
     if "password" in access:
         lines += [f"Password for administrator `{access['user']}` (shown only once): {access['password']}", ""]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 from pathlib import Path
 
 import click
@@ -65,17 +66,21 @@ def run_web_server(
     $ quiesce web
 
     The status page shows the cluster's nodes, backups and data. The API lets you use OrientDB Studio and other OrientDB
-    HTTP clients with the cluster. Log in with the name and password of a cluster user.
+    HTTP clients with the cluster. Log in with the name and password of a cluster user. In a terminal, this command
+    also prints a link that logs you in to the status page once, as the user of your context.
     """
     from quiesce.addresses import parse_address
+    from quiesce_cli.terminal.commands.cluster.status_page import create_login_links
     from quiesce_cli.web.server import create_https_context, serve_web
     from quiesce_core.daemon.process import configure_logs
+    from quiesce_core.server.server import open_listening_socket
 
     if (certificate is None) is not (key is None):
         raise click.UsageError("--certificate and --key must be used together.")
     address = parse_address("--listen", listen)
     grpc = parse_address("--grpc", grpc) if grpc else ""
     https = None if certificate is None or key is None else create_https_context(certificate, key)
+    certificate_pair = None if certificate is None or key is None else (key.read_bytes(), certificate.read_bytes())
     if https is None and not insecure and not (is_loopback(address) and is_loopback(grpc or address)):
         raise click.UsageError(
             "Refusing to serve remote clients without HTTPS, because records and passwords would be sent in plain "
@@ -95,22 +100,35 @@ def run_web_server(
         coordinator = ""
         lines.append("Without --coordinator, the status page shows no backups.")
 
+    credentials = find_credentials(cluster)
+    links = create_login_links(output, scheme, address, credentials)
+
     def announce_ready() -> None:
         output.print_result({"address": address, "studio": studio is not None}, "\n".join(lines))
+        if links is not None:
+            links.print_link()
+
+    async def serve_until_signal() -> None:
+        stop = asyncio.Event()
+        for signal_number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(signal_number, stop.set)
+        with open_listening_socket(address) as listener:
+            await serve_web(
+                cluster,
+                address,
+                listener,
+                stop,
+                credentials=credentials,
+                coordinator=coordinator,
+                links=links,
+                names=frozenset(names),
+                studio=studio,
+                https=https,
+                grpc=grpc,
+                certificate=certificate_pair,
+                ready=announce_ready,
+            )
 
     # Our logging setup is rate-limited. Without it, anyone could flood the log by sending gRPC calls that we reject.
     configure_logs(log_format="console", level="warning")
-    asyncio.run(
-        serve_web(
-            cluster,
-            address,
-            credentials=find_credentials(cluster),
-            coordinator=coordinator,
-            names=frozenset(names),
-            studio=studio,
-            https=https,
-            grpc=grpc,
-            certificate=None if certificate is None or key is None else (key.read_bytes(), certificate.read_bytes()),
-            ready=announce_ready,
-        )
-    )
+    asyncio.run(serve_until_signal())

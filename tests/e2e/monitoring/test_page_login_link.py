@@ -1,0 +1,92 @@
+"""`quiesce up` serves the status page, and prints a link that logs its owner in."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import socket
+import sys
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import expect
+
+from dev.harness.cli import quiesce
+from dev.harness.cluster import free_port_range
+from dev.harness.daemon import Daemon
+from dev.harness.waiting import until
+from quiesce_cli.terminal.commands.cluster.status_page import LOCAL_PAGE_PORT
+from tests.support.e2e.web import open_browser, open_page
+
+# Runs the command that follows it in a terminal, and copies the terminal's output to its own.
+IN_TERMINAL = (sys.executable, "-c", "import pty, sys; pty.spawn(sys.argv[1:])")
+
+
+@pytest.fixture
+def environment(tmp_path: Path) -> dict[str, str]:
+    """A new user's environment, in which commands use the context that `quiesce up` writes."""
+    inherited = {name: text for name, text in os.environ.items() if not name.startswith("QUIESCE")}
+    return inherited | {"XDG_CONFIG_HOME": str(tmp_path / "config")}
+
+
+@contextlib.contextmanager
+def running_up(tmp_path: Path, environment: dict[str, str], through: tuple[str, ...] = ()) -> Iterator[Daemon]:
+    arguments = ["up", f"--data={tmp_path / 'data'}", "--nodes=1", f"--first-port={free_port_range(2)}"]
+    up = Daemon(arguments, tmp_path / "up.log", through=through, environment=environment)
+    up.start()
+    try:
+        until(lambda: "Press Ctrl-C" in up.log.read_text(), 60, "the cluster is ready")
+        yield up
+    finally:
+        up.kill()
+
+
+def wait_for_link(up: Daemon, number: int) -> str:
+    links = until(lambda: re.findall(r"(http\S+#login=\S+)\s", up.log.read_text())[number - 1 :], 30, "a new link")
+    return str(links[0])
+
+
+def test_up_serves_the_page_despite_a_busy_port_and_writes_no_link_to_a_file(
+    tmp_path: Path, environment: dict[str, str]
+) -> None:
+    with contextlib.ExitStack() as stack:
+        # If this fails, the cluster of another test has the port.
+        with contextlib.suppress(OSError):
+            stack.enter_context(socket.create_server(("127.0.0.1", LOCAL_PAGE_PORT)))
+        up = stack.enter_context(running_up(tmp_path, environment))
+        (port,) = re.findall(r"status page +http://127\.0\.0\.1:(\d+)/", up.log.read_text())
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/status/session", timeout=60) as response:
+            assert b'"user":null' in response.read()
+        assert up.stop() == 0
+    assert "#login" not in up.log.read_text()
+    assert "Traceback" not in up.log.read_text()
+
+
+@pytest.mark.long
+def test_link_logs_its_owner_in_once_and_the_form_offers_a_new_link(
+    tmp_path: Path, environment: dict[str, str]
+) -> None:
+    with running_up(tmp_path, environment, IN_TERMINAL) as up, open_browser() as browser:
+        link = wait_for_link(up, 1)
+        with open_page(browser, link) as page:
+            expect(page.get_by_role("button", name="Back up now")).to_be_visible()
+            expect(page.locator(".session")).to_contain_text("admin")
+            assert "login" not in page.url
+            page.get_by_role("button", name="Log out").click()
+            expect(page.get_by_label("Password")).to_be_visible()
+
+        with open_page(browser, link) as page:
+            expect(page.get_by_role("alert")).to_contain_text("already used")
+            page.get_by_role("button", name="Print a login link").click()
+            page.goto(wait_for_link(up, 2))
+            expect(page.get_by_role("button", name="Back up now")).to_be_visible()
+
+            # Logging out left the context's token valid. Unlike a daemon's rights, that token can be revoked.
+            (port,) = re.findall(r"coordinator +127\.0\.0\.1:(\d+)", up.log.read_text())
+            context = f"local-{port}"
+            answer = quiesce("users", "logout", f"--context={context}", environment=environment)
+            assert answer.code == 0, answer.error
+            expect(page.get_by_label("Password")).to_be_visible()
