@@ -60,8 +60,8 @@ build: group-build ## Create .venv, install the dependencies, and build the comm
 	@$(UV) sync --frozen --inexact --no-default-groups --no-build-isolation
 
 .PHONY: demo
-demo: build ## Back up under load, undo a wrong UPDATE, lose the cluster, and restore it
-	@$(BIN)/python -m dev.demo
+demo: build ## Back up under load, undo a wrong UPDATE, lose the cluster, and restore it; KEEP=1 keeps the cluster and its load running until you press Enter
+	@$(BIN)/python -m dev.demo $(if $(KEEP),--keep)
 
 .PHONY: install-grpcurl
 install-grpcurl: build ## Build Quiesce, and install grpcurl in .venv/bin

@@ -9,6 +9,7 @@ import argparse
 import asyncio
 import os
 import shutil
+import signal
 import sys
 import time
 from pathlib import Path
@@ -21,7 +22,16 @@ from dev.demo.journal import Acknowledged, Request, read_journal
 from dev.demo.latency import count_failures, print_errors, report_latency
 from dev.demo.report import Claims, console, print_line, print_title
 from dev.demo.rotation import report_rotation, sample_counters
-from dev.demo.running import CommandFailed, UpResult, destroy_cluster, run, run_load, run_up
+from dev.demo.running import (
+    CommandFailed,
+    UpResult,
+    destroy_cluster,
+    request_login_link,
+    run,
+    run_load,
+    run_up,
+    run_web,
+)
 from dev.demo.schedule import create_schedule, report_scheduled_backup
 from dev.harness.cluster import free_port_range
 from dev.harness.paths import ROOT
@@ -124,7 +134,17 @@ def check_restored_cluster(cluster: UpResult, before: Content, claims: Claims) -
     asyncio.run(compare_restored(cluster, before, writes, claims))
 
 
-def demonstrate(claims: Claims) -> None:
+def pause_for_user(page_url: str) -> None:
+    """Leave the cluster and its load running until the user presses Enter."""
+    print_title('The cluster and its clients keep running. Open the status page, press "Back up now", and watch')
+    print_line("Press Enter to destroy and restore the cluster, or Ctrl-C to stop the demo.")
+    request_login_link(page_url)
+    if not sys.stdin.readline():
+        # Without a keyboard, only a signal ends the demo.
+        signal.pause()
+
+
+def demonstrate(claims: Claims, *, keep: bool) -> None:
     # The coordinator and each node need one port for gRPC, and another for their metrics.
     daemons = NODES + 1
     first_port = free_port_range(2 * daemons)
@@ -132,7 +152,10 @@ def demonstrate(claims: Claims) -> None:
     layout = ("--nodes", str(NODES), "--first-port", str(first_port))
 
     print_title("1. Start three nodes and a coordinator, import an OrientDB export, and enable continuous backup")
-    with run_up("cluster", *layout, "--metrics-port", str(metrics_port), "--repository", "./repository") as cluster:
+    with (
+        run_up("cluster", *layout, "--metrics-port", str(metrics_port), "--repository", "./repository") as cluster,
+        run_web() as page_url,
+    ):
         run("import", os.path.relpath(WORLD), "--database", "world", shown=lambda line: "was imported" in line)
         run("policies", "create", "nightly", "--every", "1d", "--continuous", "7d", shown=lambda _: False)
         before = asyncio.run(read_content(next(iter(cluster.members.values())), "world"))
@@ -155,6 +178,8 @@ def demonstrate(claims: Claims) -> None:
             print_title("6. Check the scheduled backup")
             report_scheduled_backup(cluster, claims)
             time.sleep(GOOD_WRITES_S)
+            if keep:
+                pause_for_user(page_url)
 
         print_title("7. Destroy the cluster and restore it to the latest recovery point")
         destroy_cluster(cluster, "cluster")
@@ -170,7 +195,9 @@ def main() -> int:
     parser.add_argument(
         "--directory", type=Path, default=ROOT / "demo-output", help="working directory (its contents are deleted)"
     )
-    directory = parser.parse_args().directory.resolve()
+    parser.add_argument("--keep", action="store_true", help="keep the cluster and its load running until Enter")
+    options = parser.parse_args()
+    directory = options.directory.resolve()
     if directory.exists():
         shutil.rmtree(directory)
     directory.mkdir(parents=True)
@@ -180,13 +207,18 @@ def main() -> int:
     claims = Claims()
     started = time.monotonic()
     try:
-        demonstrate(claims)
+        demonstrate(claims, keep=options.keep)
+    except KeyboardInterrupt:
+        console.print("\nThe demo was stopped.")
+        return 0 if options.keep and claims.all_held else 130
     except (CommandFailed, AssertionError, OSError, QuiesceError, grpc.RpcError) as error:
         claims.check("the demo ran to completion", False, f"{type(error).__name__}: {error}")
     duration = format_duration(time.monotonic() - started)
     console.print(f"\n[bold]{claims.held} of {claims.checked} checks passed.[/] The demo took {duration}.")
     if not claims.all_held:
         return 1
+    if not options.keep:
+        console.print("To watch a backup on the status page: make demo KEEP=1")
     console.print("To start your own cluster: source .venv/bin/activate && quiesce up")
     return 0
 

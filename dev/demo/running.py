@@ -10,15 +10,21 @@ import shutil
 import signal
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from dev.harness.cluster import free_port_range
 from dev.harness.daemon import Daemon
 from dev.harness.paths import ROOT
+from dev.harness.waiting import until
 from quiesce.contexts import read_contexts
+from quiesce_core.base import parent_death
 
 QUIESCE = (sys.executable, "-m", "quiesce_cli")
+# Ignores `http_proxy`, because a proxy cannot reach this machine's loopback address.
+_HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 class CommandFailed(Exception):
@@ -81,6 +87,42 @@ def run_up(data: str, *options: str) -> Iterator[UpResult]:
         yield cluster
     finally:
         up.stop()
+
+
+@contextlib.contextmanager
+def run_web() -> Iterator[str]:
+    """Run `quiesce web` during the block, and yield its URL.
+
+    `quiesce up` serves the page too, but it prints no login links here, because its output goes to a file. This server
+    shares the demo's terminal.
+    """
+    address = f"127.0.0.1:{free_port_range(1)}"
+    url = f"http://{address}/"
+    arguments = ("web", "--listen", address)
+    print_command(arguments, " &")
+    command = [sys.executable, "-I", "-S", parent_death.__file__, str(os.getpid()), *QUIESCE, *arguments]
+    process = subprocess.Popen(command, stdin=subprocess.DEVNULL)
+
+    def responds() -> bool:
+        if process.poll() is not None:
+            raise CommandFailed(f"quiesce web exited with code {process.returncode}")
+        with contextlib.suppress(OSError), _HTTP.open(f"{url}ping", timeout=10):
+            return True
+        return False
+
+    try:
+        until(responds, 60, "the web server starts")
+        yield url
+    finally:
+        process.kill()
+        process.wait()
+
+
+def request_login_link(url: str) -> None:
+    """Make the web server print a new login link, as the button of its login form does."""
+    # A server that does not write to a terminal offers no links, and responds with an error.
+    if sys.stdout.isatty():
+        _HTTP.open(f"{url}status/print-link", data=b"", timeout=10).close()
 
 
 def destroy_cluster(cluster: UpResult, data: str) -> None:
