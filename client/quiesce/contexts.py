@@ -105,18 +105,22 @@ def read_contexts() -> Contexts:
     return contexts
 
 
-def find_context_by_address(addresses: str, preferred_name: str = "") -> tuple[str, ClusterContext] | None:
+def find_context_by_address(addresses: str, selected_name: str = "") -> tuple[str, ClusterContext] | None:
     """Return the name and context that match any of the comma-separated node or coordinator addresses, or None.
 
-    The preferred context (by default the current one) is checked first, and the built-in `local` last.
+    The current context is checked first, and the built-in `local` last. A context that the user has selected by name
+    matches every address, because its cluster may be reached through a tunnel or a load balancer.
 
     Raises:
         FileUnusable: the contexts file cannot be read.
+        UnknownContext: there is no context named `selected_name`.
     """
     contexts = read_contexts()
+    if selected_name:
+        return selected_name, contexts.find(selected_name)
     endpoints = _expand_addresses(addresses)
-    preferred_name = preferred_name or contexts.current_name
-    for name in sorted(contexts.get_all(), key=lambda name: (name != preferred_name, name not in contexts.contexts)):
+    current_name = contexts.current_name
+    for name in sorted(contexts.get_all(), key=lambda name: (name != current_name, name not in contexts.contexts)):
         context = contexts.get_all()[name]
         if not endpoints.isdisjoint(_expand_addresses(f"{context.cluster},{context.coordinator}")):
             return name, context

@@ -516,11 +516,15 @@ class MutatingCommand(click.Command):
 
 
 def _select_context(ctx: click.Context, _param: click.Parameter, value: str | None) -> None:
-    if value is not None:
-        ctx.meta[_CONTEXT_KEY] = value
-        # Like QUIESCE_CLUSTER, these variables may be meant for another cluster, so --context overrides them.
-        for name in ("QUIESCE_CA", "QUIESCE_TOKEN", "QUIESCE_INSECURE"):
-            os.environ.pop(name, None)
+    if value is None:
+        return
+    ctx.meta[_CONTEXT_KEY] = value
+    # If the environment describes a cluster, its token belongs to that cluster, and must not be sent to another one.
+    if any(os.environ.get(name) for name in ("QUIESCE_CLUSTER", "QUIESCE_COORDINATOR", "QUIESCE_CA")):
+        os.environ.pop("QUIESCE_TOKEN", None)
+    # The context decides which servers are trusted.
+    for name in ("QUIESCE_CA", "QUIESCE_INSECURE"):
+        os.environ.pop(name, None)
 
 
 class _ContextOption(click.Option):

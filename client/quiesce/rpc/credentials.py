@@ -95,7 +95,7 @@ def find_default_credentials(addresses: str, context_name: str = "") -> Credenti
 
     Args:
         addresses: the addresses, separated by commas.
-        context_name: the context to prefer if several match (default: the current context).
+        context_name: the context to use, even if it has other addresses.
 
     Raises:
         FileUnusable: the contexts file or the context's CA certificate cannot be read.

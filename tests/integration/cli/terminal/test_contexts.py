@@ -114,6 +114,11 @@ def test_address_precedence_is_option_environment_context(
         ([], {}, ("of prod", "of prod")),
         (["--context", "test"], {}, ("of test", "of test")),
         (["--context", "test"], {"QUIESCE_CLUSTER": "x:1", "QUIESCE_TOKEN": "other"}, ("of test", "of test")),
+        (["--context", "test"], {"QUIESCE_CA": "other.crt", "QUIESCE_TOKEN": "other"}, ("of test", "of test")),
+        (["--context", "test"], {"QUIESCE_TOKEN": "other"}, ("other", "other")),
+        # A tunnel may have any address, even that of another context.
+        (["--context", "test", "--cluster", "x:1"], {}, ("of test", "of test")),
+        (["--context", "test", "--cluster", "127.0.0.1:7101"], {}, ("of test", "of test")),
         (["--cluster", "x:1"], {}, ("", "of prod")),
         ([], {"QUIESCE_CLUSTER": "x:1"}, ("", "of prod")),
         (["--cluster", "d:1"], {}, ("of dev", "of prod")),
