@@ -33,7 +33,7 @@ from quiesce.v1 import users_pb2
 
 
 class ApplyRetentionResponse(Model[retention_pb2.ApplyRetentionResponse], message=retention_pb2.ApplyRetentionResponse):
-    """If the response would exceed 4 MiB, `decisions` is omitted, and if necessary also `rejected` and `removed`.
+    """If the response would exceed 4 MiB, `decisions` is omitted, and if necessary also `refused` and `removed`.
 
     Attributes:
         decisions: ``list[RetentionDecision]``.
@@ -846,11 +846,14 @@ class NodeReplacement(Model[node_pb2.NodeReplacement], message=node_pb2.NodeRepl
         successor_id: ``int``. The old node id plus a multiple of 1,000, which lets the successor reuse the old
             configuration and certificate.
         address: ``str``. The address of the successor, as in AddNodeRequest.
+        remains_learner: ``bool``. Whether the successor remains a learner, because it replaces one. Otherwise it
+            becomes a voter once it has caught up.
     """
 
     node_id: int
     successor_id: int
     address: str
+    remains_learner: bool
 
 
 class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
@@ -899,6 +902,7 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
             only while it is waiting for a restore.
         prepared_cluster_ids: ``list[str]``. The clusters that the node was prepared to join, but never participated in.
             Set only while it is waiting for a restore.
+        restoring: ``bool``. Whether the node is loading a snapshot. Set only in the state AWAITING_RESTORE.
         restored_by: ``RestoreNodeRequest | None``. The request that restored this node, if any, without `repository`
             and `protection`.
         change_log: ``ChangeLogStatus | None``.
@@ -944,6 +948,7 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
     staging: bool
     authority_fingerprints: list[str]
     prepared_cluster_ids: list[str]
+    restoring: bool
     restored_by: RestoreNodeRequest | None
     change_log: ChangeLogStatus | None
     scrub: ScrubStatus | None

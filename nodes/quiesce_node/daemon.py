@@ -90,7 +90,7 @@ from quiesce_node.membership.bootstrap import (
     confirm_identity,
     create_initial_member,
 )
-from quiesce_node.membership.join import become_voter, check_join_config, is_voter, join_cluster
+from quiesce_node.membership.join import become_voter, check_join_config, is_voter, join_cluster, should_vote
 from quiesce_node.membership.members import ClusterMembers
 from quiesce_node.membership.replacement import (
     can_await_replacement,
@@ -746,9 +746,9 @@ class RunningNode:
             await self._shut_down()
 
     def is_ready(self) -> bool:
-        """Return whether the node is serving clients and, if `promote` is set, has become a voter."""
+        """Return whether the node is serving clients and, if it should vote, has become a voter."""
         # In a rolling update, Kubernetes stops the next node once this one is ready. The quorum may then need its vote.
-        has_vote = not self._config.promote or is_voter(self._identity.node_id, self._state)
+        has_vote = not should_vote(self._config, self._state) or is_voter(self._identity.node_id, self._state)
         return has_vote and self._calls.gate.state is GateState.SERVING
 
     def collect_metrics(self) -> list[Metric]:
@@ -808,8 +808,7 @@ class RunningNode:
         await asyncio.Event().wait()
 
     async def _become_voter(self) -> None:
-        if self._config.promote:
-            await become_voter(self._identity.node_id, self._state, self._list_client_addresses())
+        await become_voter(self._config, self._state, self._list_client_addresses())
         # Wait forever, because the node stops when any background task returns.
         await asyncio.Event().wait()
 

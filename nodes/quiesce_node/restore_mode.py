@@ -235,6 +235,7 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
             state_changes=[change],
             supported_level=LEVEL,
             staging=self._config.staging,
+            restoring=self._is_restoring(),
             prepared_cluster_ids=self._data.read_prepared_cluster_ids(),
             authority_fingerprints=self._authorizer.list_authority_fingerprints() if self._authorizer else (),
             members=[build_member_message(node_id, address) for node_id, address in self._config.members.items()],
@@ -285,8 +286,11 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
         finally:
             attempt.cancel()
 
+    def _is_restoring(self) -> bool:
+        return self._attempt is not None and self._attempt.may_succeed()
+
     def _refuse_second_restore(self) -> None:
-        if self._attempt is not None and self._attempt.may_succeed():
+        if self._is_restoring():
             raise RestoreRunning(node_id=self._node_id)
 
     def _on_load_finished(self, load_task: asyncio.Future[None], identity: NodeIdentity) -> None:

@@ -167,6 +167,7 @@ class NodeStatus(_message.Message):
     STAGING_FIELD_NUMBER: _builtins.int
     AUTHORITY_FINGERPRINTS_FIELD_NUMBER: _builtins.int
     PREPARED_CLUSTER_IDS_FIELD_NUMBER: _builtins.int
+    RESTORING_FIELD_NUMBER: _builtins.int
     RESTORED_BY_FIELD_NUMBER: _builtins.int
     CHANGE_LOG_FIELD_NUMBER: _builtins.int
     SCRUB_FIELD_NUMBER: _builtins.int
@@ -209,6 +210,8 @@ class NodeStatus(_message.Message):
     """The number of long-running scans and views on this node."""
     staging: _builtins.bool
     """Whether the node is configured for a staging cluster. Set only while it is waiting for a restore."""
+    restoring: _builtins.bool
+    """Whether the node is loading a snapshot. Set only in the state AWAITING_RESTORE."""
     @_builtins.property
     def maintenance_lease(self) -> Global___ReplicaLease:
         """The lease with which an operator has drained a node, if any. It may be on another node."""
@@ -307,6 +310,7 @@ class NodeStatus(_message.Message):
         staging: _builtins.bool = ...,
         authority_fingerprints: _abc.Iterable[_builtins.str] | None = ...,
         prepared_cluster_ids: _abc.Iterable[_builtins.str] | None = ...,
+        restoring: _builtins.bool = ...,
         restored_by: Global___RestoreNodeRequest | None = ...,
         change_log: _changes_pb2.ChangeLogStatus | None = ...,
         scrub: Global___ScrubStatus | None = ...,
@@ -318,7 +322,7 @@ class NodeStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup_lease", b"backup_lease", "change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "disk_latency", b"disk_latency", "maintenance_lease", b"maintenance_lease", "readiness", b"readiness", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub", "vote_delay", b"vote_delay"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "backup_lease", b"backup_lease", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "disk_latency", b"disk_latency", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "maintenance_lease", b"maintenance_lease", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "readiness", b"readiness", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version", "vote_delay", b"vote_delay"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "backup_lease", b"backup_lease", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "disk_latency", b"disk_latency", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "maintenance_lease", b"maintenance_lease", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "readiness", b"readiness", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "restoring", b"restoring", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version", "vote_delay", b"vote_delay"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1058,22 +1062,28 @@ class NodeReplacement(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     SUCCESSOR_ID_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
+    REMAINS_LEARNER_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     """The node that was removed."""
     successor_id: _builtins.int
     """The old node id plus a multiple of 1,000, which lets the successor reuse the old configuration and certificate."""
     address: _builtins.str
     """The address of the successor, as in AddNodeRequest."""
+    remains_learner: _builtins.bool
+    """Whether the successor remains a learner, because it replaces one. Otherwise it becomes a voter once it has
+    caught up.
+    """
     def __init__(
         self,
         *,
         node_id: _builtins.int = ...,
         successor_id: _builtins.int = ...,
         address: _builtins.str = ...,
+        remains_learner: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "successor_id", b"successor_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "remains_learner", b"remains_learner", "successor_id", b"successor_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -267,6 +267,7 @@ class HealthMonitor(ConditionsServicer):
             nodes=nodes,
             cluster_error=cluster_error,
             awaits_restore=node_state.awaits_restore,
+            restoring_node_ids=node_state.restoring_node_ids,
             clocks=node_state.clocks,
             replication=replication,
             diverged_nodes=find_diverged_nodes(fields.get("backups", self.state.backups), known_statuses.values()),

@@ -64,6 +64,7 @@ from quiesce_core.base.leases import find_drain_lease
 from quiesce_core.repository.maintenance.recovery_kit import format_write_command
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 
+_WAIT_FOR_RESTORE = "Wait for the restore to finish. The `quiesce restore` command that started it shows its progress."
 _TIE_FIRST = "resolve the tie between the other nodes first. See docs/runbooks/node-damaged.md"
 _ERROR = Severity.ERROR
 _WARNING = Severity.WARNING
@@ -120,6 +121,9 @@ def _check_cluster(state: HealthState) -> Iterator[Condition]:
     error = state.cluster_error
     if isinstance(error, WrongCluster) and state.observer:
         yield _build_wrong_cluster_condition(error)
+    elif error is not None and state.restoring_node_ids:
+        summary = "A restore is running, so the cluster cannot serve requests yet."
+        yield Condition(Kind.CLUSTER_UNREACHABLE, "", _ERROR, summary, _WAIT_FOR_RESTORE)
     elif error is not None:
         observer = f"coordinator {state.observer}" if state.observer else "this machine"
         if state.awaits_restore:
@@ -279,7 +283,9 @@ def _build_lost_node_condition(state: HealthState, node: int, error: QuiesceErro
 
 def _build_unfinished_restore_condition(state: HealthState, node: int) -> Condition:
     requests = (status.restored_by for status in state.statuses.values() if status.HasField("restored_by"))
-    if (request := next(requests, None)) is None:
+    if node in state.restoring_node_ids:
+        remedy = _WAIT_FOR_RESTORE
+    elif (request := next(requests, None)) is None:
         remedy = "Replace the node. See docs/runbooks/node-lost.md"
     else:
         command = format_finish_command(request)

@@ -80,6 +80,8 @@ class HealthState:
     cluster_error: QuiesceError | None = None
     # Only with `cluster_error`: a node responded that it is waiting for a restore.
     awaits_restore: bool = False
+    # The nodes that are loading a snapshot right now.
+    restoring_node_ids: frozenset[int] = frozenset()
     # The last known role of the cluster.
     replication: Replication = field(default_factory=Replication)
     # The offsets from the observer's clock, by node id.
@@ -241,6 +243,9 @@ async def fetch_node_state(
         for address in addresses:
             survey.start_asking(address)
     statuses = survey.statuses
+    restoring_node_ids = frozenset(
+        answer.node_id for answer in survey.answers.values() if isinstance(answer, NodeStatus) and answer.restoring
+    )
 
     def explain_absence(address: str) -> QuiesceError:
         return _explain_absence(address, survey.answers[address], survey.cluster_id, has_members=bool(statuses))
@@ -252,12 +257,19 @@ async def fetch_node_state(
             now_ms=clock_ms(),
             cluster_error=max(errors, key=lambda error: isinstance(error, NotAuthenticated | WrongCluster)),
             awaits_restore=any(map(_awaits_restore, survey.answers.values())),
+            restoring_node_ids=restoring_node_ids,
         )
 
     newest_status = max(statuses.values(), key=lambda status: status.applied_index)
     members = sorted(newest_status.members, key=lambda member: member.node_id)
     nodes = [(member, statuses.get(member.node_id) or explain_absence(member.address)) for member in members]
-    return HealthState(now_ms=clock_ms(), nodes=nodes, clocks=survey.clocks, replication=newest_status.replication)
+    return HealthState(
+        now_ms=clock_ms(),
+        nodes=nodes,
+        clocks=survey.clocks,
+        replication=newest_status.replication,
+        restoring_node_ids=restoring_node_ids,
+    )
 
 
 class _NodeSurvey:

@@ -209,8 +209,21 @@ async def fetch_member_lists(
     return responses, [error for error in results if isinstance(error, QuiesceError)]
 
 
-async def become_voter(node_id: int, state: ReplicatedState, addresses: Iterable[str]) -> None:
-    """Keep asking the leader to promote this node until it is a voter."""
+def should_vote(config: NodeConfig, state: ReplicatedState) -> bool:
+    """Return whether `promote` is set, or this node has replaced a voter. May be called from any thread."""
+    current = state.membership
+    return config.promote or (current is not None and membership.succeeds_voter(current, config.node_id))
+
+
+async def become_voter(config: NodeConfig, state: ReplicatedState, addresses: Iterable[str]) -> None:
+    """Keep asking the leader to promote this node until it is a voter, unless it should remain a learner."""
+    node_id = config.node_id
+    # A successor learns which role it inherits only from the membership, which arrives with its data.
+    while not (config.promote or _is_member(node_id, state)):  # noqa: ASYNC110 - the applier thread sets it
+        await asyncio.sleep(_RETRY_INTERVAL_S)
+    if not should_vote(config, state):
+        return
+
     warned_at = time.monotonic()
     async with DaemonClient(list(addresses)) as client:
         while not is_voter(node_id, state):
@@ -221,6 +234,11 @@ async def become_voter(node_id: int, state: ReplicatedState, addresses: Iterable
                     warned_at = time.monotonic()
                     _log.warning("still waiting to become a voter", error=str(error))
             await asyncio.sleep(_RETRY_INTERVAL_S)
+
+
+def _is_member(node_id: int, state: ReplicatedState) -> bool:
+    current = state.membership
+    return current is not None and any(node.node_id == node_id for node in current.nodes)
 
 
 def is_voter(node_id: int, state: ReplicatedState) -> bool:

@@ -61,7 +61,7 @@ def adopt_successor_id(config: NodeConfig) -> NodeConfig:
     if not is_same_or_successor(identity.node_id, config.node_id):
         return config
     # The successor is not one of the initial members, so their addresses are only used to find the cluster.
-    return replace(config, node_id=identity.node_id, members={}, join=_list_peer_addresses(config), promote=True)
+    return replace(config, node_id=identity.node_id, members={}, join=_list_peer_addresses(config))
 
 
 def can_await_replacement(config: NodeConfig, error: BaseException) -> bool:

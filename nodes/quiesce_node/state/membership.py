@@ -114,6 +114,14 @@ def find_replacement(membership: Membership, node_id: int) -> NodeReplacement | 
     return next((replacement for replacement in membership.replacements if replacement.node_id == node_id), None)
 
 
+def succeeds_voter(membership: Membership, node_id: int) -> bool:
+    """Return whether a node has replaced a voter, and must therefore become a voter itself."""
+    return any(
+        replacement.successor_id == node_id and not replacement.remains_learner
+        for replacement in membership.replacements
+    )
+
+
 def plan_replacement(membership: Membership | None, node_id: int, address: str) -> list[MembershipChange]:
     """Return the membership changes that are still needed to replace a node: remove it, then add its successor.
 
@@ -146,9 +154,12 @@ def plan_replacement(membership: Membership | None, node_id: int, address: str) 
 
 
 def _choose_successor(membership: Membership, node_id: int, address: str) -> NodeReplacement:
+    remains_learner = False
     if node_id not in membership.removed:
         member = _require_member(membership, node_id)
         address = address or member.address
+        # A voter's successor may be lost before its promotion. The next successor then inherits the vote.
+        remains_learner = member.learner and not succeeds_voter(membership, node_id)
     elif not address:
         raise MembershipChangeRefused(
             detail=f"node {node_id} was removed, so its address is no longer known. Specify it with --address"
@@ -158,7 +169,9 @@ def _choose_successor(membership: Membership, node_id: int, address: str) -> Nod
     while successor_id in used_ids:
         successor_id += SUCCESSOR_ID_STEP
     successor = _build_validated_node(successor_id, address)
-    return NodeReplacement(node_id=node_id, successor_id=successor_id, address=successor.address)
+    return NodeReplacement(
+        node_id=node_id, successor_id=successor_id, address=successor.address, remains_learner=remains_learner
+    )
 
 
 def _collect_used_ids(membership: Membership) -> set[int]:

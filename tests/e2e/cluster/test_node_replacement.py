@@ -137,3 +137,20 @@ def test_all_initial_members_are_replaced_in_turn(tmp_path: Path) -> None:
         moved.start()
         assert replace_and_list_voters(cluster, 1003) == [1001, 1002, 2003]
         assert contents(client) == expected
+
+
+@pytest.mark.long
+def test_replaced_learner_remains_a_learner(tmp_path: Path) -> None:
+    with Cluster(tmp_path, size=1, spare=1) as cluster, cluster.client() as client:
+        make_database(client, 10)
+        learner = cluster.joiner(2)
+        client.admin.add_node(2, cluster.members[2])
+        learner.start()
+        cluster.wait_until_serving()
+        learner.kill()
+        shutil.rmtree(cluster.data(2))
+        learner.start()
+        assert cluster.wait_until_lost(2) is DirectoryLost
+
+        assert replace_and_list_voters(cluster, 2) == [1]
+        assert [member.node_id for member in client.admin.members().members] == [1, 1002]

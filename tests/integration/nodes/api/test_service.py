@@ -9,6 +9,7 @@ import grpc
 import pytest
 
 from dev.harness.waiting import async_until
+from quiesce.client import AsyncClient
 from quiesce.client.connections import CLUSTER_ID_KEY
 from quiesce.errors import (
     AwaitingRestore,
@@ -25,6 +26,8 @@ from quiesce.errors import (
 from quiesce.internal.v1 import checkpoints_pb2, checkpoints_pb2_grpc, node_restore_pb2_grpc
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1 import databases_pb2, node_pb2, node_pb2_grpc, records_pb2, records_pb2_grpc, users_pb2, users_pb2_grpc
+from quiesce_coordinator.health.rules import find_conditions
+from quiesce_coordinator.health.state import fetch_node_state
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController, CallerClass, Principal
 from quiesce_node.api.databases import strip_definition_if_too_large
@@ -336,22 +339,29 @@ def test_identity_of_restored_node(wrong):
         parse_restore_identity(2, restore_request(**wrong))
 
 
+async def summarize_health(client, address):
+    state = await fetch_node_state(client.admin, [address], None)
+    return "\n".join(condition.summary for condition in find_conditions(state))
+
+
 async def test_node_awaiting_restore(tmp_path):
     loaded = []
+    may_finish = threading.Event()
 
     def load(identity, request, progress):
         if request.snapshot_id == "bad":
             raise NoLeader
         progress(node_pb2.RestoreProgress(pages_done=3))
+        may_finish.wait(30)
         loaded.append(identity)
 
     server = RpcServer("127.0.0.1:0")
-    port = server.listen()
+    address = f"127.0.0.1:{server.listen()}"
     service = RestoringService(parse_node_config({"node_id": 2, "data": tmp_path}), load, authorizer=None)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
     node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(service, server.grpc)
     await start_rejecting_server(server, lambda: AwaitingRestore(node_id=2))
-    async with open_channel(f"127.0.0.1:{port}") as channel:
+    async with open_channel(address) as channel:
         node = node_pb2_grpc.NodeStub(channel)
         records = records_pb2_grpc.RecordsStub(channel)
         restore = node_restore_pb2_grpc.NodeRestoreStub(channel)
@@ -369,7 +379,13 @@ async def test_node_awaiting_restore(tmp_path):
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             _ = [report async for report in restore.Restore(restore_request(snapshot_id="bad"))]
         assert isinstance(from_rpc_error(caught.value, addresses=""), NoLeader)
-        reports = [report async for report in restore.Restore(restore_request())]
+        async with AsyncClient(address) as client:
+            assert "waiting for a restore" in await summarize_health(client, address)
+            stream = aiter(restore.Restore(restore_request()))
+            await anext(stream)
+            assert "A restore is running" in await summarize_health(client, address)
+        may_finish.set()
+        reports = [report async for report in stream]
         assert (reports[-1].done, reports[-1].pages_done, reports[-1].node_id) == (True, 3, 2)
         assert await asyncio.wait_for(service.restored, 1) == loaded[0]
     await server.stop(0)

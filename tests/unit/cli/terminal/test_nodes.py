@@ -81,3 +81,20 @@ def test_receiver_that_cannot_verify_tokens_is_listed_as_catching_up() -> None:
     leader = NodeStatus(node_id=1, state_transfers=[{"node_id": 4, "total_bytes": 60}])
     _, receiver = build_node_reports([(Member(node_id=1), leader), (Member(node_id=4, learner=True), NoLeader())])
     assert (receiver.role, receiver.serving) == ("learner", "catching up")
+
+
+@pytest.mark.parametrize(("remains_learner", "expected_ids"), [(True, []), (False, [1004])])
+def test_replace_promotes_only_the_successor_of_a_voter(
+    monkeypatch: pytest.MonkeyPatch, remains_learner: bool, expected_ids: list[int]
+) -> None:
+    member_list = MemberList(
+        members=[{"node_id": 1004, "address": "d:4", "learner": True}],
+        removed_node_ids=[4],
+        replacements=[{"node_id": 4, "successor_id": 1004, "remains_learner": remains_learner}],
+    )
+    members = to_model(member_list)
+    promoted_ids: list[int] = []
+    admin = SimpleNamespace(replace_node=lambda *_: members, members=lambda: members, promote_node=promoted_ids.append)
+    monkeypatch.setattr(nodes, "connect_cluster", lambda *_: SimpleNamespace(admin=admin))
+    assert run(["nodes", "replace", "4", "--yes"]) == 0
+    assert promoted_ids == expected_ids

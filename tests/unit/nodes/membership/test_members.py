@@ -244,6 +244,16 @@ async def test_a_replacement_continues_after_the_leader_failed_in_the_middle() -
     assert await leader.add_without_id("h:3") == [1, 2, 4]
 
 
+@pytest.mark.parametrize(("node_id", "should_vote"), [(3, True), (4, False)])
+@in_virtual_time
+async def test_successors_inherit_the_role_of_the_replaced_node(node_id: int, should_vote: bool) -> None:
+    leader = FakeLeader(3, learners=[4], dead=[node_id, node_id + 1000])
+    # The first successor is lost too, while it is still a learner.
+    for lost_id in (node_id, node_id + 1000):
+        await leader.members.replace_node(ReplaceNodeRequest(node_id=lost_id), 2)
+        assert membership.succeeds_voter(leader.membership, lost_id + 1000) == should_vote
+
+
 MemberCall = Callable[[ClusterMembers], Awaitable[MemberList]]
 CHANGES: dict[str, MemberCall] = {
     "add": lambda members: members.add(AddNodeRequest(node_id=5, address="h:5"), 2),

@@ -503,17 +503,25 @@ def replace_node(output: Output, node_id: int, address: str, wait_ms: int, clust
     $ quiesce nodes replace 3
 
     Start the node with its existing configuration and certificate, either before or after running this command. The
-    node gets a new id, moves any old data aside, copies the current data from the leader, and becomes a voter. The
-    command is safe to interrupt and repeat.
+    node gets a new id, moves any old data aside, copies the current data from the leader, and becomes a voter unless
+    it was a learner. The command is safe to interrupt and repeat.
     """
     client = connect_cluster(cluster, get_long_timeout_s())
     output.confirm_change(lambda: _describe_node_replacement(node_id, client.admin.members().proto))
-    successor = _find_successor(node_id, client.admin.replace_node(node_id, address).proto)
+    member_list = client.admin.replace_node(node_id, address).proto
+    successor = _find_successor(node_id, member_list)
+    json_form = {"node_id": successor.node_id, "replaced_node_id": node_id, "address": successor.address}
+    start_text = (
+        f"Node {successor.node_id} replaces node {node_id} at {successor.address}. "
+        "Start its daemon if it is not running yet."
+    )
+    learner_ids = [replacement.successor_id for replacement in member_list.replacements if replacement.remains_learner]
+    if successor.learner and successor.node_id in learner_ids:
+        output.print_result(json_form, f"{start_text} It remains a learner, and catches up in the background.")
+        return
+
     if successor.learner:
-        output.print_message(
-            f"Node {successor.node_id} replaces node {node_id} at {successor.address}. "
-            "Start its daemon if it is not running yet."
-        )
+        output.print_message(start_text)
         try:
             _promote_when_caught_up(output, client, successor.node_id, wait_ms / 1000)
         except QuiesceError:
@@ -528,10 +536,7 @@ def replace_node(output: Output, node_id: int, address: str, wait_ms: int, clust
             detail=f"node {node_id} was already replaced by node {successor.node_id}, which is unreachable. If that "
             f"node is lost too, run `quiesce nodes replace {successor.node_id}`"
         )
-    output.print_result(
-        {"node_id": successor.node_id, "replaced_node_id": node_id, "address": successor.address},
-        f"Node {successor.node_id} has replaced node {node_id}, and is a voter.",
-    )
+    output.print_result(json_form, f"Node {successor.node_id} has replaced node {node_id}, and is a voter.")
 
 
 def _describe_node_replacement(node_id: int, member_list: MemberList) -> str:
