@@ -534,8 +534,10 @@ def _to_typed_error(
     detail = error.fields.get("detail", "")
     if isinstance(error, Unavailable) and detail.startswith(_NOT_CONNECTED):
         cause = _describe_connect_failure(detail, credentials)
+        is_from_server = error.is_from_server
         error = Unavailable(**{**error.fields, "detail": f"{_NOT_CONNECTED}: {cause}", "connect_error": cause})
         error.never_sent = True
+        error.is_from_server = is_from_server
     return error
 
 
@@ -558,7 +560,7 @@ def _describe_connect_failure(detail: str, credentials: Credentials) -> str:
         return "the server does not use TLS"
     if detail.endswith("Socket closed") and not credentials["ca"]:
         return (
-            "Socket closed. If the cluster uses TLS, select its context with --context instead of giving an address, "
+            "Socket closed. If the cluster uses TLS, select its context with --context, "
             "set QUIESCE_CA, pass `ca=` to the Python client, or set `certificates` in the daemon's configuration"
         )
     return detail.rpartition(": ")[2]

@@ -94,13 +94,16 @@ def from_rpc_error(
                 if detail.Unpack(info) and info.domain == DOMAIN:
                     fields = dict(info.metadata)
                     retryable = fields.pop(_RETRYABLE, "") == "true"
-                    return build_error_from_reason(
+                    server_error = build_error_from_reason(
                         info.reason,
                         fields,
                         message=rpc_error.details() or "",
                         status=errors.Status(rpc_error.code().value[0]),
                         retryable=retryable,
                     )
+                    if isinstance(server_error, errors.Unavailable):
+                        server_error.is_from_server = True
+                    return server_error
 
     text = rpc_error.details() or rpc_error.code().name
     match rpc_error.code():

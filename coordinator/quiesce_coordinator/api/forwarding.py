@@ -226,7 +226,7 @@ class _IncomingCall:
                 while (response := await self._read_response(responses, leader)) is not None:
                     yield response
         except Unavailable as error:
-            if error.fields.get("addresses") != leader.address:
+            if error.is_from_server:
                 # The connection is fine: the leader itself reported that it cannot reach the nodes.
                 raise
             raise _ConnectionLost(leader, error) from None

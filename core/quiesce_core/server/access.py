@@ -95,6 +95,8 @@ from quiesce_core.server.shares import CallerClass, Principal
 Rights = frozenset[Right.ValueType]
 # Returns a context manager that wraps a token lookup in the cluster, to limit the number of concurrent lookups.
 TokenCheckLimit = Callable[[Context], AbstractContextManager[object]]
+# Reads the request of a call that was denied to this caller. Returns None if the request is not available.
+DeniedRequestReader = Callable[[Context, "Caller"], Awaitable[Message | None]]
 
 ALL_RIGHTS: Rights = frozenset(Right.values()) - {RIGHT_UNSPECIFIED}
 ROLE_RIGHTS: Mapping[Role.ValueType, Rights] = {
@@ -268,14 +270,23 @@ def format_roles_with_right(required_right: Right.ValueType) -> str:
 
 # Who made the current call. None if the server has no authorizer or the method is public.
 CALLER: contextvars.ContextVar[Caller | None] = contextvars.ContextVar("caller", default=None)
-# The audit entry that will be recorded when the current call finishes, if any.
-_AUDIT_ENTRY: contextvars.ContextVar[AuditEntry | None] = contextvars.ContextVar("audit entry", default=None)
+
+
+@dataclass(slots=True)
+class _AuditedCall:
+    """A running call, with the audit entry that will be recorded when it finishes."""
+
+    entry: AuditEntry
+    has_started_job: bool = False
+
+
+_AUDITED_CALL: contextvars.ContextVar[_AuditedCall | None] = contextvars.ContextVar("audited call", default=None)
 
 
 def authorize_stream_header(header: Message, required_right: Right.ValueType) -> None:
     """Authorize the header message of a client stream, and add it to the call's audit entry. Raises NotAllowed."""
-    if (entry := _AUDIT_ENTRY.get()) is not None:
-        entry.subject.update(describe_request(header))
+    if (call := _AUDITED_CALL.get()) is not None:
+        call.entry.subject.update(describe_request(header))
     authorize_current_caller(header, required_right)
 
 
@@ -284,9 +295,9 @@ def record_started_job(job_id: str) -> None:
 
     A job keeps running if its caller disconnects, so such a call is recorded as STARTED instead of CANCELLED.
     """
-    if (entry := _AUDIT_ENTRY.get()) is not None:
-        entry.subject["job_id"] = job_id
-        entry.result = "STARTED"
+    if (call := _AUDITED_CALL.get()) is not None:
+        call.entry.subject["job_id"] = job_id
+        call.has_started_job = True
 
 
 def authorize_current_caller(request: Message, required_right: Right.ValueType) -> None:
@@ -486,10 +497,13 @@ class MethodAccess:
         """Whether this method can modify state."""
         return self._required_right not in (RIGHT_READ, RIGHT_MONITOR) or self._method == _COMBINE_METHOD
 
-    async def authorize_call(self, context: Context, limit: TokenCheckLimit = nullcontext) -> Caller | None:
+    async def authorize_call(
+        self, context: Context, limit: TokenCheckLimit = nullcontext, read_denied: DeniedRequestReader | None = None
+    ) -> Caller | None:
         """Authenticate the caller and check the method's right, before the request is read. Sets `CALLER`.
 
-        Return the caller, or None if the method is public or the server has no authorizer.
+        Return the caller, or None if the method is public or the server has no authorizer. If a user is denied a
+        method whose calls are all audited, `read_denied` reads the request, so that the entry shows what was attempted.
 
         Raises:
             NotAuthenticated: the token is missing or invalid.
@@ -497,11 +511,16 @@ class MethodAccess:
         """
         if self._authorizer is None or self.is_public:
             return None
+        caller = None
         try:
             caller = await self._authorizer.authenticate_caller(context, limit, confirmed=self.needs_confirmed_token)
             caller.require_right(self._required_right)
         except (NotAuthenticated, NotAllowed) as error:
-            self._log_refusal(context, error)
+            with self._record_refusal(context, error) as entry:
+                is_audited = self._audit_rule == AUDIT_RULE_EACH_CALL
+                if is_audited and caller is not None and read_denied is not None:
+                    request = await read_denied(context, caller)
+                    entry.subject.update({} if request is None else describe_request(request))
             raise
         CALLER.set(caller)
         return caller
@@ -519,15 +538,21 @@ class MethodAccess:
         try:
             authorize_current_caller(request, self._required_right)
         except NotAllowed as error:
-            self._log_refusal(context, error, describe_request(request))
+            with self._record_refusal(context, error) as entry:
+                entry.subject.update(describe_request(request))
             raise
 
-    def _log_refusal(self, context: Context, error: QuiesceError, subject: Mapping[str, str] | None = None) -> None:
+    @contextmanager
+    def _record_refusal(self, context: Context, error: QuiesceError) -> Iterator[AuditEntry]:
+        """Log a refusal, and yield its audit entry. The entry is recorded even if the caller cancels the block."""
         self._log.warning("call refused", method=self._method, source=context.peer(), reason=error.message())
-        if self._authorizer is not None:
-            entry = self._build_audit_entry(context, error.fields.get("user", ""), subject)
-            entry.result = error.reason
-            self._authorizer.audit.count_refusal(entry)
+        entry = self._build_audit_entry(context, error.fields.get("user", ""), None)
+        entry.result = error.reason
+        try:
+            yield entry
+        finally:
+            if self._authorizer is not None:
+                self._authorizer.audit.count_refusal(entry)
 
     def _build_audit_entry(self, context: Context, user: str, subject: Mapping[str, str] | None) -> AuditEntry:
         call = self._method.rpartition(".")[2]
@@ -580,9 +605,8 @@ class MethodAccess:
             yield
             return
 
-        # Share the entry with the handler, which sets the result to STARTED if it starts a job.
-        _AUDIT_ENTRY.set(entry)
-        entry.result = "CANCELLED"
+        call = _AuditedCall(entry)
+        _AUDITED_CALL.set(call)
         failure = None
         try:
             yield
@@ -590,13 +614,14 @@ class MethodAccess:
             # A login has no authenticated caller, so take the user name from its request.
             entry.user = entry.user or entry.subject.get("name", "")
         except QuiesceError as error:
-            has_started_job = entry.result == "STARTED"
-            continues_on_new_leader = has_started_job and isinstance(error, CoordinatorNotLeader | JobTakenOver)
+            continues_on_new_leader = call.has_started_job and isinstance(error, CoordinatorNotLeader | JobTakenOver)
             if not continues_on_new_leader:
                 entry.result = error.reason
                 failure = error
             raise
         finally:
+            if not entry.result:
+                entry.result = "STARTED" if call.has_started_job else "CANCELLED"
             self._record_outcome(audit, entry, caller, failure)
 
     def _record_outcome(

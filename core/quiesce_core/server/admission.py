@@ -20,7 +20,7 @@ import asyncio
 import inspect
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, aclosing, contextmanager, nullcontext, suppress
 from typing import Any, Protocol, TypeVar, cast
 
 import grpc
@@ -50,7 +50,7 @@ from quiesce.limits import (
 )
 from quiesce.rpc.error_status import abort_call, to_grpc_status
 from quiesce_core._native import MessageShape
-from quiesce_core.server.access import Authorizer, MethodAccess
+from quiesce_core.server.access import Authorizer, Caller, DeniedRequestReader, MethodAccess
 from quiesce_core.server.calls import KEEPALIVE, CallScope, Context, find_origin, get_peer_host, send_keepalives
 from quiesce_core.server.measurements import (
     IS_CLIENT_CALL,
@@ -80,6 +80,8 @@ _SMALL_MESSAGE_BYTES = 32 << 10
 _HANDLER_CACHE_SIZE = 1_000
 # A response stream is aborted if the caller reads nothing for this long.
 STALL_S = 60.0
+# How long a denial waits for the request that its audit entry describes.
+_DENIED_REQUEST_S = 1.0
 _IDLE_POLL_S = 0.01
 # An allowance for the tag and length prefix of one protobuf field.
 _FIELD_OVERHEAD_BYTES = 5
@@ -238,7 +240,7 @@ class Intake:
             request = response = slot = None
             try:
                 with CallScope(context, is_read_only=access.has_no_side_effects) as scope:
-                    slot = await self._admit_call(context, access, self.calls)
+                    slot = await self._admit_call(context, access, self.calls, self._read_denied_request)
                     request = await self._read_request(context, access, admit, slot)
                     scope.is_read_only = scope.is_read_only or _is_dry_run(request)
                     # Read the limit first, because the handler may modify the request.
@@ -279,7 +281,7 @@ class Intake:
             responses = slot = None
             try:
                 with CallScope(context, is_read_only=access.has_no_side_effects) as scope:
-                    slot = await self._admit_call(context, access, self.calls)
+                    slot = await self._admit_call(context, access, self.calls, self._read_denied_request)
                     request = await self._read_request(context, access, admit, slot)
                     scope.is_read_only = scope.is_read_only or _is_dry_run(request)
                     limit = get_max_response_bytes(request)
@@ -325,7 +327,9 @@ class Intake:
     async def _translate(self, error: QuiesceError) -> QuiesceError:
         return await self._translate_error(error) if self._translate_error else error
 
-    async def _admit_call(self, context: Context, access: MethodAccess, pool: Pool) -> Slot:
+    async def _admit_call(
+        self, context: Context, access: MethodAccess, pool: Pool, read_denied: DeniedRequestReader | None = None
+    ) -> Slot:
         """Authorize a call, set `PRINCIPAL`, and acquire a slot that is released when the call finishes.
 
         Raises:
@@ -335,12 +339,29 @@ class Intake:
         if access.is_public:
             principal = Principal.from_address(find_origin(context).host)
         else:
-            caller = await access.authorize_call(context, self._limit_token_check)
+            caller = await access.authorize_call(context, self._limit_token_check, read_denied)
             principal = SOLE_USER if caller is None else caller.principal
         PRINCIPAL.set(principal)
         slot = pool.acquire(principal, connection=context.peer())
         context.add_done_callback(slot.release)  # type: ignore[arg-type]  # a cast would cost a call
         return slot
+
+    async def _read_denied_request(self, context: Context, caller: Caller) -> Message | None:
+        """Read the request of a denied call for the audit log, within the caller's usual share of the server.
+
+        Return None if the request is late, invalid or over a limit, because the caller must still get the denial.
+        """
+        with suppress(QuiesceError, TimeoutError):
+            async with asyncio.timeout(_DENIED_REQUEST_S):
+                with (
+                    self.calls.acquire(caller.principal, connection=context.peer()) as slot,
+                    EvictableBlock(slot) as call,
+                ):
+                    message = await self._pools.reader.read_request(context, call)
+            if message is not grpc.aio.EOF:
+                request, _ = message
+                return request if isinstance(request, Message) else None
+        return None
 
     @contextmanager
     def _limit_token_check(self, context: Context) -> Iterator[None]:

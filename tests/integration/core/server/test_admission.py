@@ -24,12 +24,13 @@ from quiesce.errors import (
     QuiesceError,
     RequestTooLarge,
     ServerOverloaded,
+    Unavailable,
     UserThrottled,
 )
 from quiesce.limits import BATCH_OPERATIONS, CHANNEL_OPTIONS, MESSAGE_BYTES, REQUEST_BYTES, REQUEST_ELEMENTS
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
-from quiesce.v1 import records_pb2, records_pb2_grpc
+from quiesce.v1 import databases_pb2, databases_pb2_grpc, records_pb2, records_pb2_grpc
 from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_READER
 from quiesce.v1.users_pb2 import User
 from quiesce_core.server import access, admission, receiving
@@ -565,3 +566,37 @@ async def test_a_stream_ends_if_its_user_loses_the_right_to_it(monkeypatch: pyte
     assert type(error) is expected
     await server.stop(0)
     await async_until(lambda: not guard.streams)
+
+
+@pytest.mark.parametrize("batched_methods", [(), ("/quiesce.v1.Records/Get",)], ids=["grpc.aio", "completion queue"])
+async def test_denied_calls_are_audited_with_their_request_if_it_arrives(batched_methods: tuple[str, ...]) -> None:
+    async def find_reader(*_: object) -> Caller:
+        return Caller.from_user(User(name="eve", roles=[ROLE_READER]))
+
+    authorizer = access.Authorizer(lambda: b"")
+    authorizer.authenticate_user = find_reader
+    server = RpcServer("127.0.0.1:0", credentials=lambda: None, make_authorizer=lambda: authorizer)
+    databases_pb2_grpc.add_DatabasesServicer_to_server(databases_pb2_grpc.DatabasesServicer(), server.grpc)
+    metadata = ((AUTHORIZATION, f"{BEARER}token"),)
+    async with open_channel(f"127.0.0.1:{await server.start([], batched_methods=batched_methods)}") as channel:
+        drop: Any = channel.stream_unary("/quiesce.v1.Databases/Drop")
+        request = databases_pb2.DropDatabaseRequest(name="shop").SerializeToString()
+        assert isinstance(await refusal(drop([request], metadata=metadata)), NotAllowed)
+        # The request is invalid, is missing, or never arrives.
+        for requests in ([b"\xff"], [], None):
+            assert isinstance(await refusal(drop(requests, metadata=metadata)), NotAllowed)
+    await async_until(lambda: not any(pool.used for pool in server.admission))
+    await server.stop(0)
+    entries = [(entry.user, dict(entry.subject), entry.count) for entry in authorizer.audit.pop_batch()]
+    assert entries == [("eve", {"name": "shop"}, 1), ("eve", {}, 3)]
+
+
+async def test_unavailable_from_a_server_differs_from_a_lost_connection() -> None:
+    async with ServerFixture() as served:
+        served.records.error = Unavailable(addresses="a", seconds="1", detail="no node answered")
+        server_error = await refusal(served.stub.Get(get()))
+        await served.server.stop(0)
+        connection_error = await refusal(served.stub.Get(get()))
+    assert isinstance(server_error, Unavailable)
+    assert isinstance(connection_error, Unavailable)
+    assert (server_error.is_from_server, connection_error.is_from_server) == (True, False)
