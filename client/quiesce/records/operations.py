@@ -64,7 +64,8 @@ def create(
     Args:
         document: the fields, or an encoded body. An encoded body must contain `@class` if the document has a class.
             The keys `@rid` and `@version` are ignored, so you can pass an existing record to copy it.
-            A datetime is truncated to milliseconds.
+            A datetime is truncated to milliseconds. NaN is stored as a number, which `IS NULL` does not match. Because
+            pandas marks empty cells as NaN, take the rows from `frame.convert_dtypes().to_dict("records")`.
         class_name: the document's class. Unless you pass `cluster`, the class's default record cluster is used.
         cluster: the id of the record cluster to store it in.
         position: the position to assign to the record, so that the batch can link to it. If the position is not free,

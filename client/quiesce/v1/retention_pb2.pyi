@@ -132,7 +132,7 @@ Global___ApplyRetentionRequest: _TypeAlias = ApplyRetentionRequest  # noqa: Y015
 
 @_typing.final
 class ApplyRetentionResponse(_message.Message):
-    """If the response would exceed 4 MiB, `decisions` is omitted, and if necessary also `rejected` and `removed`."""
+    """If the response would exceed 4 MiB, `decisions` is omitted, and if necessary also `refused` and `removed`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -147,7 +147,8 @@ class Retrier:
         timeouts = self._timeouts
         has_probably_wrong_address = self._limit is RetryLimit.COMMAND and not self._link.was_reached
         # After a failure or Ctrl-C, a job removes its markers from the repository. That is not worth another full
-        # retry period, because the markers also expire on their own.
+        # retry period, because the markers also expire on their own. `_is_cleanup` sees only the exception that this
+        # thread is handling, so the link also remembers a failure for the job's other threads and later steps.
         has_just_given_up = time.monotonic() - self._link.gave_up_s < timeouts.short_outage_s
         if self._limit is RetryLimit.CALL or has_probably_wrong_address or has_just_given_up or self._is_cleanup:
             return min(timeouts.short_outage_s, timeouts.outage_s)

@@ -19,6 +19,7 @@ from quiesce_cli.terminal.completion import complete_jobs
 from quiesce_cli.terminal.formatting import format_job, format_job_duration, format_job_problems
 from quiesce_cli.terminal.options import MutatingCommand, coordinator_option, count_option
 from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_coordinator.jobs.progress import get_current_step
 
 
 @click.group(name="jobs", invoke_without_command=True)
@@ -55,16 +56,12 @@ def list_jobs(output: Output, kind: str | None, limit: int, coordinator: str) ->
         Column("label", "backup.request.label", wide=True),
         Column("duration", format_job_duration, right=True, wide=True),
         Column("snapshot", "snapshot_id", wide=True),
-        Column("step", _get_step, wide=True),
+        Column("step", get_current_step, wide=True),
         Column("node", lambda job: job.backup.node_id or None, str, wide=True),
         Column("error", format_job_problems),
     ]
     jobs.sort(key=lambda job: job.started_ms, reverse=True)
     output.print_rows(jobs, columns, {"jobs": jobs})
-
-
-def _get_step(job: Job) -> str:
-    return job.recovery.progress.step or job.step
 
 
 def _describe_state(job: Job) -> str:
@@ -74,7 +71,7 @@ def _describe_state(job: Job) -> str:
         return format_enum(job, "state")
     percentage = f" {job.progress.percent}%" if job.progress.total else ""
     waiting = ", waiting for the repository" if job.progress.HasField("repository_wait") else ""
-    return f"running: {_get_step(job)}{percentage}{waiting}"
+    return f"running: {get_current_step(job)}{percentage}{waiting}"
 
 
 def _resolve_job_id(backups: Backups, job_id: str) -> str:
