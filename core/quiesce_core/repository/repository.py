@@ -115,7 +115,7 @@ def open_repository(
     has_waiting_clients: Callable[[], bool] = lambda: True,
     retry_limit: RetryLimit = RetryLimit.COMMAND,
     on_progress: Callable[[], None] = lambda: None,
-    wrap_store: Callable[[ObjectStore], ObjectStore] = lambda store: store,
+    store: ObjectStore | None = None,
 ) -> Repository:
     """Open a repository: read its format file, verify its protection, and unlock it if it is encrypted.
 
@@ -130,7 +130,7 @@ def open_repository(
         has_waiting_clients: see `DirectoryStore`.
         retry_limit: how long a failing request to a bucket is retried.
         on_progress: called after each storage operation, in the thread that performed it.
-        wrap_store: wraps the underlying store. Tests and benchmarks use it to observe requests.
+        store: replaces the store at `address`. Tests and benchmarks use it to observe requests.
 
     Raises:
         RepositoryKeyRequired: the repository is encrypted, and the key is missing or wrong.
@@ -143,7 +143,9 @@ def open_repository(
         DamagedObject: the format file is corrupt.
     """
     location = parse_repository_address(address) if isinstance(address, str) else address.absolute()
-    objects = TrackedStore(wrap_store(open_store(location, has_waiting_clients, retry_limit)), on_progress)
+    if store is None:
+        store = open_store(location, has_waiting_clients, retry_limit)
+    objects = TrackedStore(store, on_progress)
     key_file = _load_key_file(key)
 
     format_from_kit = None

@@ -42,7 +42,7 @@ class CountingStore(DirectoryStore):
 
     def open_repository(self, *, create: bool = False) -> Repository:
         """Open the repository, as a daemon does for each of its calls."""
-        return open_repository(self.root, create=create, wrap_store=lambda _: self)
+        return open_repository(self.root, create=create, store=self)
 
     def _execute(self, method: str, statement: str, *values: object) -> list[Any]:
         with self._database_lock:

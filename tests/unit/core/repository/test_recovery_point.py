@@ -74,7 +74,7 @@ class AgedSnapshot(NamedTuple):
 
     def open(self) -> tuple[RecoveryPoint, WatchedStore]:
         objects = WatchedStore(self.root)
-        return RecoveryPoint(open_repository(self.root, key=KEY, wrap_store=lambda _: objects), self.manifest), objects
+        return RecoveryPoint(open_repository(self.root, key=KEY, store=objects), self.manifest), objects
 
 
 @pytest.fixture(scope="module")

@@ -106,7 +106,7 @@ def test_download_is_one_request_with_a_few_bytes_per_record_of_the_changed_page
     for number in (1, 2):
         change_each_page(store, number, pages=changed_pages)
         objects.requests.clear()
-        manifest, _ = take_snapshot(store, open_repository(tmp_path, wrap_store=lambda _: objects), f"s{number}")
+        manifest, _ = take_snapshot(store, open_repository(tmp_path, store=objects), f"s{number}")
         assert manifest.totals.delta_pages == changed_pages
         assert list(filter(None, objects.requests)) == [manifest.totals.bytes_downloaded]
         assert manifest.totals.bytes_downloaded < 3.2 * PAGE_POSITIONS * changed_pages
