@@ -256,7 +256,9 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         response.archive_diverged = has_diverged
         window = (await self._monitor.load_windows()).get(repository.location)
         response.window_short = bool(window and (window.gap or window.loss))
-        if response.window_short and not request.dry_run:
+        if request.dry_run:
+            return response
+        if response.window_short:
             await self._lineage_checker.accept_window_loss(repository.location)
         self._queue.request(WorkKind.CHECK)
         return response

@@ -198,16 +198,23 @@ class LineageChecker:
     async def check_archive(self, repository: RepositoryHandle, on_progress: Callable[[], None] = lambda: None) -> str:
         """Return the current timeline id. Raise ArchiveDiverged if its archive does not match the cluster's changes."""
         timeline_id = await self.fetch_timeline_id()
+        if await self._has_archive_diverged(repository, timeline_id, on_progress):
+            await self.record_divergence(timeline_id, repository.location)
+            raise ArchiveDiverged(repository=repository.location)
+        return timeline_id
+
+    async def _has_archive_diverged(
+        self, repository: RepositoryHandle, timeline_id: str, on_progress: Callable[[], None] = lambda: None
+    ) -> bool:
+        """Compare a timeline's archive with the cluster's changes, without recording the result."""
         run = repository.run_blocking
         archive = await repository.run(lambda opened: Archive(opened, timeline_id), on_progress=on_progress)
         # A damaged archive must not block snapshots, because they are then the only protection left.
         with contextlib.suppress(DamagedObject):
             if (end := await repository.run_blocking(archive.read_end)) is not None:
                 change_log = await fetch_change_log(self._client)
-                if await has_diverged(self._client, self._client.cluster_id or "", change_log, archive, end, run):
-                    await self.record_divergence(timeline_id, repository.location)
-                    raise ArchiveDiverged(repository=repository.location)
-        return timeline_id
+                return await has_diverged(self._client, self._client.cluster_id or "", change_log, archive, end, run)
+        return False
 
     async def check_lineage_conflicts(
         self, repository: RepositoryHandle, on_progress: Callable[[], None] = lambda: None
@@ -266,9 +273,6 @@ class LineageChecker:
         Returns:
             The accepted snapshots, and whether an archive contained changes that the cluster has lost.
         """
-        # Called for its side effect: before raising, it stores the divergence, which `load_decisions` reads below.
-        with contextlib.suppress(ArchiveDiverged):
-            await self.check_archive(repository)
         lineage, conflicts = await self._find_repository_conflicts(repository)
         window = await repository.run(compute_window)
         old_decisions = await self.load_decisions()
@@ -279,11 +283,14 @@ class LineageChecker:
         other_cluster_ids = {manifest.cluster_id for manifest in conflicts} - {lineage.cluster_id}
         abandoned_ids = {manifest.snapshot_id for manifest in conflicts if manifest.cluster_id == lineage.cluster_id}
         old_timeline_id = old_decisions.get_timeline_id(lineage.cluster_id)
-        has_archive_diverged = old_timeline_id in old_decisions.diverged
+        is_recorded = old_timeline_id in old_decisions.diverged
+        has_archive_diverged = is_recorded or await self._has_archive_diverged(repository, old_timeline_id)
 
         def add_confirmation(decisions: LineageDecisions) -> LineageDecisions:
             """Return the updated decisions. After a write conflict, this is called again with the latest ones."""
-            was_rolled_back = bool(abandoned_ids) or old_timeline_id in decisions.diverged
+            # A concurrent confirmation may have left the diverged timeline already.
+            is_on_diverged = has_archive_diverged and decisions.get_timeline_id(lineage.cluster_id) == old_timeline_id
+            was_rolled_back = bool(abandoned_ids) or is_on_diverged or old_timeline_id in decisions.diverged
             if was_rolled_back:
                 repository_timeline_ids = (timeline.id for timeline in window.list_timelines(lineage.cluster_id))
                 new_timeline_id = generate_timeline_id(lineage.cluster_id)

@@ -9,6 +9,7 @@ from unittest import mock
 import msgspec
 import pytest
 
+from dev.harness.archives import make_change, write_archive
 from quiesce.errors import ArchiveDiverged, LineageConflict, NotAllowed, UnknownSnapshot
 from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
@@ -38,6 +39,7 @@ from tests.support.coordinator.parts import (
     new_repository,
 )
 from tests.support.coordinator.specs import make_rules
+from tests.support.nodes.changes import set_change_log
 from tests.support.repository.manifests import (
     FIRST_LINEAGE,
     LATER_INDEX,
@@ -119,6 +121,21 @@ async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
     publish(repository, "third", "another", 5)
     with pytest.raises(LineageConflict, match="third"):
         await lineage_checker.check_lineage_conflicts(AnyRepositories().get(repository))
+
+
+async def test_dry_run_reports_a_diverged_archive_without_recording_it(tmp_path: Path) -> None:
+    location = new_repository(tmp_path)
+    repository = AnyRepositories().get(location)
+    cluster = InProcessCluster()
+    cluster.apply(set_change_log(enabled=True))
+    write_archive(open_repository(location), "c1", [make_change(5_000)])
+    checker = make_lineage_checker(cluster)
+
+    assert await checker.confirm_new_lineage(repository, dry_run=True) == ([], True)
+    assert await checker.load_decisions() == LineageDecisions()
+
+    assert await checker.confirm_new_lineage(repository, dry_run=False) == ([], True)
+    assert await checker.check_archive(repository) != "c1"
 
 
 async def test_a_refused_job_fails_before_it_drains_a_replica(tmp_path: Path) -> None:
