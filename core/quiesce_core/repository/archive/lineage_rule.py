@@ -191,6 +191,17 @@ class LineageRule:
         """Return a cluster's timelines, followed by its ancestors' timelines, each truncated at its takeover."""
         return [self.cut_timeline(timeline, lineage) for timeline in self.window.list_timelines(*lineage.cluster_ids)]
 
+    def list_predecessors(self, lineage: Lineage) -> list[Timeline]:
+        """Return the timelines that a cluster continues through promotions, newest first, each up to its takeover."""
+        predecessors = []
+        for ancestor in lineage.ancestors:
+            if ancestor.takeover is None:
+                break
+            timeline = self.window.timelines.get(ancestor.takeover.timeline_id)
+            if timeline is not None and timeline.snapshots:
+                predecessors.append(self.cut_timeline(timeline, lineage))
+        return predecessors
+
     def is_after_takeover(self, manifest: Manifest, lineage: Lineage | None = None) -> bool:
         """Return whether a replaced cluster made a snapshot after its history had ended."""
         end = self.find_end(self.window.get_timeline(manifest.timeline_id), lineage)

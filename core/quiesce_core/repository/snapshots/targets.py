@@ -58,6 +58,8 @@ class _SearchScope(NamedTuple):
     rule: LineageRule
     timelines: list[Timeline]
     lineage: Lineage | None
+    # The former primaries of a cluster that was selected by id. They are searched only if `timelines` has no match.
+    predecessors: Sequence[Timeline] = ()
 
     @property
     def is_own(self) -> bool:
@@ -258,7 +260,11 @@ def _select_cluster_scope(repository: Repository, source_cluster: str, lineage: 
         timelines = [timeline for timeline in rule.list_history(lineage) if timeline.snapshots]
         if timelines:
             return _SearchScope(rule, timelines, lineage)
-    return _SearchScope(rule, rule.select_timelines(source_cluster), lineage=None)
+    timelines = rule.select_timelines(source_cluster)
+    predecessors = []
+    if is_cluster_selected_by_id(rule.window.manifests, source_cluster):
+        predecessors = rule.list_predecessors(Lineage.from_manifest(timelines[0].snapshots[-1]))
+    return _SearchScope(rule, timelines, lineage=None, predecessors=predecessors)
 
 
 def _find_complete_snapshot(repository: Repository, snapshot_id: str, source_cluster: str) -> Manifest:
@@ -348,7 +354,10 @@ def _resolve_in_history(scope: _SearchScope, target: RecoveryTarget, database: s
     # the id of the statement that the user means.
     first_match_wins = scope.is_own and kind != "before_statement"
     matches: dict[Timeline, ResolvedTarget] = {}
-    for timeline in scope.timelines:
+    searched = [*scope.timelines, *scope.predecessors]
+    for timeline in searched:
+        if matches and timeline in scope.predecessors:
+            break
         candidate = _resolve_in_timeline(timeline, target, database)
         if candidate is not None:
             matches[timeline] = candidate
@@ -360,7 +369,7 @@ def _resolve_in_history(scope: _SearchScope, target: RecoveryTarget, database: s
             where = f" in database `{database}`" if database else ""
             detail = f"the archive contains no statement with this id{where}. New statements appear after a few seconds"
         else:
-            detail = _describe_nearest(scope.timelines, target)
+            detail = _describe_nearest(searched, target)
         raise _build_window_error(window.repository, target, detail)
 
     timeline, point = next(iter(matches.items()))

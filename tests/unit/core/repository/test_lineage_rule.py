@@ -75,6 +75,21 @@ def test_history_ends_at_the_takeover_also_in_a_copy(repository: Repository, tmp
     check_history_ends_at_takeover(open_repository(tmp_path / "copy"))
 
 
+def test_id_of_the_successor_includes_its_history_before_the_takeover(repository: Repository) -> None:
+    add_descendant(repository, TAKEOVER)
+    PromotionMarkers(repository, "old").put(MARKER)
+    assert choose(repository, EARLY, source_cluster="new") == "old"
+    assert choose(repository, END, source_cluster="new") == "new"
+    with pytest.raises(OutsideRecoveryWindow, match="new took over"):
+        choose(repository, LATE, source_cluster="new")
+
+
+def test_id_of_a_restored_cluster_excludes_the_original(repository: Repository) -> None:
+    add_descendant(repository, None)
+    with pytest.raises(OutsideRecoveryWindow):
+        choose(repository, EARLY, source_cluster="new")
+
+
 def test_legacy_marker_is_honored_unless_it_hides_a_write(repository: Repository) -> None:
     add_descendant(repository, None)
     repository.objects.put_if_absent(MARKER_NAME, EARLIER_MARKER)
