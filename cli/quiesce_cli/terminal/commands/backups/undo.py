@@ -83,6 +83,11 @@ def undo_statement(
         "database": database,
     }
 
+    # The job, and with it the progress, starts only after the coordinator has found the statements. That can take long
+    # if the archiver is behind, or if an id is unknown and the whole archive has to be searched.
+    if output.animated and not output.structured:
+        output.print_message("Waiting for the latest changes to be archived, and searching the archive.")
+
     # With --yes there is nothing to confirm, and the real job repeats the dry run's checks before it writes. But
     # --detach does not wait for that job, so only a dry run can show the user that those checks fail.
     has_yes_option = output.confirmed
