@@ -43,6 +43,8 @@ from quiesce_core.server.signed_tokens import (
 _AUTHORITY_KEY = "ca.key"
 # The new CA key during a rotation. The file exists only until `add_authority` finishes.
 _NEXT_AUTHORITY_KEY = "ca.key.next"
+# Exists if the CA is a standby's copy of its primary's CA.
+_STANDBY_MARKER = "ca.standby"
 _AUTHORITY_NAME = "Quiesce certificate authority"
 _AUTHORITY_DAYS = 3_650
 # Certificates are backdated by this much, because other machines' clocks may be behind.
@@ -206,6 +208,17 @@ def import_authority(directory: Path, certificates: bytes, key: bytes) -> None:
     write_user_file(directory / _AUTHORITY_KEY, key, secret=True, replace=True)
     write_user_file(directory / AUTHORITY, certificates, replace=True)
     _read_authorities(directory)
+
+
+def mark_standby_authority(directory: Path) -> None:
+    """Record that the CA in a directory is a standby's copy of its primary's CA. Raises FileUnusable."""
+    text = b"This certificate authority belongs to a primary cluster. See `quiesce certs rotate --help`.\n"
+    write_user_file(directory / _STANDBY_MARKER, text, replace=True)
+
+
+def is_standby_authority(directory: Path) -> bool:
+    """Return whether the CA in a directory was set up for a standby, which may have been promoted since."""
+    return (directory / _STANDBY_MARKER).exists()
 
 
 def has_authority(directory: Path) -> bool:

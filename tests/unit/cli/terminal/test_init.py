@@ -354,6 +354,21 @@ def test_standby_heartbeat_is_in_the_settings_but_not_in_the_kit() -> None:
     assert "canary" not in Path("shop-standby/recovery-kit.toml").read_text()
 
 
+def test_standby_gets_an_authority_of_its_own_only_after_a_confirmation(capsys: pytest.CaptureFixture[str]) -> None:
+    lose_site()
+    assert run([*RECOVER, "--standby", "--host", "db9"]) == 0
+    authority = Path("shop-standby/certs/ca.crt")
+    shared_authority = authority.read_text()
+    rotate = ["certs", "rotate", "--directory", str(authority.parent)]
+
+    assert run(rotate) != 0
+    assert "use --from-kit here" in read_errors(capsys)
+    assert authority.read_text() == shared_authority
+
+    assert run([*rotate, "--yes"]) == 0
+    assert authority.read_text() != shared_authority
+
+
 def test_kit_from_before_alarms_still_recovers(capsys: pytest.CaptureFixture[str]) -> None:
     lose_site()
     KIT.write_text(KIT.read_text().partition("[alarms]")[0] + "[end]\n")

@@ -10,7 +10,7 @@ import click
 
 from quiesce.errors import FileUnusable
 from quiesce.text import format_amount
-from quiesce_cli.terminal.options import DIRECTORY
+from quiesce_cli.terminal.options import DIRECTORY, add_yes_option
 from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_core.server.certificates import (
     CertificateInfo,
@@ -18,6 +18,7 @@ from quiesce_core.server.certificates import (
     adopt_authority,
     create_authority,
     format_rotate_command,
+    is_standby_authority,
     issue_certificate,
     read_certificate_info,
     read_daemon_expiry,
@@ -25,6 +26,11 @@ from quiesce_core.server.certificates import (
 )
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE
 
+_SEPARATE_AUTHORITY_WARNING = (
+    "This directory was created for a standby, which must share its primary's certificate authority. With an authority "
+    "of its own, applications would reject it after a failover. Unless it has been promoted, rotate the authority at "
+    "the primary site, and use --from-kit here."
+)
 _authority_directory_option = click.option(
     "--directory", type=DIRECTORY, default="certs", show_default=True, help="Directory of the certificate authority."
 )
@@ -117,6 +123,7 @@ def _format_hosts(certificate: CertificateInfo) -> str:
     metavar="FILE",
     help="On a standby, import the primary's new certificate authority from this recovery kit.",
 )
+@add_yes_option
 @pass_output
 def rotate_authority(output: Output, directory: Path, finish: bool, kit_path: Path | None) -> None:
     """Replace the certificate authority (CA) without downtime.
@@ -138,6 +145,9 @@ def rotate_authority(output: Output, directory: Path, finish: bool, kit_path: Pa
     elif kit_path:
         path = _adopt_kit_authority(directory, kit_path)
     else:
+        if is_standby_authority(directory):
+            # Only the operator knows whether the standby has been promoted, because this command contacts no cluster.
+            output.confirm_change(lambda: _SEPARATE_AUTHORITY_WARNING)
         path = add_authority(directory)
     text = "contains only the new authority" if finish else "contains the old authority and a new one"
     output.print_result({"authority": str(path)}, f"{path} {text}. Copy it to all daemons and clients.")

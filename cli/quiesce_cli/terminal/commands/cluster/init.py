@@ -71,7 +71,7 @@ from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.storage.protection import PLAIN_VARIABLE, Protection
 from quiesce_core.repository.storage.storage import check_repository_user
 from quiesce_core.server.access import FIRST_ADMIN, generate_token, hash_token
-from quiesce_core.server.certificates import create_authority
+from quiesce_core.server.certificates import create_authority, mark_standby_authority
 from quiesce_core.server.daemon_certificate import AUTHORITY
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.lineage import Lineage, select_cluster_snapshots
@@ -314,6 +314,8 @@ def init_cluster(
             create_authority(authority)
         else:
             _recover_authority(prepared, own_kit, authority)
+            if standby:
+                mark_standby_authority(authority)
         new_kit = RecoveryKit(
             cluster_name=name,
             hosts=host_texts,
