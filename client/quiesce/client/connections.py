@@ -22,7 +22,14 @@ from quiesce.addresses import split_address
 from quiesce.client.batching import BatchedMethod, Batcher
 from quiesce.client.lifecycle import ProcessLocal, process
 from quiesce.client.loop_thread import ClientLoop
-from quiesce.errors import ClientClosed, DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable
+from quiesce.errors import (
+    ClientClosed,
+    DeadlineExceeded,
+    InvalidRequest,
+    QuiesceError,
+    Unavailable,
+    UntrustedCertificate,
+)
 from quiesce.records import arguments
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.channel import wait_for_pending_results
@@ -533,21 +540,24 @@ def _to_typed_error(
     error = from_rpc_error(rpc_error, addresses=address, seconds=seconds, operation=operation)
     detail = error.fields.get("detail", "")
     if isinstance(error, Unavailable) and detail.startswith(_NOT_CONNECTED):
-        cause = _describe_connect_failure(detail, credentials)
         is_from_server = error.is_from_server
-        error = Unavailable(**{**error.fields, "detail": f"{_NOT_CONNECTED}: {cause}", "connect_error": cause})
+        if cause := _describe_certificate_failure(detail, credentials):
+            error = UntrustedCertificate(**{**error.fields, "detail": f"{_NOT_CONNECTED}: {cause}", "cause": cause})
+        else:
+            cause = _describe_connect_failure(detail, credentials)
+            error = Unavailable(**{**error.fields, "detail": f"{_NOT_CONNECTED}: {cause}", "connect_error": cause})
         error.never_sent = True
         error.is_from_server = is_from_server
     return error
 
 
-def _describe_connect_failure(detail: str, credentials: Credentials) -> str:
-    """Reduce gRPC's verbose connection error to a short explanation of the cause."""
+def _describe_certificate_failure(detail: str, credentials: Credentials) -> str:
+    """Explain why gRPC rejected the server's certificate. Return an empty string if the error has another cause."""
     if "certificate has expired" in detail:
         # OpenSSL reports the same message for every certificate in the chain, so check whether it is the CA.
         ca_expiries_s = read_authority_ends(Path(credentials["ca"] or ""))
         if not ca_expiries_s or min(ca_expiries_s) > time.time():
-            return "the server's certificate has expired"
+            return "the server's certificate has expired. To renew it, see `quiesce certs issue --help`"
         if max(ca_expiries_s) > time.time():
             return f"the server's certificate has expired, or was issued by the old authority in {credentials['ca']}"
         return f"the certificate authority in {credentials['ca']} has expired. Replace it with `quiesce certs rotate`"
@@ -556,6 +566,11 @@ def _describe_connect_failure(detail: str, credentials: Credentials) -> str:
             "the server's certificate was not issued by the trusted authority. If another cluster now uses this "
             "address, select its context with --context (see `quiesce context list`), or specify its CA certificate"
         )
+    return ""
+
+
+def _describe_connect_failure(detail: str, credentials: Credentials) -> str:
+    """Reduce gRPC's verbose connection error to a short explanation of the cause."""
     if "WRONG_VERSION_NUMBER" in detail:
         return "the server does not use TLS"
     if detail.endswith("Socket closed") and not credentials["ca"]:

@@ -24,6 +24,7 @@ from quiesce.errors import (
     ClusterAwaitsRestore,
     QuiesceError,
     Unavailable,
+    UntrustedCertificate,
     WrongCluster,
 )
 from quiesce.rpc import methods_pb2 as rpc
@@ -267,6 +268,8 @@ class Discovery:
         """Reduce the errors of all addresses to one, preferring an explicit rejection over connection failures."""
         if all(isinstance(error, AwaitingRestore) for error in errors):
             return ClusterAwaitsRestore()
+        if all(isinstance(error, UntrustedCertificate) for error in errors):
+            return errors[0].with_fields(addresses=", ".join(error.fields["addresses"] for error in errors))
         for error in errors:
             if not is_outcome_ambiguous(error) and not isinstance(error, Unavailable):
                 return error

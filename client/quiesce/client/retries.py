@@ -33,6 +33,7 @@ from quiesce.errors import (
     OutOfService,
     QuiesceError,
     Unavailable,
+    UntrustedCertificate,
 )
 from quiesce.rpc.method import Idempotency
 
@@ -208,6 +209,8 @@ class RetryState:
             return OutcomeUnknown(
                 detail=f"no response from {addresses} within {seconds} s: {describe_failure(self.last_error)}"
             )
+        if isinstance(self.last_error, UntrustedCertificate):
+            return self.last_error
         if self.last_error is None or is_unanswered(self.last_error):
             no_answer = NoAnswer(addresses=addresses, seconds=seconds, detail=describe_failure(self.last_error))
             no_answer.never_sent = isinstance(self.last_error, Unavailable) and self.last_error.never_sent

@@ -63,6 +63,12 @@ class Unavailable(QuiesceError, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, 
         )
 
 
+class UntrustedCertificate(Unavailable, NotApplied):
+    """A server's certificate could not be verified. The client retries, because other servers may have valid ones."""
+
+    template = "Cannot verify the identity of {addresses}: {cause}."
+
+
 class DeadlineExceeded(QuiesceError, status=Status.DEADLINE_EXCEEDED, scope=Scope.CLUSTER):
     """The timeout expired before the operation finished."""
 
@@ -525,9 +531,14 @@ class UnsupportedAddress(QuiesceError, status=Status.INVALID_ARGUMENT):
 
 
 class InvalidStatement(NotApplied, status=Status.INVALID_ARGUMENT):
-    """An SQL statement has a syntax error."""
+    """An SQL statement has a syntax error. If it has no `column` field, `line` is where the statement starts."""
 
     template = "Syntax error at line {line}, column {column}: found `{found}`; expected {expected}."
+
+    def _choose_template(self) -> str:
+        if "column" in self.fields:
+            return self.template
+        return "Syntax error in the statement that starts at line {line}: found `{found}`; expected {expected}."
 
 
 class StatementNotSupported(NotApplied, status=Status.UNIMPLEMENTED):

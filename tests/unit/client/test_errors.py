@@ -45,6 +45,7 @@ EXPLAINED_BY_CALLER = {
     "UnfitValue",
     "UnknownRecord",
     "UnrecognizedError",
+    "UntrustedCertificate",
 }
 
 

@@ -10,8 +10,9 @@ import re
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from quiesce.errors import InvalidStatement, StatementNotSupported
+from quiesce.errors import StatementNotSupported
 from quiesce.records import RID
+from quiesce.sql.parsing.clause_error import ClauseError
 from quiesce.sql.syntax import ClassTarget, ClusterTarget
 
 # The default port of the first node.
@@ -39,7 +40,7 @@ def parse_database_address(command: str, arguments: str) -> DatabaseAddress:
     """Parse the arguments of CONNECT, CREATE DATABASE or DROP DATABASE.
 
     Raises:
-        InvalidStatement: a word is unexpected.
+        ClauseError: a word is unexpected.
         StatementNotSupported: an argument is not supported, and ignoring it would change what the command does.
     """
     words = [_strip_quotes(word) for word in _WORD.findall(arguments)]
@@ -91,7 +92,7 @@ def _parse_database_url(command: str, url: str, *, server_only: bool) -> Databas
     is_name_valid = not name if server_only else bool(re.fullmatch(r"[^/?]+", name))
     if scheme != "remote" or not hosts or not is_name_valid:
         expected = "remote:HOST" if server_only else "NAME or remote:HOST/NAME"
-        raise InvalidStatement(line=1, column=1, found=url, expected=expected)
+        raise ClauseError(found=url, expected=expected)
     addresses = map(_add_default_port, re.split("[;,]", hosts))
     return DatabaseAddress(name, cluster=",".join(addresses))
 
@@ -111,7 +112,7 @@ def _describe_ignored_arguments(command: str, words: list[str]) -> list[str]:
             if words and words[0].lower() in allowed_words:
                 ignored_parts.append(f"{text} `{words.pop(0)}`")
     if words:
-        raise InvalidStatement(line=1, column=1, found=words[0], expected="the end of the statement")
+        raise ClauseError(found=words[0], expected="the end of the statement")
     return ignored_parts
 
 

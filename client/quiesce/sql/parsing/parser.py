@@ -15,6 +15,7 @@ from lark import Token
 from lark.exceptions import UnexpectedCharacters, UnexpectedEOF, UnexpectedInput, UnexpectedToken
 
 from quiesce.errors import InvalidStatement, QuiesceError, StatementNotSupported
+from quiesce.sql.parsing.clause_error import ClauseError
 from quiesce.sql.parsing.console_statements import ConsoleStatement
 from quiesce.sql.parsing.parameters import Parameters
 from quiesce.sql.parsing.tables import get_parser
@@ -165,12 +166,14 @@ def is_script(text: str) -> bool:
 def _parse_with_parameters(text: str, line: int, column: int, parameters: Parameters) -> Statement:
     if len(text) > MAX_STATEMENT_CHARACTERS:
         raise InvalidStatement(
-            line=1, column=1, found=f"{len(text)} characters", expected=f"at most {MAX_STATEMENT_CHARACTERS}"
+            line=line, column=column, found=f"{len(text)} characters", expected=f"at most {MAX_STATEMENT_CHARACTERS}"
         )
     try:
         statement: Statement = build_syntax_tree(text, parameters)
     except UnexpectedInput as error:
         raise _translate_syntax_error(error, text, line, column) from None
+    except ClauseError as error:
+        raise InvalidStatement(line=line, column=None, found=error.found, expected=error.expected) from None
     return statement
 
 

@@ -11,12 +11,13 @@ from typing import Any, TypeVar, cast
 
 from lark import Token
 
-from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue, WrongParameters
+from quiesce.errors import StatementNotSupported, UnfitValue, WrongParameters
 from quiesce.records import RID, Long
 from quiesce.records.types import MAX_CLUSTER_ID, is_string
 from quiesce.sql import syntax
 from quiesce.sql.expressions.conversion import RoundedDouble, parse_double
 from quiesce.sql.expressions.values import to_float32
+from quiesce.sql.parsing.clause_error import ClauseError
 from quiesce.sql.parsing.console_statements import (
     Browse,
     Connect,
@@ -91,7 +92,7 @@ def _build_node(node_type: Callable[..., Node], *children: Any) -> Node:
         if isinstance(child, Clause):
             if child.field in named:
                 keyword = child.field.upper()
-                raise InvalidStatement(line=1, column=1, found=keyword, expected=f"{keyword} only once")
+                raise ClauseError(found=keyword, expected=f"{keyword} only once")
             named[child.field] = child.value
     return node_type(*(child for child in children if not isinstance(child, Clause)), **named)
 
@@ -132,9 +133,7 @@ def _unquote_string(text: str) -> str:
             return chr(int(escape[1:], 16))
         if escape not in _ESCAPES:
             # Dropping the backslash would silently change the meaning of a regular expression.
-            raise InvalidStatement(
-                line=1, column=1, found=match[0], expected="a valid escape sequence (write a backslash as `\\\\`)"
-            )
+            raise ClauseError(found=match[0], expected="a valid escape sequence (write a backslash as `\\\\`)")
         return _ESCAPES[escape]
 
     unescaped = _ESCAPED.sub(decode_escape, text[1:-1])
@@ -246,9 +245,7 @@ class SyntaxBuilder:
 
     def query_variable(self, name: str, expression: syntax.Expression) -> syntax.QueryVariable:
         if not name.startswith("$") or to_lower_case(name) in syntax.BUILTIN_VARIABLES:
-            raise InvalidStatement(
-                line=1, column=1, found=name, expected="a variable name that begins with $ and is not built in"
-            )
+            raise ClauseError(found=name, expected="a variable name that begins with $ and is not built in")
         return syntax.QueryVariable(name, expression)
 
     steps = _collect_children
@@ -286,7 +283,7 @@ class SyntaxBuilder:
 
     def value_target(self, variable: str, *names: str) -> syntax.ValueTarget:
         if not variable.startswith("$"):
-            raise InvalidStatement(line=1, column=1, found=f"{variable}.{names[0]}", expected="a class or a variable")
+            raise ClauseError(found=f"{variable}.{names[0]}", expected="a class or a variable")
         base = cast("syntax.Expression", syntax.Field(variable))
         return syntax.ValueTarget(reduce(syntax.MemberAccess, names, base))
 
@@ -353,7 +350,7 @@ class SyntaxBuilder:
     def increment(self, assignments: tuple[syntax.Assignment, ...]) -> syntax.Increment:
         for assignment in assignments:
             if assignment.operator != "=":
-                raise InvalidStatement(line=1, column=1, found=assignment.operator, expected="= after INCREMENT")
+                raise ClauseError(found=assignment.operator, expected="= after INCREMENT")
         return syntax.Increment(assignments)
 
     def removal(
@@ -369,9 +366,7 @@ class SyntaxBuilder:
         rows = [child for child in children if isinstance(child, tuple)]
         for row in rows:
             if len(row) != len(names):
-                raise InvalidStatement(
-                    line=1, column=1, found=f"{len(row)} values", expected=f"{len(names)}, one for each field"
-                )
+                raise ClauseError(found=f"{len(row)} values", expected=f"{len(names)}, one for each field")
         fields = [syntax.Field(name) for name in names]
         return Clause("rows", tuple(tuple(map(syntax.Assignment, fields, row)) for row in rows))
 
@@ -485,7 +480,7 @@ class SyntaxBuilder:
                 or not isinstance(value, syntax.Literal)
                 or not isinstance(value.value, bool)
             ):
-                raise InvalidStatement(line=1, column=1, found=key, expected="ignoreNullValues: true or false")
+                raise ClauseError(found=key, expected="ignoreNullValues: true or false")
             ignore_nulls = value.value
         return Clause("ignore_nulls", ignore_nulls)
 

@@ -16,7 +16,8 @@ from typing import Any
 from lark import ParseTree, Token
 from lark.exceptions import UnexpectedInput
 
-from quiesce.errors import InvalidStatement, QuiesceError
+from quiesce.errors import QuiesceError
+from quiesce.sql.parsing.clause_error import ClauseError
 from quiesce.sql.parsing.parameters import Parameters
 from quiesce.sql.parsing.syntax_builder import SyntaxBuilder
 from quiesce.sql.parsing.tables import get_parser
@@ -49,7 +50,7 @@ def build_syntax_tree(text: str, parameters: Parameters) -> Any:
 
     Raises:
         lark.exceptions.UnexpectedInput: the text does not match the grammar.
-        QuiesceError: a parameter, literal or clause is invalid.
+        ClauseError, QuiesceError: a parameter, literal or clause is invalid.
     """
     literals: list[Token] = []
     if len(text) > _MAX_CACHED_CHARACTERS:
@@ -75,7 +76,7 @@ def _find_shared_template(fragments: tuple[str, ...], terminals: tuple[str, ...]
     """Return the template for all statements with these fragments between their literals, or None if there is none."""
     try:
         return _parse_template(fragments, terminals)
-    except (UnexpectedInput, QuiesceError):
+    except (UnexpectedInput, ClauseError, QuiesceError):
         # The caller parses the real text, so that an error quotes its literals and positions.
         return None
 
@@ -106,7 +107,7 @@ def _parse_template(fragments: Sequence[str], terminals: Sequence[str]) -> Any:
             number = unseen_samples.pop((node.start_pos, node.type, node.value), None)
             return node if number is None else _Template(lambda _, literals: literals[number])
         if depth > _MAX_SYNTAX_DEPTH:
-            raise InvalidStatement(line=1, column=1, found="an expression", expected="one that is nested less deeply")
+            raise ClauseError(found="an expression", expected="one that is nested less deeply")
         children = [convert_node(child, depth + 1) for child in node.children]
         if node.data in _PARAMETER_RULES or _Template in map(type, children):
             return _defer_rule(str(node.data), children)

@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 
 from quiesce.client import AsyncClient
 from quiesce.client.connections import ConnectionPool
-from quiesce.errors import FileUnusable, InvalidRequest, Unavailable
+from quiesce.errors import FileUnusable, InvalidRequest, Unavailable, UntrustedCertificate
 from quiesce.rpc import tls
 from quiesce_cli.terminal.main import run
 from quiesce_core.server import signed_tokens
@@ -123,6 +123,20 @@ def test_certificate_never_outlasts_its_authority(certificates: Path, capsys: py
     assert run(["certs", "issue", "node-2", "--directory", str(certificates)]) == 0
     assert read_certificate_info(certificates / "node-2/tls.crt").expires == end
     assert "certs rotate" in capsys.readouterr().err
+
+
+async def test_certificate_of_another_authority_is_not_reported_as_an_outage(
+    certificates: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QUIESCE_CERTIFICATES", str(certificates / "node-2"))
+    other_authority = create_authority(certificates / "other")
+    server = RpcServer("127.0.0.1:0")
+    address = f"127.0.0.1:{await server.start([])}"
+    async with AsyncClient(address, ca=other_authority, token="any", timeout=2) as client:  # noqa: S106
+        with pytest.raises(UntrustedCertificate, match="not issued by the trusted authority") as caught:
+            await client.admin.members()
+    await server.stop(0)
+    assert "is running" not in str(caught.value)
 
 
 async def test_expired_authority_is_named_until_it_is_replaced(

@@ -246,6 +246,20 @@ def test_syntax_error_reports_line_and_column() -> None:
 
 
 @pytest.mark.parametrize(
+    "text",
+    [
+        "select from P let a = 1",
+        "select from P where name = '\\d'",
+        "insert into P (a, b)\nvalues (1)",
+        "connect remote:host",
+    ],
+)
+def test_invalid_clause_is_reported_with_the_line_of_its_statement(text: str) -> None:
+    with pytest.raises(InvalidStatement, match="in the statement that starts at line 10: found"):
+        parse_statement(text, line=10)
+
+
+@pytest.mark.parametrize(
     ("text", "expected"),
     [
         ("select from Person where", "an expression"),
