@@ -66,7 +66,7 @@ class StandbyNotReady(NotApplied, status=Status.FAILED_PRECONDITION):
         "The standby was not promoted, because it has not caught up: {detail}. Wait for it to catch up, then try "
         "again. To promote it now and lose any writes that it has not applied, use `force=True, "
         "without_catch_up=True`. To abandon a planned switchover and let the primary accept writes again, run `quiesce "
-        "standby demote --cancel` on the primary."
+        "standby cancel-demotion` on the primary."
     )
 
 
@@ -95,5 +95,5 @@ class PromotionNotTrusted(QuiesceError, status=Status.FAILED_PRECONDITION):
         "File {marker} in repository {repository} claims that a standby was promoted, but its signature cannot be "
         "verified with this cluster's certificate authority. If a standby really was promoted, run `quiesce standby "
         "demote --force` now to stop writes on this cluster. Otherwise, check who can write to the repository, and "
-        "remove the file with `quiesce standby demote --cancel --force`."
+        "remove the file with `quiesce standby cancel-demotion --force`."
     )

@@ -146,7 +146,7 @@ def check_demotion(state: HealthState) -> Iterator[Condition]:
             _ERROR,
             "The cluster is demoted, so it rejects writes.",
             "Promote the standby, or cancel the demotion.",
-            command="quiesce standby demote --cancel",
+            command="quiesce standby cancel-demotion",
         )
 
     # Unreadable repositories are reported by another rule.
@@ -169,6 +169,6 @@ def check_demotion(state: HealthState) -> Iterator[Condition]:
                 _ERROR,
                 f"Repository {key.repository} contains a promotion marker without a valid signature.",
                 "If a standby really was promoted, run `quiesce standby demote --force` now. Otherwise, check who has "
-                "write access to the repository, and remove the marker with `quiesce standby demote --cancel --force`.",
+                "write access to the repository, and remove the marker with `quiesce standby cancel-demotion --force`.",
                 detail=result.error.rstrip("."),
             )

@@ -21,7 +21,7 @@ from quiesce_core.repository.archive.archive import Archive
 _POLL_S = 0.5
 _UNDECLARED_WARNING = (
     "No standby is declared with `quiesce standby expect`, so only the repositories were checked. If the standby "
-    "is not running, undo the demotion with `quiesce standby demote --cancel`."
+    "is not running, undo the demotion with `quiesce standby cancel-demotion`."
 )
 
 

@@ -301,7 +301,7 @@ class StandbyService(StandbyServicer):
             is_demotion_cancelled = not successor_id
             if is_demotion_cancelled:
                 detail = (
-                    "the demotion was cancelled. Make sure that `quiesce standby demote --cancel` has completed, "
+                    "the demotion was cancelled. Make sure that `quiesce standby cancel-demotion` has completed, "
                     "then demote the primary again"
                 )
                 raise RoleChangeRefused(detail=detail)

@@ -138,7 +138,7 @@ def test_clients_leave_a_hanging_primary_which_then_refuses_reads(primary: Clust
         wait_until_restorable(primary)
         assert "replaced it." in " ".join(Shop(primary).try_run("status").output.split())
         standby.kill()
-        Shop(primary).run("standby", "demote", "--cancel", "--force", "--yes")
+        Shop(primary).run("standby", "cancel-demotion", "--force", "--yes")
         write_number(left_behind, 5)
         assert read_numbers(left_behind)[-2:] == [4, 5]
 
@@ -151,6 +151,6 @@ def test_timeout_during_a_demotion_does_not_block_the_client(primary: Cluster) -
             write_number(client, 2, timeout_s=1)
         with pytest.raises(ReadOnlyCluster):
             write_number(client, 3)
-        Shop(primary).run("standby", "demote", "--cancel")
+        Shop(primary).run("standby", "cancel-demotion")
         write_number(client, 4)
         assert read_numbers(client) == [1, 4]

@@ -106,7 +106,7 @@ def test_two_switchovers_under_load_lose_nothing(primary: Cluster, standby: Clus
     """cloudnative-pg/cloudnative-pg#9273. The old primary keeps running, and has a snapshot from after the seed."""
     Shop(primary).run("backup")
     writers = switch_under_load(primary, standby, 1_000_000)
-    assert "has taken over" in read_refusal(primary, "standby", "demote", "--cancel")
+    assert "has taken over" in read_refusal(primary, "standby", "cancel-demotion")
     restore = ("restore", "--repository", str(primary.repository), "--data", "restored", "--dry-run", "--at", "end")
     assert "has no snapshot in this repository yet" in read_refusal(primary, *restore)
     Shop(standby).run("policies", "update", CONTINUOUS_POLICY, "--resume")
@@ -125,15 +125,15 @@ def test_switchover_can_be_retried_after_a_crash_at_each_step(primary: Cluster, 
         kill_during(primary, failpoint, "demote", "--allow-undeclared", "--yes")
     token = demote(primary)
     assert demote(primary) == token
-    kill_during(primary, _FAILPOINTS[0], "demote", "--cancel")
+    kill_during(primary, _FAILPOINTS[0], "cancel-demotion")
     assert "was cancelled" in read_refusal(standby, "standby", "promote", "--after", token)
-    Shop(primary).run("standby", "demote", "--cancel")
+    Shop(primary).run("standby", "cancel-demotion")
     token = demote(primary)
     for failpoint in _FAILPOINTS:
         kill_during(standby, failpoint, "promote", "--after", token)
         if failpoint == _FAILPOINTS[0]:
             wait_for_condition(standby, Kind.STANDBY_STOPPED, "To finish the promotion")
-        assert "has taken over" in read_refusal(primary, "standby", "demote", "--cancel")
+        assert "has taken over" in read_refusal(primary, "standby", "cancel-demotion")
     Shop(standby).run("standby", "promote", "--after", token)
     assert (accepts_writes(primary), accepts_writes(standby)) == (False, True)
 
@@ -148,7 +148,7 @@ def test_lagging_standby_is_not_promoted_and_cancel_restores_writes(primary: Clu
         file.write_bytes(intact[:-1] + b"?")
     assert "has not caught up" in read_refusal(standby, "standby", "promote", "--after", token, "--wait", "1s")
     wait_for_condition(standby, Kind.STANDBY_STOPPED, file.name)
-    Shop(primary).run("standby", "demote", "--cancel")
+    Shop(primary).run("standby", "cancel-demotion")
     assert accepts_writes(primary)
     file.write_bytes(intact)
     wait_for_standby(primary, standby)
@@ -257,7 +257,7 @@ def test_primary_obeys_only_a_marker_that_is_signed_for_it(primary: Cluster) -> 
     assert accepts_writes(primary)
     wait_for_condition(primary, Kind.PROMOTION_UNTRUSTED)
     assert accepts_writes(primary)
-    Shop(primary).run("standby", "demote", "--cancel", "--force", "--yes")
+    Shop(primary).run("standby", "cancel-demotion", "--force", "--yes")
     until(lambda: Kind.PROMOTION_UNTRUSTED not in str(read_report(primary)), 60, "the condition ends", every_s=1)
 
 

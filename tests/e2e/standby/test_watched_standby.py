@@ -129,7 +129,7 @@ def test_old_primary_never_says_to_stop_its_successor(primary: Cluster, standby:
     assert "no standby is declared" in Shop(primary).try_run("standby", "demote", "--yes").error
     Shop(primary).run("databases", "create", "writable")
     assert "Warning: No standby is declared" in Shop(primary).run("standby", "demote", "--allow-undeclared", "--yes")
-    Shop(primary).run("standby", "demote", "--cancel")
+    Shop(primary).run("standby", "cancel-demotion")
     primary.coordinator.stop()
     Shop(standby).run("standby", "promote", "--force", "--yes")
     Shop(primary).run("databases", "create", "late")

@@ -38,11 +38,11 @@ def standby_group() -> None:
 @coordinator_option
 @pass_output
 def expect_standbys(output: Output, count: int, coordinator: str) -> None:
-    """Raise an alarm on the primary if a standby stops reporting.
+    """Raise an alarm if a standby stops reporting.
 
     $ quiesce standby expect
 
-    The standby writes status reports to the repository that it replicates from, and the primary reads them there.
+    Run this command on the primary, which reads the status reports that the standby writes to its source repository.
     The standby therefore needs write access to that repository. To disable the alarm, use `--count 0`.
     """
     connect_coordinator(coordinator).standby.expect(count)
@@ -53,17 +53,7 @@ def expect_standbys(output: Output, count: int, coordinator: str) -> None:
 
 
 @standby_group.command("demote", cls=MutatingCommand)
-@click.option(
-    "--cancel",
-    is_flag=True,
-    help="Cancel the switchover and accept writes again, unless the standby was already promoted.",
-)
-@click.option(
-    "--force",
-    is_flag=True,
-    help="Do not check that the standby has caught up. With --cancel, resume writes even if a standby may have been "
-    "promoted.",
-)
+@click.option("--force", is_flag=True, help="Stop writes without checking that a standby has caught up.")
 @click.option(
     "--allow-undeclared",
     is_flag=True,
@@ -80,23 +70,16 @@ def expect_standbys(output: Output, count: int, coordinator: str) -> None:
 @add_yes_option
 @coordinator_option
 @pass_output
-def demote_primary(
-    output: Output, cancel: bool, force: bool, allow_undeclared: bool, wait_ms: int, coordinator: str
-) -> None:
+def demote_primary(output: Output, force: bool, allow_undeclared: bool, wait_ms: int, coordinator: str) -> None:
     """Stop writes on the primary for a planned switchover.
 
     $ quiesce standby demote
 
     The command first checks that the standby has caught up. It then makes the primary read-only, and prints the
-    command and token for promoting the standby. Running it again prints the same token.
+    command and token for promoting the standby. Running it again prints the same token. To accept writes again, use
+    `quiesce standby cancel-demotion`.
     """
     standby = connect_coordinator(coordinator).standby
-    if cancel:
-        if force:
-            output.confirm_change(lambda: "If a promoted standby is still running, two clusters will accept writes.")
-        output.print_result(standby.cancel_demotion(force=force).proto, "The cluster now accepts writes.")
-        return
-
     effect = "All writes will be rejected until you promote a standby or cancel the switchover."
     if force or allow_undeclared:
         effect += " This happens even if no standby is running."
@@ -111,6 +94,25 @@ def demote_primary(
         f"  quiesce standby promote --after {token}",
     ]
     output.print_result({"token": token, "warnings": warnings}, "\n".join(lines))
+
+
+@standby_group.command("cancel-demotion", cls=MutatingCommand)
+@click.option("--force", is_flag=True, help="Accept writes even if a standby may have been promoted.")
+@add_yes_option
+@coordinator_option
+@pass_output
+def cancel_demotion(output: Output, force: bool, coordinator: str) -> None:
+    """Cancel a switchover, and accept writes again.
+
+    $ quiesce standby cancel-demotion
+
+    The command invalidates the token that `quiesce standby demote` printed. It fails if a standby was already promoted,
+    or if a repository is unreachable.
+    """
+    standby = connect_coordinator(coordinator).standby
+    if force:
+        output.confirm_change(lambda: "If a promoted standby is still running, two clusters will accept writes.")
+    output.print_result(standby.cancel_demotion(force=force).proto, "The cluster now accepts writes.")
 
 
 @standby_group.command("promote", cls=MutatingCommand)
@@ -155,7 +157,7 @@ def promote_standby(
     wait_ms: int,
     coordinator: str,
 ) -> None:
-    """Promote the standby to primary, so that it accepts writes.
+    """Make the standby a primary that accepts writes.
 
     $ quiesce standby promote --force
 
