@@ -12,24 +12,33 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any, NamedTuple
 
 from quiesce.errors import DamagedObject, NoLeader, WrongCluster
 from quiesce.records.changes import ChangePosition, WatchToken
-from quiesce.v1.changes_pb2 import ChangeLogStatus
+from quiesce.v1.changes_pb2 import Change, ChangeLogStatus
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd, select_changes
 from quiesce_core.repository.archive.archive_format import ArchiveSpan
 from quiesce_core.repository.archive.coverage import join_spans
 from quiesce_core.server.daemon_client import DaemonClient
 
 
-class _ArchiveTail(NamedTuple):
-    """The newest archived changes, summarized for a comparison with the change log."""
+class _Fingerprint(NamedTuple):
+    """What two copies of the same part of a log have in common."""
 
-    # The ranges of log positions that the digest covers, oldest first.
-    spans: list[ArchiveSpan]
+    # A hash of the changes. It excludes events, because the archive does not store them as changes.
     digest: bytes
+    # The log time of each checkpoint that a backup took. A checkpoint is an event, so the digest does not cover it.
+    checkpoint_times_ms: set[int]
+
+
+class _ArchiveTail(NamedTuple):
+    """The newest part of an archive, which is compared with the change log."""
+
+    # Oldest first. Gaps are left out.
+    spans: list[ArchiveSpan]
+    fingerprint: _Fingerprint
 
 
 async def fetch_change_log(client: DaemonClient) -> ChangeLogStatus:
@@ -50,13 +59,28 @@ async def is_unchanged_since_promotion(client: DaemonClient, change_log: ChangeL
     """Return whether the change log goes back to the cluster's promotion, and contains no change to any database."""
     start = WatchToken(client.cluster_id or "", ChangePosition.from_message(change_log.complete_after))
     has_promotion = False
+    async with contextlib.aclosing(
+        _read_changes(client, start, ChangePosition.from_message(change_log.last))
+    ) as changes:
+        async for change in changes:
+            if change.database:
+                return False
+            has_promotion |= change.event.promoted
+    return has_promotion
+
+
+async def _read_changes(client: DaemonClient, start: WatchToken, until: ChangePosition) -> AsyncGenerator[Change]:
+    """Yield the cluster's changes after `start`, up to at least `until`. The last response may contain later ones.
+
+    Raises:
+        NoLeader: the stream closed before it reached `until`. A caller must not mistake that for missing changes.
+    """
     async with contextlib.aclosing(client.admin.watch_all(start)) as responses:
         async for response in responses:
-            if any(change.database for change in response.changes):
-                return False
-            has_promotion |= any(change.event.promoted for change in response.changes)
-            if ChangePosition.from_message(response.token.position) >= ChangePosition.from_message(change_log.last):
-                return has_promotion
+            for change in response.changes:
+                yield change
+            if ChangePosition.from_message(response.token.position) >= until:
+                return
     raise NoLeader
 
 
@@ -90,46 +114,36 @@ async def has_diverged(
         return True
 
     tail: _ArchiveTail = await run(lambda: _read_archive_tail(archive, end, after))
-    return await _differs_from_change_log(client, cluster_id, tail, after)
+    # A rolled-back cluster reuses positions for new writes, so reaching the end of the archive proves nothing.
+    archived = tail.fingerprint
+    committed = await _fingerprint_change_log(client, cluster_id, tail.spans, after)
+    has_other_changes = archived.digest != committed.digest
+    has_lost_checkpoint = not archived.checkpoint_times_ms.issubset(committed.checkpoint_times_ms)
+    return has_other_changes or has_lost_checkpoint
 
 
-async def _differs_from_change_log(
-    client: DaemonClient, cluster_id: str, tail: _ArchiveTail, after: ChangePosition
-) -> bool:
-    """Return whether the newest archived changes differ from the cluster's change log, as they can after a rollback.
-
-    A rolled-back cluster reuses log positions for new writes, so comparing positions is not enough. This streams the
-    archived position ranges (`tail.spans`) from the cluster, skipping positions up to `after`, and checks two things:
-
-    * The cluster's data changes must have the same hash as the archived ones (`tail.digest`).
-    * Every archived backup checkpoint must appear in the stream. Checkpoints are events, which are not hashed.
-    """
-    unseen_checkpoint_times: set[int] = set()
-    for span in tail.spans:
-        unseen_checkpoint_times.update(entry.log_time_ms for entry in span.checkpoints if entry.index > after.log_index)
-
-    committed = hashlib.blake2b()
-    for span in tail.spans:
+async def _fingerprint_change_log(
+    client: DaemonClient, cluster_id: str, spans: list[ArchiveSpan], after: ChangePosition
+) -> _Fingerprint:
+    """Return the fingerprint of what the cluster has committed in `spans`, leaving out the positions up to `after`."""
+    digest = hashlib.blake2b()
+    checkpoint_times_ms: set[int] = set()
+    for span in spans:
         start = WatchToken(cluster_id, max(after, span.after))
-        async with contextlib.aclosing(client.admin.watch_all(start)) as responses:
-            async for response in responses:
-                for change in response.changes:
-                    unseen_checkpoint_times.discard(change.event.checkpoint_log_time_ms)
-                    if ChangePosition.from_message(change.position) <= span.until and not change.HasField("event"):
-                        committed.update(change.SerializeToString(deterministic=True))
-                if ChangePosition.from_message(response.token.position) >= span.until:
-                    break
-            else:
-                # The stream closed before it reached the end of the span.
-                raise NoLeader
-    return bool(unseen_checkpoint_times) or tail.digest != committed.digest()
+        async with contextlib.aclosing(_read_changes(client, start, span.until)) as changes:
+            async for change in changes:
+                if change.HasField("event"):
+                    checkpoint_times_ms.add(change.event.checkpoint_log_time_ms)
+                elif ChangePosition.from_message(change.position) <= span.until:
+                    digest.update(change.SerializeToString(deterministic=True))
+    return _Fingerprint(digest.digest(), checkpoint_times_ms)
 
 
 def _read_archive_tail(archive: Archive, end: ArchiveEnd, after: ChangePosition) -> _ArchiveTail:
     """Summarize the newest archived changes, so that the caller can detect a rollback of the cluster.
 
     Read the change files backwards from `end`, and stop at the first one that contains changes, or at position `after`.
-    Return the position ranges (spans) of the files read, and a hash of their changes that follow `after`.
+    Return the spans of the files read, and the fingerprint of what they contain after `after`.
 
     One non-empty file is enough, because each change includes its timestamp and rolling checksums of the records. If
     it matches the cluster's change log, the earlier changes match too.
@@ -147,7 +161,7 @@ def _read_archive_tail(archive: Archive, end: ArchiveEnd, after: ChangePosition)
         if span.until <= after:
             break
 
-        # A gap is a range whose changes were never archived, so there is nothing to compare.
+        # The changes in a gap were never archived, so there is nothing to compare.
         if not span.gap:
             spans = _prepend_span(span, spans)
         for change in select_changes(archive.decode_changes(file), span, after, None, None):
@@ -156,7 +170,10 @@ def _read_archive_tail(archive: Archive, end: ArchiveEnd, after: ChangePosition)
         has_changes = bool(file.header.changes_by_minute)
         if has_changes or span.after <= after:
             break
-    return _ArchiveTail(spans, digest.digest())
+
+    checkpoints = (checkpoint for span in spans for checkpoint in span.checkpoints)
+    checkpoint_times_ms = {checkpoint.log_time_ms for checkpoint in checkpoints if checkpoint.index > after.log_index}
+    return _ArchiveTail(spans, _Fingerprint(digest.digest(), checkpoint_times_ms))
 
 
 def _prepend_span(span: ArchiveSpan, later_spans: list[ArchiveSpan]) -> list[ArchiveSpan]:

@@ -41,7 +41,7 @@ from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.repository.maintenance.archive_upkeep import (
-    delete_abandoned_archives,
+    delete_orphaned_archives,
     find_first_needed_group,
     prune_archive,
 )
@@ -204,13 +204,13 @@ def _explain_window_reason(manifest: Manifest, window_starts: Mapping[str, int],
 
 
 def prune_change_files(repository: Repository, owner: SnapshotOwner, now_ms: int) -> int:
-    """Delete abandoned archives, and change files older than the recovery window. Return the number of files."""
+    """Delete orphaned archives, and change files older than the recovery window. Return the number of files."""
     window = compute_window(repository)
     live_id = owner.timeline_id if owner.spec.continuous_ms else ""
     deleted = 0
     deleter = Deleter(repository.objects)
     with deleter.defer_failure():
-        deleted += delete_abandoned_archives(window, {owner.cluster_id, *owner.decisions.handed_over}, live_id, now_ms)
+        deleted += delete_orphaned_archives(window, {owner.cluster_id, *owner.decisions.handed_over}, live_id, now_ms)
     if live_id:
         archive = window.get_timeline(live_id).archive
         start = ChangePosition(owner.find_window_starts(window)[live_id])

@@ -354,7 +354,7 @@ def _iterate_versions(
             continue
         record = _read_snapshot_record(archive.repository, snapshot, database_id, rid)
         changes = read_record_changes(ranges, database_id, [rid.parts])
-        versions = _follow_record(rid, record, changes, snapshot.snapshot_id)
+        versions = _RecordFollower(rid, record, snapshot.snapshot_id).iterate_versions(changes)
         yield from reversed(deque(filter(is_selected, versions), maxlen=limit))
 
         if snapshot.log_position.time_ms < request.since_ms:
@@ -374,40 +374,64 @@ def _read_snapshot_record(repository: Repository, snapshot: Manifest, database_i
     return None
 
 
-def _follow_record(
-    rid: RID, record: RawRecord | None, changes: Iterator[Change], snapshot_id: str
-) -> Iterator[RecordVersion]:
-    """Apply archived changes to one record, and yield each version that clients could see, oldest first.
+class _RecordFollower:
+    """Applies archived changes to one record, and describes each version that clients could see.
 
-    `record` is its state in snapshot `snapshot_id`, or None if it did not exist. Imports and recoveries first write
-    into hidden databases or record clusters. Such a record is reported as created when it is published.
+    Clients do not see every write. An import or a recovery first loads its records into a hidden database or record
+    cluster, and then publishes them all with one schema change. For clients, that change creates the record.
+
+    Args:
+        rid: the id of the record.
+        record: its state in the snapshot that the changes follow, or None if it did not exist.
+        snapshot_id: the id of that snapshot, for error messages.
     """
-    replay = RecordReplay(record, snapshot_id)
-    is_hidden = False
-    for change in changes:
-        columns, row = _find_row(change, rid)
-        if columns is None:
-            # The change does not write this record, but it may drop or publish the record cluster or database.
-            is_dropped = change.schema.dropped or rid.cluster in change.schema.dropped_clusters
-            is_published = change.schema.published or rid.cluster in change.schema.published_clusters
-            if is_dropped or is_published:
-                previous = None if is_hidden else replay.build_record()
-                if is_dropped:
-                    replay.reset(None)
-                is_hidden = False
-                yield from _describe_transition(change, previous, replay.build_record())
-        elif change.hidden or columns.hidden:
-            replay.apply_row(columns, row)
-            is_hidden = True
-        elif _relinks_large_vertex(columns, row):
+
+    def __init__(self, rid: RID, record: RawRecord | None, snapshot_id: str) -> None:
+        self._rid = rid
+        self._replay = RecordReplay(record, snapshot_id)
+        self._awaits_publication = False
+
+    def iterate_versions(self, changes: Iterable[Change]) -> Iterator[RecordVersion]:
+        """Apply the changes in order, and yield the visible versions, oldest first."""
+        for change in changes:
+            columns, row = _find_row(change, self._rid)
+            version = self._apply_schema_change(change) if columns is None else self._apply_write(change, columns, row)
+            if version is not None:
+                yield version
+
+    def _apply_write(self, change: Change, columns: ClusterChange, row: int) -> RecordVersion | None:
+        """Apply a change that writes the record. Return the new version, or None if clients see no difference."""
+        if change.hidden or columns.hidden:
+            self._replay.apply_row(columns, row)
+            self._awaits_publication = True
+            return None
+        if _relinks_large_vertex(columns, row):
             # Only the links changed, and the vertex is too large to rebuild and compare for every such change.
-            replay.apply_row(columns, row)
-            yield _describe_link_change(change, columns, row, replay)
-        else:
-            previous = None if is_hidden else replay.build_record()
-            replay.apply_row(columns, row)
-            is_hidden = False
-            yield from _describe_transition(change, previous, replay.build_record())
+            self._replay.apply_row(columns, row)
+            return _describe_link_change(change, columns, row, self._replay)
+
+        previous = self._build_visible_record()
+        self._replay.apply_row(columns, row)
+        self._awaits_publication = False
+        return _describe_transition(change, previous, self._build_visible_record())
+
+    def _apply_schema_change(self, change: Change) -> RecordVersion | None:
+        """Apply a change that may drop or publish the record's database or record cluster. Ignore any other change."""
+        schema = change.schema
+        is_dropped = schema.dropped or self._rid.cluster in schema.dropped_clusters
+        is_published = schema.published or self._rid.cluster in schema.published_clusters
+        if not (is_dropped or is_published):
+            return None
+
+        previous = self._build_visible_record()
+        if is_dropped:
+            self._replay.reset(None)
+        self._awaits_publication = False
+        return _describe_transition(change, previous, self._build_visible_record())
+
+    def _build_visible_record(self) -> RawRecord | None:
+        """Return the record that a client would read now, or None if it would find no record."""
+        return None if self._awaits_publication else self._replay.build_record()
 
 
 def _find_row(change: Change, rid: RID) -> tuple[ClusterChange | None, int]:
@@ -428,19 +452,17 @@ def _create_version_message(change: Change) -> RecordVersion:
     )
 
 
-def _describe_transition(
-    change: Change, previous: RawRecord | None, record: RawRecord | None
-) -> Iterator[RecordVersion]:
-    """Yield the version that a change produced, or nothing if the change did not affect the record."""
+def _describe_transition(change: Change, previous: RawRecord | None, record: RawRecord | None) -> RecordVersion | None:
+    """Return the version that a change produced, or None if the change did not affect the record."""
     if record is previous:
-        return
+        return None
     if record is None:
         event = RecordVersion.EVENT_DELETED
     elif previous is None:
         event = RecordVersion.EVENT_CREATED
     else:
         event = RecordVersion.EVENT_UPDATED
-    yield _describe_version(_create_version_message(change), event, previous, record)
+    return _describe_version(_create_version_message(change), event, previous, record)
 
 
 def _describe_link_change(change: Change, columns: ClusterChange, row: int, replay: RecordReplay) -> RecordVersion:

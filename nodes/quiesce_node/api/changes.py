@@ -14,6 +14,8 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
 import structlog
@@ -86,6 +88,31 @@ _FULL_DISK_GRACE_S = 30.0
 _log = structlog.get_logger("changes")
 
 
+@dataclass(slots=True)
+class _Watch:
+    """One open stream of changes, and how far it has come."""
+
+    request: WatchRequest
+    context: Context
+    # Whether the call is `WatchAll`. The limits for clients do not apply to it, so that they cannot delay the archive.
+    is_archiver: bool
+    # The next read of the change log starts after this position.
+    position: ChangePosition
+    # When a response is due even without changes, on the monotonic clock. The first one is due immediately.
+    progress_due_s: float = 0.0
+
+
+class _ChangeBatch(NamedTuple):
+    """The result of one read of the change log."""
+
+    encoded_response: bytes
+    # Where the read stopped. It also advances over changes that the watch may not see.
+    position: ChangePosition
+    has_changes: bool
+    is_at_end: bool
+    is_database_gone: bool
+
+
 class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.ChangeLogServicer):
     """Implements `Changes`, and the internal service `ChangeLog`.
 
@@ -119,14 +146,14 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         """Stream the changes of one database."""
         validate_database_name(request.database)
         with self._watches.acquire(PRINCIPAL.get()) as slot, EvictableBlock(slot):
-            await self._stream_changes(request, context)
+            await self._stream_changes(request, context, is_archiver=False)
 
     async def WatchAll(self, request: WatchRequest, context: Context) -> None:  # type: ignore[override]
         """Stream all changes. The limits of `Watch` do not apply, so that clients cannot delay the archive."""
         if request.database:
             raise InvalidRequest(detail="WatchAll does not accept a database; use Watch instead")
         self._check_not_awaiting_store()
-        await self._stream_changes(request, context)
+        await self._stream_changes(request, context, is_archiver=True)
 
     async def ConfirmChanges(
         self, request: change_log_pb2.ConfirmChangesRequest, context: Context
@@ -239,7 +266,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
             raise WrongCluster(actual=self._calls.cluster_id, expected=token.cluster_id)
         return ChangePosition.from_message(token.position)
 
-    async def _stream_changes(self, request: WatchRequest, context: Context) -> None:
+    async def _stream_changes(self, request: WatchRequest, context: Context, *, is_archiver: bool) -> None:
         """Stream changes to the client until the call is cancelled or fails.
 
         The stream starts after `request.after`, a token from an earlier response, or by default at the end of the log.
@@ -260,37 +287,28 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         if after is not None and after.log_index > end.log_index:
             raise InvalidRequest(detail=f"a watch cannot begin after position {after}, because the log ends at {end}")
 
-        position = after or end
+        watch = _Watch(request, context, is_archiver, position=after or end)
         # The first response contains no changes. It only reports the starting position.
         max_bytes = 0
         barrier_due_s = time.monotonic() + _PROGRESS_INTERVAL_S
-        progress_due_s = 0.0  # due immediately
-        # A watch without a database comes from the archiver, which buffers changes anyway and so is polled less often.
-        poll_interval_s = _POLL_INTERVAL_S if request.database else _ARCHIVER_POLL_INTERVAL_S
         while True:
-            self._check_cluster_not_replaced(request, position)
-            needs_progress = time.monotonic() >= progress_due_s
-            step = await self._send_next_response(request, context, position, max_bytes, needs_progress)
-            if step.has_response:
-                progress_due_s = time.monotonic() + _PROGRESS_INTERVAL_S
-            if step.is_database_gone:
-                raise UnknownDatabase(database=request.database)
-            position = step.position
+            self._check_cluster_not_replaced(watch)
+            is_at_end = await self._advance_watch(watch, max_bytes)
             max_bytes = _READ_BYTES
 
-            if step.is_at_end:
-                await self._wait_for_change(position, progress_due_s, poll_interval_s)
+            if is_at_end:
+                await self._wait_for_change(watch)
             if time.monotonic() >= barrier_due_s:
                 # Without this check, a partitioned node would keep reporting that there are no changes.
                 await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
                 barrier_due_s = time.monotonic() + _PROGRESS_INTERVAL_S
 
-    def _check_cluster_not_replaced(self, request: WatchRequest, position: ChangePosition) -> None:
+    def _check_cluster_not_replaced(self, watch: _Watch) -> None:
         """Raise ClusterReplaced once a watch has sent the last write of a replaced cluster. The archiver is exempt."""
         replication = self._state.store.state.replication
-        if not (request.database and replication.successor_id):
+        if watch.is_archiver or not replication.successor_id:
             return
-        if position >= ChangePosition.from_message(replication.demoted_at):
+        if watch.position >= ChangePosition.from_message(replication.demoted_at):
             raise ClusterReplaced(successor_id=replication.successor_id)
 
     def _check_may_serve(self) -> None:
@@ -298,62 +316,62 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         if self._calls.gate.stopping or self._state.node_id in self._state.store.state.diverged.named_at:
             raise self._calls.build_not_serving_error()
 
-    async def _wait_for_change(self, position: ChangePosition, deadline_s: float, poll_interval_s: float) -> None:
-        """Wait until there is a change after `position`, or until the monotonic clock reaches `deadline_s`."""
+    async def _wait_for_change(self, watch: _Watch) -> None:
+        """Wait until there is a change after the position of a watch, or until its next progress message is due."""
         while True:
-            await asyncio.sleep(poll_interval_s)
+            await asyncio.sleep(_ARCHIVER_POLL_INTERVAL_S if watch.is_archiver else _POLL_INTERVAL_S)
             self._check_may_serve()
             change_log = self._state.store.state.change_log
-            if change_log is None or change_log.last > position or time.monotonic() >= deadline_s:
+            if change_log is None or change_log.last > watch.position or time.monotonic() >= watch.progress_due_s:
                 return
 
-    async def _send_next_response(
-        self, request: WatchRequest, context: Context, after: ChangePosition, max_bytes: int, needs_progress: bool
-    ) -> _WatchStep:
-        """Run one step of a watch: read about `max_bytes` of changes after `after`, and send those that it may see.
+    async def _advance_watch(self, watch: _Watch, max_bytes: int) -> bool:
+        """Read about `max_bytes` of changes, and send them. Return whether the watch has reached the end of the log.
 
-        If there are none, a response with only the new position is sent if `needs_progress` is set. The result
-        contains the position to continue from, and whether anything was sent (`has_response`).
+        A response without changes is sent only if a progress message is due.
 
-        A response stays in memory until the client reads it, so a large one needs a slot from a limited pool.
+        Raises:
+            UnknownDatabase: the watched database no longer exists, and all its changes have been sent.
         """
+        is_progress_due = time.monotonic() >= watch.progress_due_s
         self._check_may_serve()
-        token = WatchToken(self._calls.cluster_id, after)
-        encoded_response, step = await self._read_store(
-            lambda: _read_response(self._state.store, request, token, max_bytes)
-        )
-        if not (step.has_response or needs_progress):
-            return step
+        token = WatchToken(self._calls.cluster_id, watch.position)
+        batch = await self._read_store(lambda: _read_batch(self._state.store, watch.request, token, max_bytes))
 
-        # The archiver is exempt, so that slow clients cannot hold up archiving.
-        is_archiver = not request.database
-        needs_slot = not is_archiver and len(encoded_response) > _LARGE_RESPONSE_BYTES
-        slot = self._large_response_slots.try_acquire(PRINCIPAL.get()) if needs_slot else None
-        if needs_slot and slot is None:
-            # Too many large responses are in memory. Drop this one, so that the next step reads it again, and send
-            # the unchanged position as a heartbeat.
-            encoded_response = WatchResponse(token=token.to_message()).SerializeToString()
-            step = _WatchStep(after)
-            await asyncio.sleep(_PROGRESS_INTERVAL_S)
+        if batch.has_changes or is_progress_due:
+            reservation = self._try_reserve_memory(watch, len(batch.encoded_response))
+            if reservation is None:
+                # Free the batch before waiting. The position stays the same, so the next call reads it again.
+                del batch
+                await asyncio.sleep(_PROGRESS_INTERVAL_S)
+                await self._send_response(watch, WatchResponse(token=token.to_message()).SerializeToString())
+                return False
+            with reservation:
+                await self._send_response(watch, batch.encoded_response)
 
-        with slot or contextlib.nullcontext():
-            for message in split_into_fragments(encoded_response, get_max_response_bytes(request)):
-                await send_stream_message(context, message, self._stall_s)
-        return step._replace(has_response=True)
+        if batch.is_database_gone:
+            raise UnknownDatabase(database=watch.request.database)
+        watch.position = batch.position
+        return batch.is_at_end
+
+    def _try_reserve_memory(self, watch: _Watch, response_bytes: int) -> AbstractContextManager[object] | None:
+        """Return a reservation to hold while a response is sent, or None if too many large responses are in memory.
+
+        A response stays in memory until the client reads it, so slow clients could otherwise exhaust the memory.
+        """
+        if watch.is_archiver or response_bytes <= _LARGE_RESPONSE_BYTES:
+            return contextlib.nullcontext()
+        return self._large_response_slots.try_acquire(PRINCIPAL.get())
+
+    async def _send_response(self, watch: _Watch, encoded_response: bytes) -> None:
+        """Send a response, in fragments if it is large. Every response also counts as a progress message."""
+        for message in split_into_fragments(encoded_response, get_max_response_bytes(watch.request)):
+            await send_stream_message(watch.context, message, self._stall_s)
+        watch.progress_due_s = time.monotonic() + _PROGRESS_INTERVAL_S
 
 
-class _WatchStep(NamedTuple):
-    """The state of a watch after one read of the change log."""
-
-    position: ChangePosition
-    # Whether this step produced a response for the client.
-    has_response: bool = False
-    is_at_end: bool = False
-    is_database_gone: bool = False
-
-
-def _read_response(store: Store, request: WatchRequest, after: WatchToken, max_bytes: int) -> tuple[bytes, _WatchStep]:
-    """Return the next encoded WatchResponse and the new state of the watch. An empty `database` means all databases."""
+def _read_batch(store: Store, request: WatchRequest, after: WatchToken, max_bytes: int) -> _ChangeBatch:
+    """Read the next changes of a watch, and encode them as a WatchResponse. An empty `database` means all databases."""
     with store.open_change_log() as log:
         values, position, time_ms = log.read_changes(after.position, max_bytes)
     if database := request.database:
@@ -367,8 +385,9 @@ def _read_response(store: Store, request: WatchRequest, after: WatchToken, max_b
     parts.append(WatchResponse(token=token, time_ms=time_ms).SerializeToString())
     is_at_end = position >= log.position
     is_database_gone = is_at_end and bool(database) and database not in log.database_names
-    step = _WatchStep(position, has_response=bool(values), is_at_end=is_at_end, is_database_gone=is_database_gone)
-    return b"".join(parts), step
+    return _ChangeBatch(
+        b"".join(parts), position, has_changes=bool(values), is_at_end=is_at_end, is_database_gone=is_database_gone
+    )
 
 
 def _has_same_changes(store: Store, request: change_log_pb2.ConfirmChangesRequest) -> bool:

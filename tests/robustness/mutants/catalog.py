@@ -669,8 +669,8 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "archiver-mixes-two-histories",
         breaks="a cluster that was rolled back continues the archive of its lost writes",
         kill="pytest tests/unit/coordinator/archive/test_archiver.py -k rolled_back_cluster",
-        where="quiesce_coordinator.cluster_state.change_log:_differs_from_change_log",
-        changes={"tail.digest != committed.digest()": "False"},
+        where="quiesce_coordinator.cluster_state.change_log:has_diverged",
+        changes={"archived.digest != committed.digest": "False"},
     ),
     Mutant(
         "archiver-trusts-one-replica",

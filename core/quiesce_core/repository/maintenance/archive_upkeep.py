@@ -1,8 +1,7 @@
 """Repairs, copies and prunes the archives of continuous backup. Every operation is safe to retry after a crash.
 
-An archive is a chain of consecutively numbered change files. The files are arranged in fixed-size groups, which
-are the unit of pruning, and each full group gets a summary. A start marker records the first group that is still
-retained, so that pruned files are not mistaken for lost ones.
+Pruning deletes whole groups of change files. A start marker records the first group that is still retained, so that
+pruned files are not mistaken for lost ones. See docs/formats/archive.md.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from quiesce_core.repository.archive.coverage import (
     read_summary_headers,
     summarize_full_groups,
 )
-from quiesce_core.repository.archive.window import RecoveryWindow, get_snapshot_position
+from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, get_snapshot_position
 from quiesce_core.repository.removal import has_snapshot, list_active_pins
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
@@ -36,7 +35,7 @@ from quiesce_core.repository.storage.deletion import Deleter
 from quiesce_core.repository.storage.request_pool import run_ahead
 
 # If an archive gets no new file for this long, assume that no archiver is still waiting for its first snapshot.
-ABANDONED_ARCHIVE_MS = 7 * DAY_MS
+ORPHANED_ARCHIVE_MS = 7 * DAY_MS
 
 
 def _read_intact_files(archive: Archive, numbers: range, throttle: Throttle | None) -> Iterator[ChangeFile]:
@@ -283,10 +282,13 @@ def _find_first_pinned_group(archive: Archive, now_ms: int, default: int) -> int
     return find_first_needed_group(archive, min(positions)) if positions else default
 
 
-def delete_abandoned_archives(window: RecoveryWindow, cluster_ids: Collection[str], live_id: str, now_ms: int) -> int:
-    """Delete the archives of these clusters that are no longer written to, and have no snapshot to restore from.
+def delete_orphaned_archives(window: RecoveryWindow, cluster_ids: Collection[str], live_id: str, now_ms: int) -> int:
+    """Delete the archives of these clusters that can never be restored again. Return the number of files deleted.
 
-    The archive of timeline `live_id` is always kept, regardless of the clock. Return the number of files deleted.
+    Changes can be restored only on top of a snapshot. Suppose that continuous backup is turned off, and retention later
+    deletes the last snapshot from that time. The change files are then useless, but nothing else would delete them.
+
+    The archive of timeline `live_id` is still being written, so it is always kept, regardless of the clock.
 
     Raises:
         ObjectsNotDeleted: the storage refused to delete some objects. All other files were deleted.
@@ -300,18 +302,36 @@ def delete_abandoned_archives(window: RecoveryWindow, cluster_ids: Collection[st
     for timeline in window.list_timelines(*cluster_ids):
         if timeline.id == live_id:
             continue
-        archive = timeline.archive
-        spans = timeline.coverage.spans
+        is_empty = not timeline.coverage.spans
         with deleter.defer_failure():
-            if not spans:
-                # Finish an earlier deletion that may have been interrupted after writing its start marker.
-                deleted += prune_archive(archive, archive.read_first_group(), now_ms)
-                continue
-            is_idle = now_ms - spans[-1].until_ms >= ABANDONED_ARCHIVE_MS
-            snapshot_positions = map(get_snapshot_position, timeline.snapshots)
-            if is_idle and not any(spans[0].after <= position <= spans[-1].until for position in snapshot_positions):
-                event_log.debug("found an abandoned archive: it has ended and has no snapshot", archive=archive.folder)
-                last_group = archive_format.get_group(timeline.coverage.numbers[-1])
-                deleted += prune_archive(archive, last_group + 1, now_ms)
+            if is_empty:
+                deleted += _finish_interrupted_deletion(timeline.archive, now_ms)
+            elif _is_orphaned(timeline, now_ms):
+                deleted += _delete_whole_archive(timeline, now_ms)
     deleter.raise_failures()
     return deleted
+
+
+def _is_orphaned(timeline: Timeline, now_ms: int) -> bool:
+    """Return whether a non-empty archive has stopped growing, and no snapshot lies between its start and its end."""
+    first_span = timeline.coverage.spans[0]
+    last_span = timeline.coverage.spans[-1]
+    has_stopped = now_ms - last_span.until_ms >= ORPHANED_ARCHIVE_MS
+    snapshot_positions = map(get_snapshot_position, timeline.snapshots)
+    return has_stopped and not any(first_span.after <= position <= last_span.until for position in snapshot_positions)
+
+
+def _delete_whole_archive(timeline: Timeline, now_ms: int) -> int:
+    """Prune an archive up to and including its last file, and return the number of files deleted."""
+    event_log.debug("found an orphaned archive: it has ended and has no snapshot", archive=timeline.archive.folder)
+    last_group = archive_format.get_group(timeline.coverage.numbers[-1])
+    return prune_archive(timeline.archive, first_group=last_group + 1, now_ms=now_ms)
+
+
+def _finish_interrupted_deletion(archive: Archive, now_ms: int) -> int:
+    """Delete any files before the start of an archive, and return their number.
+
+    A deletion first moves the start marker past the last file. If it crashes then, the archive looks empty to readers,
+    but its files still exist.
+    """
+    return prune_archive(archive, archive.read_first_group(), now_ms)

@@ -25,11 +25,11 @@ from quiesce.errors import (
 from quiesce.internal import methods_pb2 as internal_rpc
 from quiesce.internal.v1 import change_log_pb2_grpc
 from quiesce.internal.v1.peer_pb2 import Command
-from quiesce.limits import BATCH_BYTES, CHANGE_LOG_KEPT_S, RECORD_BYTES
+from quiesce.limits import BATCH_BYTES, CHANGE_LOG_KEPT_S, MEBIBYTE, RECORD_BYTES
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1 import changes_pb2_grpc, node_pb2, node_pb2_grpc
 from quiesce.v1 import databases_pb2 as db
-from quiesce.v1.changes_pb2 import WatchRequest
+from quiesce.v1.changes_pb2 import WatchRequest, WatchResponse
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import AdmissionController
@@ -137,6 +137,7 @@ async def nodes(
 ) -> AsyncIterator[list[WatchedNode]]:
     """The leader, and a follower that applies the log only for a read barrier, and is cut off at first."""
     monkeypatch.setattr(changes, "WATCHES", max_watches)
+    monkeypatch.setattr(changes, "LARGE_RESPONSES", 1)
     follower = LoggingReplica(tmp_path / "2", 2)
     with ThreadPoolExecutor(2) as threads:
         nodes = [WatchedNode(replica, threads), WatchedNode(follower, threads)]
@@ -261,6 +262,44 @@ async def test_largest_write_passes_in_fragments(replica: LoggingReplica, client
     large, small = await take(client.database("people").watch(after=start), 2)
     assert [changed.record and changed.record.body for changed in large.records] == blobs
     assert names_in([small]) == ["next"]
+
+
+async def take_response(call: FakeCallContext) -> WatchResponse:
+    async with asyncio.timeout(120):
+        while not call.written:
+            call.answered.clear()
+            await call.answered.wait()
+    return WatchResponse.FromString(call.written.pop(0))
+
+
+async def test_large_response_waits_for_a_slow_client_unless_it_is_for_the_archiver(
+    replica: LoggingReplica, nodes: list[WatchedNode]
+) -> None:
+    service = nodes[0].service
+    start = token_of(replica).to_message()
+    request = WatchRequest(database="people", after=start)
+    slow, waiting, archiver = FakeCallContext(), FakeCallContext(), FakeCallContext()
+    streams = [asyncio.create_task(service.Watch(request, slow))]
+    try:
+        await take_response(slow)
+        replica.apply_ok(write(create_in(3, bytes(2 * MEBIBYTE), BLOB)))
+        slow.reading.clear()
+        assert (await take_response(slow)).changes
+
+        streams.append(asyncio.create_task(service.Watch(request, waiting)))
+        streams.append(asyncio.create_task(service.WatchAll(WatchRequest(after=start), archiver)))
+        for call in (waiting, archiver):
+            assert (await take_response(call)).token == start
+        assert (await take_response(archiver)).changes
+        assert await take_response(waiting) == WatchResponse(token=start)
+
+        slow.reading.set()
+        while not (response := await take_response(waiting)).changes:
+            assert response.token == start
+    finally:
+        for stream in streams:
+            stream.cancel()
+        await asyncio.wait(streams)
 
 
 async def test_only_the_archiver_sees_an_import_before_its_publication(

@@ -347,6 +347,25 @@ async def test_rolled_back_cluster_does_not_continue_the_archive(
     assert cluster.archive.read_end() == end
 
 
+async def test_rollback_that_loses_only_a_checkpoint_is_detected(busy_cluster: LoggingCluster) -> None:
+    cluster = busy_cluster
+    cluster.write(2)
+    await archive_all(cluster)
+    cluster.report_archived()
+    old_disk = cluster.replica.directory / "old"
+    cluster.replica.state.create_checkpoint(old_disk)
+    epoch = cluster.advance(entries.acquire_backup_lease(1)).lease.epoch
+    cluster.advance(entries.checkpoint_command(epoch))
+    await archive_all(cluster)
+    archived_index = cluster.index
+
+    cluster.replica.state.install_checkpoint(old_disk)
+    while cluster.index <= archived_index:
+        cluster.advance()
+    with pytest.raises(errors.ArchiveDiverged):
+        await archive_all(cluster)
+
+
 @pytest.fixture
 def three_nodes(busy_cluster: LoggingCluster, tmp_path: Path) -> LoggingCluster:
     return LoggingCluster(tmp_path / "three", size=3)

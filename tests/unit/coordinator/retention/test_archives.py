@@ -19,7 +19,7 @@ from quiesce_coordinator.upkeep.copier import CHANGE_COPY_INTERVAL_MS, IDLE_COPY
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.maintenance.archive_upkeep import ABANDONED_ARCHIVE_MS
+from quiesce_core.repository.maintenance.archive_upkeep import ORPHANED_ARCHIVE_MS
 from quiesce_core.repository.removal import remove_snapshot
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import CopierFixture
@@ -84,9 +84,9 @@ async def test_changes_stay_if_they_are_in_the_window_or_needed(
     assert archive.list_groups()[0] == first_group
 
 
-async def test_abandoned_archive_is_deleted_after_its_last_snapshot(tmp_path: Path) -> None:
+async def test_orphaned_archive_is_deleted_after_its_last_snapshot(tmp_path: Path) -> None:
     coordinator, archive = await start(tmp_path, 0, [5, 40], keep_last=2)
-    later_ms = max(clock_ms(), START_MS) + ABANDONED_ARCHIVE_MS + HOUR
+    later_ms = max(clock_ms(), START_MS) + ORPHANED_ARCHIVE_MS + HOUR
     coordinator.time_ms = later_ms
     assert (await coordinator.keeper.apply_retention("nightly")).removed_change_files == 0
     remove_snapshot(archive.repository, "c1-5", lambda _: None, now_ms=later_ms)
