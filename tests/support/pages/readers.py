@@ -307,6 +307,8 @@ class LoopbackReader(Reader):
             os.killpg(self._shell.pid, signal.SIGKILL)
 
     def _localize(self, text: str) -> str:
+        # The web server's default address is outside this run's subnet, where another test may be using it.
+        text = text.replace("quiesce web ", "quiesce web --listen 127.0.0.1:2480 ")
         return text.replace("127.0.0.", f"{self._subnet}.")
 
     def _list_shown_values(self) -> dict[str, str]:
