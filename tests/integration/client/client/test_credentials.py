@@ -20,7 +20,7 @@ from quiesce.client.blocking import cluster as blocking
 from quiesce.client.blocking import coordinator as coordinator_blocking
 from quiesce.client.coordinator import snapshot_records
 from quiesce.contexts import ClusterContext, Contexts
-from quiesce.errors import InvalidRequest, NoAnswer, PlainTextRefused, SecretWithoutTls
+from quiesce.errors import InvalidRequest, NoAnswer, PlainTextRefused, SecretWithoutTls, UntrustedCertificate
 from quiesce.v1 import jobs_pb2, jobs_pb2_grpc, node_pb2, node_pb2_grpc
 from quiesce_cli.context_file import write_contexts
 from quiesce_core.server.certificates import create_authority, issue_certificate
@@ -102,7 +102,8 @@ async def test_one_process_uses_two_clusters(clusters: list[TlsCluster], monkeyp
     assert await asyncio.to_thread(call_both) == ["east", "west", "east", "west"]
     assert (east.authorizations, west.authorizations) == ({"Bearer for east"}, {"Bearer for west"})
     async with AsyncClient(west.address, timeout=0.3) as client:
-        with pytest.raises(NoAnswer):
+        # On a busy machine, the timeout can expire before the handshake has failed.
+        with pytest.raises((UntrustedCertificate, NoAnswer)):
             await client.admin.members()
     assert west.authorizations == {"Bearer for west"}
 
