@@ -133,11 +133,11 @@ class NodeCaller:
         data = request if isinstance(request, bytes) else request.SerializeToString()
         return self._bind(method, "unary_unary")(data, metadata=self._build_metadata(user), timeout=timeout_s)
 
-    def send_empty_request(self, path: str) -> Any:
+    def send_empty_request(self, path: str, token: str) -> Any:
         """Start a call of any method. The short timeout ends the streams that would otherwise stay open."""
         self.expected_calls[path.removeprefix("/quiesce.v1.Records/")] += 1
         method: Any = self._channel.unary_stream(path)
-        return method(b"", metadata=self._build_metadata("ada"), timeout=3)
+        return method(b"", metadata=self._build_metadata(token), timeout=3)
 
     async def list_methods(self) -> list[str]:
         """Return the paths of all methods that the node advertises through reflection."""
@@ -259,7 +259,10 @@ async def test_every_method_answers_an_empty_request(site: Site, leader: NodeCal
     paths = await leader.list_methods()
     assert {"/grpc.health.v1.Health/List", "/quiesce.v1.Records/Scan"} <= set(paths)
     # The role `writer` cannot disturb the cluster, and an empty request names no data to change.
-    calls = {path: leader.send_empty_request(path) for path in paths}
+    # However, an empty `RevokeTokens` request logs its caller out, so each call gets a token of its own.
+    with site.cluster.client() as client:
+        tokens = {path: client.users.create_token("ada", description=path).token for path in paths}
+    calls = {path: leader.send_empty_request(path, token) for path, token in tokens.items()}
     codes = {path: await call.code() for path, call in calls.items()}
     assert not [path for path, code in codes.items() if code in (grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL)]
 
