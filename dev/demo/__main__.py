@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import os
 import shutil
 import signal
@@ -26,7 +27,6 @@ from dev.demo.running import (
     CommandFailed,
     UpResult,
     destroy_cluster,
-    request_login_link,
     run,
     run_load,
     run_up,
@@ -134,14 +134,15 @@ def check_restored_cluster(cluster: UpResult, before: Content, claims: Claims) -
     asyncio.run(compare_restored(cluster, before, writes, claims))
 
 
-def pause_for_user(page_url: str) -> None:
+def pause_for_user() -> None:
     """Leave the cluster and its load running until the user presses Enter."""
-    print_title('The cluster and its clients keep running. Open the status page, press "Back up now", and watch')
-    print_line("Press Enter to destroy and restore the cluster, or Ctrl-C to stop the demo.")
-    request_login_link(page_url)
-    if not sys.stdin.readline():
-        # Without a keyboard, only a signal ends the demo.
-        signal.pause()
+    print_title("The demo is paused, and the cluster and its clients keep running")
+    with run_web():
+        print_line('Open the link, and press "Back up now". The reads of one node fall to zero for a few seconds.')
+        print_line("Then press Enter here to destroy and restore the cluster, or Ctrl-C to stop the demo.")
+        if not sys.stdin.readline():
+            # Without a keyboard, only a signal ends the demo.
+            signal.pause()
 
 
 def demonstrate(claims: Claims, *, keep: bool) -> None:
@@ -152,17 +153,16 @@ def demonstrate(claims: Claims, *, keep: bool) -> None:
     layout = ("--nodes", str(NODES), "--first-port", str(first_port))
 
     print_title("1. Start three nodes and a coordinator, import an OrientDB export, and enable continuous backup")
-    with (
-        run_up("cluster", *layout, "--metrics-port", str(metrics_port), "--repository", "./repository") as cluster,
-        run_web() as page_url,
-    ):
+    with run_up("cluster", *layout, "--metrics-port", str(metrics_port), "--repository", "./repository") as cluster:
         run("import", os.path.relpath(WORLD), "--database", "world", shown=lambda line: "was imported" in line)
         run("policies", "create", "nightly", "--every", "1d", "--continuous", "7d", shown=lambda _: False)
         before = asyncio.run(read_content(next(iter(cluster.members.values())), "world"))
         wait_for_first_snapshot(cluster)
 
         print_title("2. Trigger a backup over gRPC while clients read and write at one third of cluster capacity")
-        with run_load(cluster, JOURNAL, seed=time.time_ns()) as rate:
+        # With a pause, the only login link is printed there, because an earlier one would be taken for it.
+        web_server = contextlib.nullcontext() if keep else run_web()
+        with web_server, run_load(cluster, JOURNAL, seed=time.time_ns()) as rate:
             back_up_under_load(cluster, metrics_port, rate, claims)
 
             print_title("3. Schedule backups (the first one runs during the next steps)")
@@ -179,7 +179,7 @@ def demonstrate(claims: Claims, *, keep: bool) -> None:
             report_scheduled_backup(cluster, claims)
             time.sleep(GOOD_WRITES_S)
             if keep:
-                pause_for_user(page_url)
+                pause_for_user()
 
         print_title("7. Destroy the cluster and restore it to the latest recovery point")
         destroy_cluster(cluster, "cluster")

@@ -90,8 +90,8 @@ def run_up(data: str, *options: str) -> Iterator[UpResult]:
 
 
 @contextlib.contextmanager
-def run_web() -> Iterator[str]:
-    """Run `quiesce web` during the block, and yield its URL.
+def run_web() -> Iterator[None]:
+    """Run `quiesce web` during the block. It prints a login link when it starts.
 
     `quiesce up` serves the page too, but it prints no login links here, because its output goes to a file. This server
     shares the demo's terminal.
@@ -112,17 +112,10 @@ def run_web() -> Iterator[str]:
 
     try:
         until(responds, 60, "the web server starts")
-        yield url
+        yield
     finally:
         process.kill()
         process.wait()
-
-
-def request_login_link(url: str) -> None:
-    """Make the web server print a new login link, as the button of its login form does."""
-    # A server that does not write to a terminal offers no links, and responds with an error.
-    if sys.stdout.isatty():
-        _HTTP.open(f"{url}status/print-link", data=b"", timeout=10).close()
 
 
 def destroy_cluster(cluster: UpResult, data: str) -> None:

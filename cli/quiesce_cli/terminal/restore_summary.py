@@ -163,7 +163,8 @@ class RestoreSummary:
                 f"users, with their passwords and tokens ({reason}). Create new ones: quiesce users create --help"
             )
         if self.point is not None:
-            texts.append(f"policy changes made after the snapshot ({format_time(self.snapshot.log_position.time_ms)})")
+            snapshot_time = format_time(self.snapshot.log_position.time_ms)
+            texts.append(f"any policy changes made after the snapshot ({snapshot_time})")
         return [*texts, *describe_omissions(self.manifest)]
 
     def _list_warnings(self) -> list[str]:

@@ -280,15 +280,16 @@ def build_jobs_headline(jobs: Sequence[Job], policies: Sequence[Policy]) -> Head
     if any(map(is_unfinished, jobs)):
         return Headline(Urgency.NOTE, ("Yes, a backup is running.",), (next_run,))
     if not jobs:
-        return Headline(Urgency.NOTE, ("No. No backup has run yet.",), (next_run,))
+        return Headline(Urgency.NOTE, ("No backup has run yet.",), (next_run,))
     last = jobs[0]
     if last.state == JobState.JOB_STATE_FAILED:
-        parts = ("No. The last backup failed ", last.ended_ms, ".")
+        parts = ("No backup is running. The last one failed ", last.ended_ms, ".")
         return Headline(Urgency.WARN, parts, (next_run,), last.error.message)
     if last.state == JobState.JOB_STATE_CANCELLED:
-        return Headline(Urgency.NOTE, ("No. The last backup was cancelled ", last.ended_ms, "."), (next_run,))
+        parts = ("No backup is running. The last one was cancelled ", last.ended_ms, ".")
+        return Headline(Urgency.NOTE, parts, (next_run,))
     level = Urgency.GOOD if next_ms else Urgency.NOTE
-    return Headline(level, ("No. The last backup succeeded ", last.ended_ms, "."), (next_run,))
+    return Headline(level, ("No backup is running. The last one succeeded ", last.ended_ms, "."), (next_run,))
 
 
 # --- Which node is out of service, and why?

@@ -71,17 +71,16 @@ def build_traffic_chart(answers: Mapping[int, tuple[RequestRate, int]], period_s
     point_ends_s = [end_s for end_s in range(now_s - period_s + 1, now_s + 1) if end_s % step_s == 0]
 
     def describe_node(node_id: int, rate: RequestRate, arrived_ms: int) -> dict[str, Any]:
-        # A node's seconds are not aligned with ours. Rounding up ensures that every node has a value for `now_s`.
-        last_end_s = math.ceil((arrived_ms - rate.age_ms) / 1000)
+        # A node's seconds are not aligned with ours. Taking the nearest one keeps a dip inside its backup's period.
+        last_end_s = round((arrived_ms - rate.age_ms) / 1000)
         first_end_s = last_end_s - len(rate.reads) + 1
-        reads_by_end_s = dict(enumerate(rate.reads, start=first_end_s))
-        writes_by_end_s = dict(enumerate(rate.writes, start=first_end_s))
-        totals_by_end_s = {end_s: reads + writes_by_end_s[end_s] for end_s, reads in reads_by_end_s.items()}
+        totals = (reads + writes for reads, writes in zip(rate.reads, rate.writes, strict=True))
+        totals_by_end_s = dict(enumerate(totals, start=first_end_s))
         return {
             "node_id": node_id,
             "rates": [_average_rate(totals_by_end_s, end_s, step_s) for end_s in point_ends_s],
-            "reads": reads_by_end_s.get(now_s),
-            "writes": writes_by_end_s.get(now_s),
+            "reads": rate.reads[-1] if rate.reads else None,
+            "writes": rate.writes[-1] if rate.writes else None,
         }
 
     return {

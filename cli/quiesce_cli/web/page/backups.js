@@ -129,7 +129,8 @@ function Traffic({ jobs, nodes }) {
         <td class="nowrap">${getState(node_id)}</td>
         <td class="number">${formatRate(reads)}</td><td class="number">${formatRate(writes)}</td></tr>`)}</tbody>
     </table>
-    <p class="legend"><span><span class="swatch shade"></span>backup in progress</span></p></div>
+    <p class="legend"><span><span class="swatch shade"></span>backup in progress</span></p>
+    <p class="legend">Rates lag by a few seconds.</p></div>
     <${Alert} error=${resource.error} />
   </section>`;
 }

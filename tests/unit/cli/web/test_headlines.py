@@ -165,9 +165,9 @@ def test_impact_headline() -> None:
     ("state", "level", "beginning"),
     [
         (JobState.JOB_STATE_RUNNING, Urgency.NOTE, "Yes, a backup is running."),
-        (JobState.JOB_STATE_SUCCEEDED, Urgency.GOOD, "No. The last backup succeeded "),
-        (JobState.JOB_STATE_CANCELLED, Urgency.NOTE, "No. The last backup was cancelled "),
-        (JobState.JOB_STATE_FAILED, Urgency.WARN, "No. The last backup failed "),
+        (JobState.JOB_STATE_SUCCEEDED, Urgency.GOOD, "No backup is running. The last one succeeded "),
+        (JobState.JOB_STATE_CANCELLED, Urgency.NOTE, "No backup is running. The last one was cancelled "),
+        (JobState.JOB_STATE_FAILED, Urgency.WARN, "No backup is running. The last one failed "),
     ],
 )
 def test_jobs_headline_has_the_last_job_and_the_next_run(

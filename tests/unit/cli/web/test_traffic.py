@@ -11,12 +11,13 @@ from quiesce_cli.web.traffic import build_traffic_chart
 NOW_MS = 1_800_000_000_400
 
 
-@pytest.mark.parametrize("age_ms", [0, 399, 400, 999])
-def test_every_node_has_a_rate_at_the_end_of_the_axis(age_ms: int) -> None:
-    rate = RequestRate(reads=[7] * 60, writes=[2] * 60, age_ms=age_ms)
+@pytest.mark.parametrize("age_ms", [0, 399, 400, 899, 901, 999])
+def test_rate_is_drawn_within_half_a_second_of_its_time(age_ms: int) -> None:
+    rate = RequestRate(reads=[7, 0, 7], writes=[0, 0, 0], age_ms=age_ms)
     chart = build_traffic_chart({1: (rate, NOW_MS)}, 60, NOW_MS)
-    assert chart["times_ms"][-1] == NOW_MS - 900
-    assert chart["nodes"][0]["rates"][1:] == [9] * 59
+    drawn_ms = chart["times_ms"][chart["nodes"][0]["rates"].index(0)]
+    middle_of_idle_second_ms = NOW_MS - age_ms - 1500
+    assert abs(drawn_ms - middle_of_idle_second_ms) <= 500
 
 
 def test_unknown_seconds_are_gaps_and_idle_seconds_are_zero() -> None:
@@ -34,7 +35,8 @@ def test_points_of_a_long_period_are_averages() -> None:
     assert chart["nodes"][0]["rates"] == [11] * 240
 
 
-def test_current_figures_are_those_of_the_last_point() -> None:
-    ahead_of_the_axis = RequestRate(reads=[5, 9], writes=[1, 2], age_ms=0)
-    [node] = build_traffic_chart({1: (ahead_of_the_axis, NOW_MS)}, 5, NOW_MS)["nodes"]
-    assert (node["rates"][-1], node["reads"], node["writes"]) == (6, 5, 1)
+@pytest.mark.parametrize("age_ms", [0, 999])
+def test_current_figures_are_from_the_last_second_of_the_node(age_ms: int) -> None:
+    rate = RequestRate(reads=[5, 9], writes=[1, 2], age_ms=age_ms)
+    [node] = build_traffic_chart({1: (rate, NOW_MS)}, 5, NOW_MS)["nodes"]
+    assert (node["reads"], node["writes"]) == (9, 2)

@@ -89,7 +89,7 @@ def run_web_server(
 
     scheme = "https" if https else "http"
     url = f"{scheme}://{address}/"
-    lines = [f"OrientDB's HTTP interface is at {url}", "Open this address in a browser for the status page."]
+    lines = [f"The status page is at {url}", "OrientDB's HTTP interface is at the same address."]
     if grpc:
         lines.append(f"SQL for gRPC clients is at {grpc}")
     if studio is not None:
