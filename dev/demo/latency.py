@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter
+import os
+from collections import defaultdict
 from collections.abc import Sequence
 
 from rich.table import Table
@@ -32,10 +33,23 @@ def count_failures(requests: Sequence[Request]) -> int:
 
 
 def print_errors(requests: Sequence[Request]) -> None:
-    """Print the most frequent errors of the requests, if any have failed."""
-    errors = Counter(request.error for request in requests if request.error)
-    for error, count in errors.most_common(3):
-        print_line(f"{count:,} x {error}", style="red")
+    """If any requests have failed, print when, and one example for each type of error."""
+    failed = [request for request in requests if request.error]
+    if not failed:
+        return
+
+    errors_by_type = defaultdict(list)
+    for request in failed:
+        error_type, _, _ = request.error.partition(":")
+        errors_by_type[error_type].append(request.error)
+    for errors in errors_by_type.values():
+        print_line(f"{len(errors):,} errors such as {errors[0]}", style="red")
+
+    began_s = min(request.due for request in requests)
+    failure_times_s = [request.due - began_s for request in failed]
+    print_line(f"These requests were sent {min(failure_times_s):.0f} to {max(failure_times_s):.0f} s into the load.")
+    print_line("The clients keep a fixed rate, so requests time out if other programs take the CPUs during the demo.")
+    print_line(f"The load average of the last five minutes is {os.getloadavg()[1]:.1f}, on {os.cpu_count()} cores.")
 
 
 def print_chart(requests: Sequence[Request], backup: Backup) -> None:

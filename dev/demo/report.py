@@ -35,8 +35,10 @@ class Claims:
     def check(self, claim: str, held: bool, evidence: str) -> None:
         self.checked += 1
         self.held += held
-        verdict = "[green]PASS[/]" if held else "[red]FAIL[/]"
-        console.print(f"  {verdict}  {claim}: {escape(evidence)}")
+        if held:
+            console.print(f"  [green]PASS[/]  {claim}: {escape(evidence)}")
+        else:
+            console.print(f"  [red]FAIL[/]  expected that {claim}, but found: {escape(evidence)}")
 
     @property
     def all_held(self) -> bool:

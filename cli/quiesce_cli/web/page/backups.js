@@ -130,7 +130,7 @@ function Traffic({ jobs, nodes }) {
         <td class="number">${formatRate(reads)}</td><td class="number">${formatRate(writes)}</td></tr>`)}</tbody>
     </table>
     <p class="legend"><span><span class="swatch shade"></span>backup in progress</span></p>
-    <p class="legend">Rates lag by a few seconds.</p></div>
+    <p class="legend">States and rates lag by a few seconds.</p></div>
     <${Alert} error=${resource.error} />
   </section>`;
 }

@@ -83,6 +83,8 @@ def test_backup_prints_its_steps_and_storage_details_only_in_wide_output(monkeyp
     progress = JobProgress(job=JOB)
     progress.events.extend([JobEvent(at_ms=1, step="propose", text="x")] * 20)
     progress.job.backup.reread_reason = "a wrong stamp"
+    progress.job.backup.drain_reason = "node 3 is down"
+    progress.job.attempts = 2
     progress.progress.total = 2
     monkeypatch.setattr(blocking, "Backups", StubClient(create=SimpleNamespace(watch=lambda: [to_model(progress)])))
     monkeypatch.setattr(blocking, "Snapshots", StubClient(get=SnapshotDetails(summary=make_snapshot_summary(0))))
@@ -96,7 +98,7 @@ def test_backup_prints_its_steps_and_storage_details_only_in_wide_output(monkeyp
     for detail in ("Log position", "page"):
         assert detail not in brief.getvalue()
         assert detail in wide.getvalue()
-    assert "which was not drained" in brief.getvalue()
+    assert "which was not drained (node 3 is down). This was attempt 2" in brief.getvalue()
 
 
 def test_an_error_is_an_object_on_standard_error(capsys: pytest.CaptureFixture[str]) -> None:

@@ -262,11 +262,16 @@ def _build_brief_properties(job: Job, summary: SnapshotSummary) -> dict[str, str
     """Return what a backup contains and where it was read, without the details of how it is stored."""
     properties = build_snapshot_properties(summary)
     size = f"{format_amount(summary.records, 'records')}, {format_size(summary.bytes_raw)}"
-    state = "which was drained for the backup" if job.backup.drained else "which was not drained"
+    if job.backup.drained:
+        source = f"node {summary.node_id}, which was drained for the backup"
+    else:
+        source = f"node {summary.node_id}, which was not drained ({job.backup.drain_reason})"
+    if job.attempts > 1:
+        source += f". This was attempt {job.attempts}; see `quiesce jobs show {job.id}`"
     return {
         **{name: properties[name] for name in ("Snapshot", "Label", "Databases")},
         "Size": f"{size}, uploaded {format_size(summary.bytes_uploaded)}",
-        "Read from": f"node {summary.node_id}, {state}",
+        "Read from": source,
         "Protection": properties["Protection"],
     }
 
