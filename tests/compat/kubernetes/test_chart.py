@@ -180,7 +180,7 @@ def test_installation_backs_up_and_needs_the_registry_password(box: Box) -> None
     assert box.run(f"curl --silent --output /dev/null --write-out '%{{http_code}}' {REGISTRY}/v2/") == "401"
     assert len(set(list_machines(box, "quiesce-node").values())) == 3
     # The values alone lead to a snapshot and to its copy.
-    box.wait_for(f"{QUIESCE} snapshots --repository offsite | grep nightly")
+    box.wait_for(f"{QUIESCE} snapshots --repository offsite --output wide | grep nightly")
     with check_writes(box):
         back_up(box)
         box.run(f"{QUIESCE} drill")
