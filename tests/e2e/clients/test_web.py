@@ -297,7 +297,7 @@ def test_remote_clients_need_https(cluster: Cluster, tmp_path: Path) -> None:
     certificate = ["--certificate", str(tmp_path / "web" / "tls.crt"), "--key", str(tmp_path / "web" / "tls.key")]
     daemon = Daemon(["web", *options, *certificate], tmp_path / "web.log")
     daemon.start()
-    until(lambda: "interface is at https:" in daemon.log.read_text(), 30, "`quiesce web` listens")
+    until(lambda: "status page is at https:" in daemon.log.read_text(), 30, "`quiesce web` listens")
     trusting = ssl.create_default_context(cafile=authority)
     connection = http.client.HTTPSConnection("localhost", port, timeout=30, context=trusting)
     connection.request("GET", "/ping")
