@@ -26,6 +26,7 @@ from quiesce.errors import (
     InvalidConfiguration,
     InvalidRequest,
     NodeRemoved,
+    NoLeader,
     QuiesceError,
     RepositoryMissing,
     RestoreRunning,
@@ -132,7 +133,7 @@ async def serve_until_restored(
     service = RestoringService(config, _build_snapshot_loader(config, data), server.authorizer)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
     node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(service, server.grpc)
-    await start_rejecting_server(server, lambda: AwaitingRestore(node_id=config.node_id))
+    await start_rejecting_server(server, service.build_refusal)
     _log.info("waiting for a snapshot to be restored", address=server.address)
 
     stopped = asyncio.ensure_future(stop.wait())
@@ -301,8 +302,18 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
         elif not load_task.cancelled() and not self.restored.done():
             self.restored.set_result(identity)
 
+    def build_refusal(self) -> QuiesceError:
+        """Return the error for a call that only a member of a cluster can serve.
+
+        After the restore, this server runs for a moment longer, until the node starts as a member. Clients must retry
+        in that moment, but they give up at once if every node claims to await a restore.
+        """
+        if self.restored.done():
+            return NoLeader()
+        return AwaitingRestore(node_id=self._node_id)
+
     async def _refuse_call(self, _request: Any, _context: Context) -> Any:
-        raise AwaitingRestore(node_id=self._node_id)
+        raise self.build_refusal()
 
     refuse: Any = _refuse_call
     ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = refuse

@@ -360,7 +360,7 @@ async def test_node_awaiting_restore(tmp_path):
     service = RestoringService(parse_node_config({"node_id": 2, "data": tmp_path}), load, authorizer=None)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
     node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(service, server.grpc)
-    await start_rejecting_server(server, lambda: AwaitingRestore(node_id=2))
+    await start_rejecting_server(server, service.build_refusal)
     async with open_channel(address) as channel:
         node = node_pb2_grpc.NodeStub(channel)
         records = records_pb2_grpc.RecordsStub(channel)
@@ -388,6 +388,11 @@ async def test_node_awaiting_restore(tmp_path):
         reports = [report async for report in stream]
         assert (reports[-1].done, reports[-1].pages_done, reports[-1].node_id) == (True, 3, 2)
         assert await asyncio.wait_for(service.restored, 1) == loaded[0]
+        # Until the node restarts as a member, clients must get an error after which they retry.
+        for call in (records.Get(records_pb2.GetRequest()), node.ListMembers(node_pb2.ListMembersRequest())):
+            with pytest.raises(grpc.aio.AioRpcError) as caught:
+                await call
+            assert isinstance(from_rpc_error(caught.value, addresses=""), NoLeader)
     await server.stop(0)
 
 
