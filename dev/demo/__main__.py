@@ -92,10 +92,10 @@ async def compare_restored(cluster: UpResult, before: Content, writes: list[Ackn
     async with AsyncClient(cluster.addresses) as client:
         end_index = (await client.admin.members()).ancestors[0].index
     expected = play(before, writes, end_index)
-    documents = {place: decode_document(body) for place, (_, body) in before.records.items() if ZONE.encode() in body}
+    documents = {rid: decode_document(body) for rid, (_, body) in before.records.items() if ZONE.encode() in body}
     undone = {
-        place: Document(timezone=ZONE)
-        for place, document in documents.items()
+        rid: Document(timezone=ZONE)
+        for rid, document in documents.items()
         if document.class_name == "City" and document.get("timezone") == ZONE
     }
     wrong: list[str] = []

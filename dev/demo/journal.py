@@ -1,4 +1,4 @@
-"""What the load saw: every request's fate, and every write that was acknowledged."""
+"""The journal of the demo's clients: the outcome of every request, and every write that was acknowledged."""
 
 from __future__ import annotations
 
@@ -9,19 +9,26 @@ from types import TracebackType
 import msgspec
 
 
+class RequestError(msgspec.Struct, frozen=True, array_like=True):
+    """The error of a request. `name` is the name of its class."""
+
+    name: str
+    message: str
+
+
 class Request(msgspec.Struct, frozen=True, tag="r", array_like=True):
-    """One request: its kind, when it was due (Unix seconds), how long after that it ended, its error if it failed."""
+    """One request. It was due at the Unix time `due`, and ended `latency` seconds later."""
 
     kind: str
     due: float
     latency: float
-    error: str
+    error: RequestError | None
 
 
 class Acknowledged(msgspec.Struct, frozen=True, tag="a", array_like=True):
-    """One record of an acknowledged write: the write's log index, and the record as it left it; no body: removed.
+    """The state of one record after an acknowledged write. A deleted record has no body.
 
-    `at` is when the client got the answer, in Unix seconds.
+    `index` is the log index of the write, and `at` is the Unix time at which the client received the response.
     """
 
     at: float
@@ -33,7 +40,7 @@ class Acknowledged(msgspec.Struct, frozen=True, tag="a", array_like=True):
 
 
 class Journal:
-    """A file with one line each."""
+    """Writes the journal as a file with one line of JSON for each entry."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("wb")

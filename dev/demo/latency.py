@@ -38,12 +38,12 @@ def print_errors(requests: Sequence[Request]) -> None:
     if not failed:
         return
 
-    errors_by_type = defaultdict(list)
-    for request in failed:
-        error_type, _, _ = request.error.partition(":")
-        errors_by_type[error_type].append(request.error)
-    for errors in errors_by_type.values():
-        print_line(f"{len(errors):,} errors such as {errors[0]}", style="red")
+    messages_by_name = defaultdict(list)
+    for request in requests:
+        if request.error:
+            messages_by_name[request.error.name].append(request.error.message)
+    for name, messages in messages_by_name.items():
+        print_line(f"{len(messages):,} errors such as {name}: {messages[0]}", style="red")
 
     began_s = min(request.due for request in requests)
     failure_times_s = [request.due - began_s for request in failed]

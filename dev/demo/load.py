@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from dev.demo.journal import Acknowledged, Journal, Request
+from dev.demo.journal import Acknowledged, Journal, Request, RequestError
 from quiesce import RID, AsyncClient
 from quiesce.client import WriteResult
 from quiesce.errors import QuiesceError, StaleVersion
@@ -135,18 +135,18 @@ async def closed_loop(load: Load, seconds: float, in_flight: int) -> float:
 
 
 async def open_loop(load: Load, rate: float, journal: Journal, stop: asyncio.Event) -> None:
-    """Send `rate` requests a second until `stop`, and write each one's fate to the journal."""
+    """Send `rate` requests a second until `stop`, and write the outcome of each to the journal."""
     running: set[asyncio.Task[None]] = set()
     started = time.time()
     sent = 0
 
     async def one(due: float) -> None:
         kind, request = load.pick()
-        error = ""
+        error = None
         try:
             await request()
         except QuiesceError as failure:
-            error = f"{failure.name}: {failure}"
+            error = RequestError(failure.name, str(failure))
         journal.request(Request(kind, due, time.time() - due, error))
 
     while not stop.is_set():
