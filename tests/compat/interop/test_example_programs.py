@@ -15,7 +15,7 @@ import pytest
 from dev.harness.cluster import Cluster, free_ports
 from dev.harness.daemon import Daemon
 from dev.harness.paths import ROOT, skip_for_missing_tool
-from dev.harness.waiting import until
+from tests.support.e2e.web import wait_for_web
 from tests.support.pages.readers import open_local_reader
 
 BUILD_S = 600
@@ -131,7 +131,7 @@ def test_programs_in_go(cluster: Cluster, tmp_path: Path) -> None:
     web = ["web", "--cluster", cluster.addresses, "--listen", f"127.0.0.1:{http}", "--grpc", f"127.0.0.1:{port}"]
     daemon = Daemon(web, tmp_path / "web.log")
     daemon.start()
-    until(lambda: "gRPC" in daemon.log.read_text(), 30, "`quiesce web` listens")
+    wait_for_web(daemon)
     query = start(str(tools / "query"), f"127.0.0.1:{port}", directory=tmp_path)
     assert list(output(query)) == ['{"name":"Earth","moons":1}', '{"name":"Mars","moons":2}']
     assert daemon.stop() == 0

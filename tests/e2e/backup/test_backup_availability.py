@@ -46,7 +46,7 @@ from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.backup import Backup, wait_until_drainable
 from tests.support.e2e.metrics import scrape
 from tests.support.e2e.raw import blocking_channel
-from tests.support.e2e.web import build_patient_web_daemon
+from tests.support.e2e.web import build_patient_web_daemon, wait_for_web
 
 pytestmark = [pytest.mark.timeout(600)]
 # The database of the clients. Complete backups are of EMPTY, so that they are short.
@@ -115,7 +115,7 @@ def web(cluster: Cluster) -> Iterator[Web]:
     listen = ["--listen", f"127.0.0.1:{http_port}", "--grpc", f"127.0.0.1:{grpc_port}"]
     daemon = build_patient_web_daemon(["--cluster", cluster.addresses, *listen], cluster.directory / "web.log")
     daemon.start()
-    until(lambda: "HTTP interface is at" in daemon.log.read_text(), 30, "`quiesce web` listens")
+    wait_for_web(daemon)
     yield Web(http_port, grpc_port, token)
     daemon.stop()
 

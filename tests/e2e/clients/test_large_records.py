@@ -7,11 +7,10 @@ from pathlib import Path
 import pytest
 
 from dev.harness.cluster import Cluster, free_ports
-from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.errors import BatchTooLarge
 from tests.support.e2e.console_scripts import run
-from tests.support.e2e.web import SQL, Web, build_patient_web_daemon
+from tests.support.e2e.web import SQL, Web, build_patient_web_daemon, wait_for_web
 from tests.support.large_records import create_graph, format_ids, list_changes, list_queries
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
@@ -36,7 +35,7 @@ def web(node: Cluster, tmp_path: Path) -> Iterator[Web]:
     daemon = build_patient_web_daemon(["--cluster", node.addresses, "--listen", f"127.0.0.1:{port}"], log)
     daemon.start()
     try:
-        until(lambda: "HTTP interface is at" in log.read_text(), 30, "`quiesce web` listens")
+        wait_for_web(daemon)
         yield Web(port)
     finally:
         daemon.stop()

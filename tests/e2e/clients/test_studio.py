@@ -17,6 +17,7 @@ from dev.harness.cluster import Cluster, free_ports
 from dev.harness.daemon import Daemon
 from dev.harness.paths import ROOT, program, skip_for_missing_tool
 from dev.harness.waiting import until
+from tests.support.e2e.web import wait_for_web
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page, Route
@@ -84,7 +85,7 @@ def serve_web(cluster: Cluster, directory: Path, *options: str) -> Iterator[str]
     addresses = ["--cluster", cluster.addresses, "--coordinator", cluster.coordinator_address]
     web = Daemon(["web", "--listen", listen, *addresses, *options], log)
     web.start()
-    until(lambda: "HTTP interface is at" in log.read_text(), 30, "`quiesce web` listens")
+    wait_for_web(web)
     yield f"http://{listen}"
     assert web.stop() == 0, web.tail()
 

@@ -28,6 +28,7 @@ from quiesce.errors import ExitCode
 from tests.support.e2e.backup import PEOPLE, find_leading_coordinator
 from tests.support.e2e.grpcurl import create_token
 from tests.support.e2e.people import DATABASE, make_database
+from tests.support.e2e.web import wait_for_web
 from tests.support.pages.steps import program as collect_examples
 
 pytestmark = pytest.mark.timeout(600)
@@ -299,7 +300,7 @@ print(browser.open("http://127.0.0.1:2480/status/nodes").read())
 """
     web.start()
     try:
-        until(lambda: "status page" in web.tail(), 60, "the web server starts")
+        wait_for_web(web)
         assert f"All {len(cluster.members)} nodes are serving" in laptop.run(sys.executable, "-c", fetch_nodes)
     finally:
         web.kill()

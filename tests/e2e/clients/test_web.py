@@ -21,7 +21,6 @@ from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster, free_ports
 from dev.harness.daemon import Daemon
 from dev.harness.paths import EXAMPLES
-from dev.harness.waiting import until
 from quiesce import AsyncClient
 from quiesce.limits import HTTP_IMPORTS_EXPORTS
 from quiesce.rpc import from_rpc_error
@@ -31,7 +30,7 @@ from quiesce.v1 import query_pb2_grpc
 from quiesce.v1.query_pb2 import CommandRequest, CommandResponse, SelectRequest
 from quiesce_core.orientdb import export_database
 from quiesce_core.server.certificates import create_authority, issue_certificate
-from tests.support.e2e.web import HEADERS, SQL, Web
+from tests.support.e2e.web import HEADERS, SQL, Web, wait_for_web
 
 AT = '{"n": 5, "at": 1766534400123, "@fieldTypes": "at=t"}'
 
@@ -49,7 +48,7 @@ def web(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     daemon = Daemon(["web", "--cluster", cluster.addresses, "--listen", f"127.0.0.1:{port}"], log)
     daemon.arguments += ["--grpc", f"127.0.0.1:{grpc_port}"]
     daemon.start()
-    until(lambda: "HTTP interface is at" in log.read_text(), 30, "`quiesce web` listens")
+    wait_for_web(daemon)
     found = Web(port, grpc_port)
     assert found.ask("POST", "/database/shop/plocal/graph", {"adminPassword": "x"})[0] == 200
     for statement in ("CREATE CLASS Person EXTENDS V", "CREATE CLASS Knows EXTENDS E", "CREATE CLASS Counter"):
@@ -297,7 +296,8 @@ def test_remote_clients_need_https(cluster: Cluster, tmp_path: Path) -> None:
     certificate = ["--certificate", str(tmp_path / "web" / "tls.crt"), "--key", str(tmp_path / "web" / "tls.key")]
     daemon = Daemon(["web", *options, *certificate], tmp_path / "web.log")
     daemon.start()
-    until(lambda: "status page is at https:" in daemon.log.read_text(), 30, "`quiesce web` listens")
+    wait_for_web(daemon)
+    assert f"https://0.0.0.0:{port}/" in daemon.log.read_text()
     trusting = ssl.create_default_context(cafile=authority)
     connection = http.client.HTTPSConnection("localhost", port, timeout=30, context=trusting)
     connection.request("GET", "/ping")

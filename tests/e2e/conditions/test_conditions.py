@@ -34,6 +34,7 @@ from tests.e2e.conditions.condition_cases import (
 from tests.support.e2e.metrics import scrape
 from tests.support.e2e.production import Production, open_empty_site
 from tests.support.e2e.small_disks import mount_small_disk
+from tests.support.e2e.web import wait_for_web
 from tests.support.http_receiver import HttpReceiver, running_receiver
 
 pytestmark = pytest.mark.timeout(900)
@@ -177,7 +178,7 @@ def open_watched_site(directory: Path) -> Iterator[Views]:
         web = Daemon(["web", "--listen", f"{site.subnet}.1:{_WEB_PORT}"], log, environment=dict(site.environment))
         stack.callback(web.kill)
         web.start()
-        until(lambda: "status page" in web.tail(), 30, "the web server starts")
+        wait_for_web(web)
         site_views = Views(site, receiver)
         site_views.log_in()
         yield site_views

@@ -19,6 +19,7 @@ from quiesce_core.server.certificates import create_authority, issue_certificate
 from tests.support.e2e.helm_site import HelmSite, Pod
 from tests.support.e2e.production import NAME, POLICY, has_copy_window, open_empty_site, turn_on_in_production
 from tests.support.e2e.site_data import probe, read_databases, write_and_back_up, write_person
+from tests.support.e2e.web import wait_for_web
 from tests.support.kubernetes import RESTORE_JOB
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -183,7 +184,7 @@ def test_web_server_has_only_the_rights_of_its_users(site: HelmSite, tmp_path: P
     site.secrets["https"] = {file.name: file.read_text() for file in (tmp_path / "https" / "web").iterdir()}
     site.upgrade("--set", "web.enabled=true,web.tlsSecret=https")
     pod = site.pods["quiesce-web-0"]
-    until(lambda: "status page" in pod.daemon.tail(), 30, "the web server listens")
+    wait_for_web(pod.daemon)
     assert [file.name for file in (pod.root / "authority").iterdir()] == ["ca.crt"]
 
     context = ssl.create_default_context(cafile=authority)

@@ -6,20 +6,17 @@ import contextlib
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
 from dev.harness.archiving import CONTINUOUS_POLICY
 from dev.harness.cluster import Cluster, free_ports, without_test_certificate
-from dev.harness.daemon import Daemon
-from dev.harness.paths import program
-from dev.harness.waiting import until
 from tests.support.e2e.shop import Shop, open_shop
+from tests.support.e2e.web import open_browser, running_web
 
 
 @pytest.mark.timeout(400)
 @pytest.mark.long
 def test_page_offers_the_archive_of_the_lost_cluster(tmp_path: Path) -> None:
-    chromium = program("chromium", "Debian's package chromium")
     with contextlib.ExitStack() as stack:
         stack.enter_context(without_test_certificate())
         with open_shop(tmp_path / "lost") as lost:
@@ -33,13 +30,8 @@ def test_page_offers_the_archive_of_the_lost_cluster(tmp_path: Path) -> None:
 
         address = f"127.0.0.1:{free_ports(1)[0]}"
         daemons = ["--cluster", cluster.addresses, "--coordinator", cluster.coordinator_address]
-        web = Daemon(["web", "--listen", address, *daemons], tmp_path / "web.log")
-        stack.callback(web.kill)
-        web.start()
-        until(lambda: "status page" in web.tail(), 60, "the web server starts")
-        browser = stack.enter_context(sync_playwright()).chromium.launch(
-            executable_path=chromium, args=["--no-sandbox"]
-        )
+        stack.enter_context(running_web(address, tmp_path / "web.log", *daemons))
+        browser = stack.enter_context(open_browser())
         # The shell has another zone than the browser.
         page = browser.new_page(timezone_id="America/St_Johns")
         expect.set_options(timeout=90_000)

@@ -11,13 +11,11 @@ import shlex
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Page, expect, sync_playwright
+from playwright.sync_api import Page, expect
 
 from dev.harness.cluster import free_ports, without_test_certificate
-from dev.harness.daemon import Daemon
-from dev.harness.paths import program
-from dev.harness.waiting import until
 from tests.support.e2e.shop import Shop, open_shop
+from tests.support.e2e.web import open_browser, running_web
 
 _STATEMENTS = (
     "CREATE CLASS Person EXTENDS V",
@@ -34,20 +32,15 @@ _LIST_CUT_ELEMENTS = """[...document.querySelectorAll("html, .scroll, .command c
 
 @pytest.mark.timeout(400)
 def test_page_shows_the_history_and_cuts_nothing_off(tmp_path: Path) -> None:
-    chromium = program("chromium", "Debian's package chromium")
     with without_test_certificate(), open_shop(tmp_path) as shop, contextlib.ExitStack() as stack:
         address = f"127.0.0.1:{free_ports(1)[0]}"
         daemons = ["--cluster", shop.cluster.addresses, "--coordinator", shop.cluster.coordinator_address]
-        web = Daemon(["web", "--listen", address, *daemons], tmp_path / "web.log")
-        stack.callback(web.kill)
-        web.start()
-        until(lambda: "status page" in web.tail(), 60, "the web server starts")
+        stack.enter_context(running_web(address, tmp_path / "web.log", *daemons))
         with shop.cluster.client() as client:
             for statement in _STATEMENTS:
                 client.database("shop").command(statement)
             client.create_database("added_later")
-        playwright = stack.enter_context(sync_playwright())
-        page = playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"]).new_page(locale="en-US")
+        page = stack.enter_context(open_browser()).new_page(locale="en-US")
         script_errors: list[object] = []
         page.on("pageerror", lambda error: script_errors.append(error))
         page.set_default_timeout(60_000)

@@ -35,6 +35,7 @@ from quiesce.v1.query_pb2_grpc import QueryStub
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.server import reserve_connection_limit
 from tests.support.e2e.bystanders import DATABASE, Bystanders
+from tests.support.e2e.web import wait_for_web
 from tests.support.http_requests import FIELD_NAMES, JSON_VALUES, TEXTS, HttpRequest, generate_requests, list_routes
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -124,7 +125,7 @@ def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         site.create_user("bob", "reader", DATABASE)
         site.create_user("eve", "reader", "mine")
         site.create_user("dev", "developer", "mine")
-        until(lambda: "interface is at" in site.web.log.read_text(), 60, "`quiesce web` listens")
+        wait_for_web(site.web)
         yield site
     finally:
         site.web.kill()

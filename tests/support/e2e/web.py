@@ -79,12 +79,17 @@ def build_patient_web_daemon(options: list[str], log: Path) -> Daemon:
     return daemon
 
 
+def wait_for_web(web: Daemon) -> None:
+    """Wait until `quiesce web` has printed its address, which it does when all its ports are open."""
+    until(lambda: "The status page is at" in web.log.read_text(), 60, "`quiesce web` listens")
+
+
 @contextmanager
 def running_web(address: str, log: Path, *options: str, environment: dict[str, str] | None = None) -> Iterator[None]:
     web = Daemon(["web", "--listen", address, *options], log, environment=environment)
     web.start()
     try:
-        until(lambda: "status page" in web.tail(), 60, "the web server starts")
+        wait_for_web(web)
         yield
     finally:
         web.kill()
