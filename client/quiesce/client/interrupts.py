@@ -2,6 +2,9 @@
 
 A query that is not read to its end releases its view when its generator is garbage-collected. Python cannot raise an
 exception from such a finalizer, so it would print "Exception ignored in" for a KeyboardInterrupt, and continue.
+
+The hook repeats a Ctrl-C that hit any finalizer, because it cannot tell which ones run for the client. The garbage
+collector can free one of the client's asyncio tasks at any time, and then only asyncio's finalizer is on the stack.
 """
 
 from __future__ import annotations
@@ -12,14 +15,13 @@ import signal
 import sys
 import threading
 import time
-import traceback
 
 _POLL_INTERVAL_S = 0.001
 
 
 @functools.cache
 def repeat_ignored_interrupts() -> None:
-    """Install a hook that repeats a Ctrl-C that hit one of the client's finalizers. It passes on everything else."""
+    """Install a hook that repeats a Ctrl-C that hit a finalizer. It passes on everything else."""
     previous_hook = sys.unraisablehook
 
     def handle_ignored_error(ignored: sys.UnraisableHookArgs) -> None:
@@ -36,13 +38,8 @@ def _is_lost_interrupt(ignored: sys.UnraisableHookArgs) -> bool:
     main_thread = threading.main_thread()
     if ignored.exc_type is not KeyboardInterrupt or threading.get_ident() != main_thread.ident:
         return False
-    if not main_thread.is_alive():
-        # The program is exiting anyway.
-        return False
-    # The finalizer is the client's own, or the client has released the object.
-    frames = [*traceback.walk_tb(ignored.exc_traceback), *traceback.walk_stack(None)]
-    modules = {frame.f_globals.get("__name__", "") for frame, _ in frames} - {__name__}
-    return any(module.startswith("quiesce.") for module in modules)
+    # If the main thread has ended, the program is exiting anyway.
+    return main_thread.is_alive()
 
 
 def _repeat_interrupt(main_thread_id: int) -> None:

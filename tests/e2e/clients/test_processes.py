@@ -105,6 +105,7 @@ def test_program_succeeds_silently(cluster: Cluster, name: str) -> None:
     [
         "interrupt_at_random_times",
         "interrupt_at_some_steps",
+        "interrupt_garbage_collection",
         "interrupt_large_update",
         "cancel_large_update",
         pytest.param("interrupt_at_each_step", marks=pytest.mark.long),

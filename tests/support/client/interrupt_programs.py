@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 import random
 import signal
@@ -116,6 +117,25 @@ def interrupt_at_each_step(stride: int = 1) -> None:
 
 def interrupt_at_some_steps() -> None:
     interrupt_at_each_step(stride=9)
+
+
+def interrupt_garbage_collection() -> None:
+    """The collector can run a finalizer of the client's garbage while no function of the client is on the stack."""
+
+    class Cycle:
+        def __init__(self) -> None:
+            self.itself = self
+
+        def __del__(self) -> None:
+            signal.default_int_handler(signal.SIGINT, None)
+
+    _look_up()
+    try:
+        Cycle()
+        gc.collect()
+        _wait_for_repeated_interrupt()
+    except KeyboardInterrupt:
+        pass
 
 
 def _count_marked(mark: str) -> int:
