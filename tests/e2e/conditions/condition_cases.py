@@ -321,10 +321,15 @@ def suspend_scrub(site: Production) -> Case:
 
 # Python runs this at its start. While a file exists, the worker of a scrub hangs, as on a disk that does not answer.
 _SUSPENDED_SCRUB = """
-import os, sys, time
+import os, time
+from quiesce_node.scrub import worker
 
-while "quiesce_node.scrub.worker" in sys.orig_argv and os.path.exists({flag!r}):
-    time.sleep(0.2)
+def run_scrub_step(*arguments, run_step=worker.run_scrub_step):
+    while os.path.exists({flag!r}):
+        time.sleep(0.2)
+    return run_step(*arguments)
+
+worker.run_scrub_step = run_scrub_step
 """
 
 

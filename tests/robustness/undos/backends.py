@@ -188,6 +188,15 @@ class InProcess:
         return RecoveryReport(part=part, statement_id=max(ids, default=0))
 
 
+# The coordinator's children inherit these limits, so a recovery needs several writes for a few records.
+_SMALL_WRITES = """
+from quiesce_core.recovery import worksheet, writer
+
+writer.MAX_ATOMIC_TASKS = 3
+worksheet.RECOVERY_STEP_RECORDS = 2
+"""
+
+
 class RealProcesses:
     """One cluster for all histories. Each process of a job stops at a failpoint, before or after its first write."""
 
@@ -196,6 +205,7 @@ class RealProcesses:
     def __init__(self, directory: Path, resources: contextlib.ExitStack) -> None:
         self._cluster = cluster = Cluster(directory, size=1)
         self._pause_file = directory / "paused"
+        cluster.coordinator.add_startup_code(_SMALL_WRITES, directory / "startup")
         self._start_coordinator(stops_before_write=False)
         turn_on(resources.enter_context(cluster))
         self._clients = {}
@@ -209,7 +219,6 @@ class RealProcesses:
         point = "recovery.part.write.before" if stops_before_write else "recovery.part.write.after"
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv(failpoints.ENVIRONMENT, f"{point}@{self._pause_file}")
-            patch.setenv("PYTHONPATH", str(Path(__file__).with_name("small_writes")), prepend=os.pathsep)
             self._cluster.coordinator.start()
 
     def _call(self, *arguments: str) -> Answer:
