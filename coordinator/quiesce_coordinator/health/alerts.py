@@ -21,6 +21,12 @@ _IMMEDIATE_KINDS = (ConditionKind.SNAPSHOT_TOO_OLD, ConditionKind.BACKUP_FAILED,
 # A condition must be absent this long to be resolved, so that a flapping condition fires exactly once.
 RESOLVE_MS = 15_000
 REPEAT_MS = DAY_MS
+# The conditions that a coordinator reports when its cluster fails, before it can notice a replacement.
+_OUTAGE_KINDS = BLINDING_KINDS | {
+    ConditionKind.NODE_DOWN,
+    ConditionKind.NO_FAULT_TOLERANCE,
+    ConditionKind.NO_COORDINATOR,
+}
 
 # The kind and the subject of a condition.
 ConditionKey = tuple[str, str]
@@ -138,14 +144,15 @@ class AlertTracker:
     def find_alerts_ended_by_stop(self, now_ms: int) -> list[Alert]:
         """Return the alerts that a shutdown resolves. `wrong-cluster` lasts only as long as this process.
 
-        Alerts about missing nodes end too, because they refer to a cluster that the next process may never see.
+        Alerts about missing nodes or a missing leading coordinator end too, because they refer to a cluster that the
+        next process may never see.
         """
         if (ConditionKind.WRONG_CLUSTER, "") not in self._firing:
             return []
         return [
             replace(alert, is_resolved=True, sent_ms=now_ms)
             for alert in self._firing.values()
-            if alert.condition.kind in (*BLINDING_KINDS, ConditionKind.NODE_DOWN, ConditionKind.NO_FAULT_TOLERANCE)
+            if alert.condition.kind in _OUTAGE_KINDS
         ]
 
     def _record_sightings(self, conditions: Sequence[Condition], now_ms: int) -> None:

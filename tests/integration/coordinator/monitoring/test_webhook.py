@@ -206,12 +206,14 @@ async def test_a_report_is_repeated_until_it_is_accepted(
 async def test_stop_ends_only_the_alerts_about_another_cluster(site: Site) -> None:
     wrong_cluster = replace(UNREACHABLE, kind=ConditionKind.WRONG_CLUSTER)
     node_down = replace(UNREACHABLE, kind=ConditionKind.NODE_DOWN, subject="2")
-    await site.run(a=[TOO_OLD, node_down, wrong_cluster], b=[UNREACHABLE])
+    no_coordinator = replace(UNREACHABLE, kind=ConditionKind.NO_COORDINATOR)
+    await site.run(a=[TOO_OLD, node_down, no_coordinator, wrong_cluster], b=[UNREACHABLE])
     site.receiver.reports.clear()
     for webhook in site.webhooks.values():
         await webhook.report_stop()
     [report] = site.receiver.reports
     assert [(alert["status"], alert["labels"]["kind"]) for alert in report["alerts"]] == [
         ("resolved", "node-down"),
+        ("resolved", "no-coordinator"),
         ("resolved", "wrong-cluster"),
     ]
