@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import gzip
 import json
+import os
 import signal
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -53,10 +53,6 @@ def arguments(cluster: Cluster, file: Path, database: str, *more: str) -> list[s
 
 def imported(cluster: Cluster, file: Path, database: str, *more: str) -> Answer:
     return quiesce(*arguments(cluster, file, database, *more), timeout_s=300)
-
-
-def reason(answer: Answer) -> str:
-    return str(json.loads(answer.error.strip().splitlines()[-1])["reason"])
 
 
 def names(cluster: Cluster) -> list[str]:
@@ -223,16 +219,17 @@ def test_concurrent_transfers_are_limited(cluster: Cluster) -> None:
 @pytest.mark.long
 def test_next_import_discards_leftovers_of_killed_coordinator(cluster: Cluster, tmp_path: Path) -> None:
     running = begun(cluster, tmp_path / "import.log")
+    # Otherwise the child may notice its closed socket before the kernel kills it, and still drop the database.
+    [child_pid] = cluster.coordinator.find_children("quiesce: import")
+    os.kill(child_pid, signal.SIGSTOP)
     cluster.coordinator.kill()
     assert running.wait(60) == Unavailable.exit_code, running.tail()
     cluster.coordinator.start()
+    cluster.wait_for_coordinators()
     # The process of the import died with it. Its unfinished database is hidden.
     with cluster.client() as client:
         assert "half" not in [one.name for one in client.raw.list_databases()]
-    deadline = time.monotonic() + 60
     answer = imported(cluster, WORLD, "half", "--include-class=Country")
-    while reason(answer) == Unavailable.reason and time.monotonic() < deadline:
-        answer = imported(cluster, WORLD, "half", "--include-class=Country")
     assert answer.failure is UnfinishedImport, answer.error
     answer = imported(cluster, WORLD, "half", "--include-class=Country", "--discard-unfinished")
     assert answer.code == 0, answer.error
