@@ -98,7 +98,7 @@ def test_every_control_works_and_each_fault_appears_once(site: Production, page:
     page.get_by_role("button", name="Log out").click()
     log_in(page)
     lose_repository(page, site)
-    lose_daemons(page, site)
+    lose_daemons(page, site, snapshot_id)
     assert page.evaluate("[...shownControls].filter((kind) => !usedControls.has(kind))") == []
 
 
@@ -369,7 +369,7 @@ def lose_repository(page: Page, site: Production) -> None:
     take_screenshot(page, site, "repository-lost-list")
 
 
-def lose_daemons(page: Page, site: Production) -> None:
+def lose_daemons(page: Page, site: Production, snapshot_id: str) -> None:
     open_view(page, "Nodes")
     coordinators = page.get_by_role("table", name="Coordinators")
     expect(coordinators).to_contain_text("leader")
@@ -385,6 +385,6 @@ def lose_daemons(page: Page, site: Production) -> None:
     expect(get_headline(page)).to_have_text("Currently unknown.")
     expect(page.locator("nav .cluster")).to_contain_text(NAME)
     take_screenshot(page, site, "site-lost")
-    assert " all" in paste_into_shell(page, site, page.locator("main > .command").first)
+    assert snapshot_id in paste_into_shell(page, site, page.locator("main > .command").first)
     page.set_viewport_size({"width": 390, "height": 800})
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
