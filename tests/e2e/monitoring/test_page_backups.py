@@ -20,13 +20,15 @@ from playwright.sync_api import Browser, Locator, Page, expect
 from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports, without_test_certificate
 from dev.harness.waiting import until
 from quiesce.client import Coordinator
-from quiesce.errors import QuiesceError
+from quiesce.errors import BackupQueueFull, QuiesceError
+from quiesce.limits import REQUESTED_BACKUPS_PER_USER
 from quiesce.records import create
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.databases_pb2 import ClassDefinition, SchemaChange
 from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce_cli.json_forms import to_json_form
+from quiesce_coordinator.jobs.backup.steps import BackupStep
 from tests.support.e2e.backup import read_until
 from tests.support.e2e.people import DATABASE, make_database
 from tests.support.e2e.web import PASSWORD, log_in, open_browser, open_page, running_web
@@ -84,13 +86,17 @@ def page(browser: Browser, address: str) -> Iterator[Page]:
         yield page
 
 
-@contextlib.contextmanager
-def slow_backup(cluster: Cluster) -> Iterator[Job]:
-    """Run a backup as the page's user during the block, and provide it when it is in the step `snapshot`."""
+def connect_as_page_user(cluster: Cluster) -> Coordinator:
     with cluster.client() as client:
         credentials = cluster.credentials.copy()
         credentials["token"] = client.users.create_token("ada").token
-    with Coordinator(cluster.coordinator_address, **credentials) as coordinator:
+    return Coordinator(cluster.coordinator_address, **credentials)
+
+
+@contextlib.contextmanager
+def slow_backup(cluster: Cluster) -> Iterator[Job]:
+    """Run a backup as the page's user during the block, and provide it when it is in the step `snapshot`."""
+    with connect_as_page_user(cluster) as coordinator:
         backups = coordinator.backups
         job = backups.create(rate_limit=SLOW_BYTES_PER_S, full=True)
         try:
@@ -222,7 +228,8 @@ def test_page_shows_progress_and_drain_and_cancels_the_backup(cluster: Cluster, 
 def test_step_without_measurable_progress_has_no_bar(cluster: Cluster, page: Page) -> None:
     with slow_backup(cluster) as job:
         # Such steps take milliseconds, so the page gets one in place of the real step.
-        job.step = "publish"
+        job.step = BackupStep.PUBLISH
+        job.backup.step_description = BackupStep.PUBLISH.description
         job.ClearField("progress")
         page.route(f"**/status/job/{job.id}", lambda route: route.fulfill(json={"job": to_json_form(job)}))
         log_in(page)
@@ -236,12 +243,15 @@ def test_step_without_measurable_progress_has_no_bar(cluster: Cluster, page: Pag
 def test_page_shows_why_the_coordinator_refuses_a_backup(cluster: Cluster, page: Page) -> None:
     with page.expect_response("**/status/jobs") as idle:
         log_in(page)
-    # The page does not learn of the other backup before the click.
+    # The page does not learn of the other backups before the click.
     idle_jobs = idle.value.json()
     page.route("**/status/jobs", lambda route: route.fulfill(json=idle_jobs))
-    with slow_backup(cluster) as job:
+    with slow_backup(cluster), connect_as_page_user(cluster) as coordinator, contextlib.ExitStack() as queued_jobs:
+        for _ in range(REQUESTED_BACKUPS_PER_USER - 1):
+            queued_jobs.callback(coordinator.backups.create().cancel)
         page.get_by_role("button", name="Back up now").click()
-        expect(page.locator(".headline").get_by_role("alert")).to_contain_text(f"Backup {job.id} is running.")
+        refusal = BackupQueueFull(owner="user `ada`", limit=REQUESTED_BACKUPS_PER_USER)
+        expect(page.locator(".headline").get_by_role("alert")).to_contain_text(refusal.message().replace("`", ""))
 
 
 @pytest.mark.parametrize("user", ["monitor", "limited"])
