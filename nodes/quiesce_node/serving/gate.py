@@ -21,7 +21,7 @@ from dataclasses import dataclass
 
 from quiesce.v1 import node_pb2
 
-_MAX_STATE_CHANGES = 64
+MAX_STATE_CHANGES = 64
 
 
 class GateState(enum.IntEnum):
@@ -113,7 +113,7 @@ class ServingGate:
         self.admits_reads = False
         self._soft = False
         self._readiness_problem = ""
-        self.state_changes: deque[node_pb2.StateChange] = deque(maxlen=_MAX_STATE_CHANGES)
+        self.state_changes: deque[node_pb2.StateChange] = deque(maxlen=MAX_STATE_CHANGES)
         self._clock_ms = clock_ms
         self._monotonic = monotonic
         self._grace_s = grace_s

@@ -182,7 +182,7 @@ def quickly(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     # Sampling every second, as in production, would dominate the test's run time.
     monkeypatch.setattr(impact_module, "PERIOD_S", 600.0)
     # The nodes share this process, and their lists of state changes would need more than a week to reach their limit.
-    monkeypatch.setattr("quiesce_node.serving.gate._MAX_STATE_CHANGES", 8)
+    monkeypatch.setattr("quiesce_node.serving.gate.MAX_STATE_CHANGES", 8)
     logs = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     yield
