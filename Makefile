@@ -183,7 +183,7 @@ test-spark: install-tools ## Let Spark read Parquet exports, and run its part of
 
 # Each version gets an environment of its own, which takes all other packages from .venv.
 CLIENT_TESTS := tests/unit/client tests/integration/client tests/e2e/clients/test_processes.py
-COMPLETION_QUEUE_TESTS := tests/e2e/security/test_transports.py tests/e2e/security/test_call_floods.py
+COMPLETION_QUEUE_TESTS := tests/e2e/security/test_transports.py tests/e2e/floods/test_call_floods.py
 .PHONY: test-grpcio
 test-grpcio: install-minio ## Test the client and the server's completion queue with the oldest and the newest allowed grpcio
 	@set -e; packages=$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])'); \

@@ -2,6 +2,9 @@
 
 The calls are written as HTTP/2 frames, because a gRPC client in Python is slower than the node.
 With `SOAK_CALLS=1000000`, the test for leaks is a soak test of about ten minutes. Pass `-s` to see its measurements.
+
+A flood does cause an election if the leader gets only a fraction of a core, as docs/limits.md explains. These tests
+therefore run one after another, and their folder is a shard of its own in `make test-all`.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ from tests.support.e2e.metrics import read_pool_usage, scrape
 from tests.support.e2e.people import DATABASE, make_database
 from tests.support.nodes import entries
 
+pytestmark = pytest.mark.xdist_group("floods")
 SOAK_CALLS = int(os.environ.get("SOAK_CALLS") or 8_000)
 TIMEOUT_S = 60
 # Resident memory varies too much to reveal a small leak in a short run, so the node also counts Python's allocations.
