@@ -27,6 +27,7 @@ from tests.robustness.crashes.crash_case import (
     DEGRADED,
     DRILL,
     ITSELF,
+    QUEUED,
     REPLACED,
     REPLICA,
     RETENTION,
@@ -43,6 +44,7 @@ from tests.robustness.crashes.crash_points import (
     NODE_POINTS,
     RETENTION_POINTS,
     coordinator_points,
+    queue_points,
     retry_points,
     second_death_points,
 )
@@ -62,6 +64,7 @@ def all_cases() -> list[CrashCase]:
         *(CrashCase(point, TWICE) for point in second_death_points()),
         *(CrashCase(point, RETRYING) for point in retry_points()),
         *(CrashCase(point, DEGRADED) for point in DEGRADED_POINTS),
+        *(CrashCase(point, QUEUED) for point in queue_points()),
         *(CrashCase(point, REPLICA) for point in coordinator_points()),
         *(CrashCase(point, ITSELF, named=True) for point in NODE_POINTS),
         *(CrashCase(point, RETENTION) for point in RETENTION_POINTS),

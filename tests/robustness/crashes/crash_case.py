@@ -37,6 +37,7 @@ TWICE = "coordinator twice"
 # The replica dies, and then the coordinator that releases its lease.
 RETRYING = "both, in a retry"
 DEGRADED = "with a node down"
+QUEUED = "with a queue"
 RETENTION = "in retention"
 DRILL = "in a drill"
 # The coordinator stands still (SIGSTOP) and continues after so many seconds: while the replica's lease still runs,
@@ -126,6 +127,7 @@ class CrashInjector:
             TWICE: self._kill_coordinator_twice,
             RETRYING: self._kill_both,
             DEGRADED: self._kill_coordinator_of_a_degraded_cluster,
+            QUEUED: self._kill_coordinator_with_a_queued_backup,
             REPLICA: self._kill_replica,
             ITSELF: self._replica_dies,
             RETENTION: self._keeping.dies_removing,
@@ -192,6 +194,21 @@ class CrashInjector:
         finally:
             field.start(field.cluster.nodes[down])
         return 0.0
+
+    def _kill_coordinator_with_a_queued_backup(self, point: str) -> float:
+        """Kill the coordinator while one backup runs and another waits for it. Both must succeed after the restart."""
+        field = self._field
+        coordinator = field.cluster.coordinator
+        field.restart(coordinator, point)
+        running = self._begin()
+        running.wait_for("snapshot")
+        queued = self._begin()
+        field.dead(coordinator, point)
+        took = self._back()
+        field.start(coordinator)
+        self._succeeds(running)
+        self._succeeds(queued)
+        return took
 
     def _stop_coordinator(self, point: str, stopped_s: float) -> float:
         """Stop the coordinator for some seconds."""

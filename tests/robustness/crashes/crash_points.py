@@ -12,8 +12,14 @@ def _both_sides(*steps: BackupStep) -> list[str]:
 
 def coordinator_points() -> list[str]:
     """Return the points that a coordinator gets to in any backup, in the order of its steps."""
-    steps = [step for step in BackupStep if step not in (BackupStep.LEADERSHIP, BackupStep.SETTLE)]
+    optional_steps = (BackupStep.QUEUE, BackupStep.LEADERSHIP, BackupStep.SETTLE)
+    steps = [step for step in BackupStep if step not in optional_steps]
     return [*_both_sides(*steps), "repository.snapshots.written", "repository.snapshots.named"]
+
+
+def queue_points() -> list[str]:
+    """Return the points that a coordinator reaches only if a backup has to wait for another one."""
+    return _both_sides(BackupStep.QUEUE)
 
 
 def second_death_points() -> list[str]:

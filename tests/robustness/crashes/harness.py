@@ -14,6 +14,7 @@ from typing import Self
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import CoordinatorNotLeader, DeadlineExceeded, QuiesceError, Unavailable
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import jobs_pb2, node_pb2
@@ -185,7 +186,7 @@ class CrashHarness:
         found: list[jobs_pb2.Job] = []
 
         def has() -> bool:
-            found[:] = [job for job in self.jobs() if job.id == job_id and job.state != jobs_pb2.JOB_STATE_RUNNING]
+            found[:] = [job for job in self.jobs() if job.id == job_id and not is_unfinished(job)]
             return bool(found)
 
         self.expect(has, JOB_ENDS_S, f"job {job_id} at its end")

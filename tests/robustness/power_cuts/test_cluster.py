@@ -15,11 +15,11 @@ from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce import RID
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import QuiesceError
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.rpc.conversion import to_protos
-from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.repository.snapshots.targets import resolve_target
@@ -45,9 +45,7 @@ class Site:
 
     def back_up(self) -> None:
         with self.cluster.backups() as backups:
-            until(
-                lambda: all(job.state != JOB_STATE_RUNNING for job in to_protos(backups.list())), 60, "earlier jobs end"
-            )
+            until(lambda: not any(map(is_unfinished, to_protos(backups.list()))), 60, "earlier jobs end")
             self.snapshot_ids.append(backups.create().wait().snapshot_id)
 
     def wait_for_archive(self) -> None:

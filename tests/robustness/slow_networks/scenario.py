@@ -24,10 +24,11 @@ from dev.harness.waiting import PATIENCE, until
 from quiesce import Client
 from quiesce.client import Coordinator
 from quiesce.client.admin import to_status_protos
+from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import QuiesceError
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
-from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.base.store_timeouts import TEST_VARIABLE
 from quiesce_core.repository import Repository, open_repository
@@ -213,7 +214,7 @@ class _Scenario:
     def _check_backup(self, job: Job) -> str:
         """Return the snapshot of a backup that has ended."""
         events = "\n".join(f"{event.step}: {event.text}" for event in job.events)
-        assert job.state != JOB_STATE_RUNNING, f"the backup hangs:\n{events}"
+        assert not is_unfinished(job), f"the backup hangs:\n{events}"
         assert not job.backup.failed_nodes, f"the backup blames a node:\n{events}"
         assert job.attempts == 1, f"the backup began again:\n{events}"
         if job.state != JOB_STATE_SUCCEEDED:
