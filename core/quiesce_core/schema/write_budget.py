@@ -36,6 +36,9 @@ _CLASS = 150_000
 _DEFINITION_BYTE = 600
 # A field in the decoder that is generated for a class. Its definition may take only a few bytes.
 _DECODER_FIELD = 15_000
+# Each read of a record visits every field of its class, even those that the record lacks. This only takes noticeable
+# time if the class has too many fields for a generated decoder.
+_GENERIC_DECODER_FIELD = 100
 _ORDINARY_PREPARATION = 10_000_000
 _CONSTRAINT = 500
 _DATE_BOUNDS = 6_000
@@ -149,9 +152,11 @@ class WriteBudget:
             self._pay(_price_values(body))
 
     def read_values(self, read_fields: FieldReader, body: bytes) -> tuple[Any, ...]:
-        """Decode the fields that a class needs, and pay for it. A small document is free if they are all scalars."""
+        """Decode the fields that a class needs, and pay for it. A few scalars from a small document are free."""
         self.pay_for_document(body)
         _, values = read_fields(body)
+        if len(values) > MAX_STRUCT_FIELDS:
+            self._pay(len(values) * _GENERIC_DECODER_FIELD)
         if len(body) <= _SMALL_DOCUMENT_BYTES and not _COLLECTION_TYPES.isdisjoint(map(type, values)):
             self._pay(_price_values(body))
         return values

@@ -93,9 +93,8 @@ def _list_record_keys(
     location = keys.format_rid(cluster, position)
     budget.pay_for_class(plan.prices)
     budget.pay_for_stored_record(len(value))
-    budget.pay_for_document(body)
     budget.pay_for_search(len(plan.indexes))
-    _, values = plan.read_fields(body)
+    values = budget.read_values(plan.read_fields, body)
     budget.pay_for_keys(ClassPrices(0, [index], (), plan.field_positions), values, location, stored_before=True)
     return build_index_entries(index, values, plan.field_positions, rid, location)
 

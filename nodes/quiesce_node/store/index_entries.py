@@ -234,9 +234,8 @@ def pay_for_entries(
         budget.pay_for_class(prices)
         budget.pay_for_stored_record(len(value))
         if kind == RecordKind.RECORD_KIND_DOCUMENT:
-            budget.pay_for_document(body)
             location = keys.format_rid(cluster, position)
-            _, values = read_fields(body)
+            values = budget.read_values(read_fields, body)
             budget.pay_for_keys(prices, values, location, stored_before=not checks_keys)
         yield
 

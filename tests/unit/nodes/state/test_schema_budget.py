@@ -32,6 +32,8 @@ def replica(tmp_path: Path) -> Iterator[Replica]:
         (Case("add super-class", "ones", 100_000, records=1, indexes=10, by_item=True), "INVALID_DOCUMENT"),
         (Case("fill", "ones", 100_000, operations=1, indexes=10, by_item=True), "INVALID_DOCUMENT"),
         (Case("drop class", records=0, classes=500), "BATCH_TOO_LARGE"),
+        (Case("delete", operations=2_000, indexes=1, properties=5_000), "BATCH_TOO_LARGE"),
+        (Case("merge", "ones", records=2_000, indexes=1, by_item=True, properties=5_000), "INVALID_SCHEMA_CHANGE"),
         (Case("update", "fractions", 2 << 20, operations=1, constraint="respelled"), "INVALID_DOCUMENT"),
     ],
     ids=str,
