@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Self, cast
 
@@ -26,8 +26,15 @@ class RecordKind(IntEnum):
     BLOB = records_pb2.RECORD_KIND_BLOB
 
 
+class _FieldCache:
+    """A slot for the decoded fields of a record. It is no dataclass field, so that serializers leave it out."""
+
+    __slots__ = ("_fields",)
+    _fields: Document
+
+
 @dataclass(frozen=True, slots=True)
-class RawRecord(Mapping[str, Any]):
+class RawRecord(_FieldCache, Mapping[str, Any]):
     """A record as it is stored. Its body is decoded only when a field is read.
 
     The servers and the SQL engine use this form to process many records. Applications receive a `Record`.
@@ -37,8 +44,6 @@ class RawRecord(Mapping[str, Any]):
     version: int
     kind: RecordKind
     body: bytes
-    # The decoded fields, cached on first access.
-    _fields: Document | None = field(default=None, init=False, repr=False, compare=False)
 
     @classmethod
     def from_proto(cls, message: records_pb2.Record | RawRecord) -> RawRecord:
@@ -83,9 +88,9 @@ class RawRecord(Mapping[str, Any]):
         return True
 
     def _get_cached_fields(self) -> Document:
-        if self._fields is None:
+        if not hasattr(self, "_fields"):
             object.__setattr__(self, "_fields", self.document())
-        return cast("Document", self._fields)
+        return self._fields
 
 
 class Row(dict[str, Any]):

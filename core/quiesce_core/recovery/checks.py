@@ -82,19 +82,24 @@ class DraftChecker:
 
         This matters for a recovery in several steps, which writes a vertex first and adds its edges later.
         """
+        vertex_clusters = self._rules.graph.vertex_clusters.intersection(self._schema.clusters)
+        constrained_clusters = set(filter(self._constrains_edge_field, vertex_clusters))
+        if not constrained_clusters:
+            return
         for changes in self._sheet.read_changes():
             self._attempt.report_progress("check")
-            for change in changes:
-                if change.after is not None and change.action != RECORD_ACTION_RELINK:
-                    self._check_vertex_without_edges(change.before, change.after)
+            for rid, action, before, after in changes:
+                if after is not None and action != RECORD_ACTION_RELINK and rid.cluster in constrained_clusters:
+                    self._check_vertex_without_edges(before, after)
+
+    def _constrains_edge_field(self, cluster_id: int) -> bool:
+        plan = self._schema.get_cluster_plan(cluster_id)
+        return plan is not None and any(self._rules.graph.is_bag(rule.name, []) for rule in plan.constraints)
 
     def _check_vertex_without_edges(self, before: RawRecord | None, after: RawRecord) -> None:
         graph = self._rules.graph
         plan = self._schema.get_cluster_plan(after.rid.cluster)
         if plan is None or plan.read_fields is None or not graph.is_vertex(after):
-            return
-        constrains_edge_field = any(graph.is_bag(rule.name, []) for rule in plan.constraints)
-        if not constrains_edge_field:
             return
 
         vertex = MutableVertex(after, graph)

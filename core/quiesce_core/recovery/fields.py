@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import replace
+from functools import lru_cache
 from os.path import commonprefix
 from typing import NamedTuple
 
@@ -32,11 +32,13 @@ _SHOWN_FIELDS = 20
 _SHOWN_BYTES = 120
 # The amount of unchanged text to show before and after a difference.
 _CONTEXT_BYTES = 16
+# Tracing or planning one record compares and copies the fields of the same few versions several times.
+_CACHED_BODIES = 4
 _ELLIPSIS = "…".encode()
 _decode_raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-class StoredField(NamedTuple):
+class StoredField(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A field's JSON value, and its `@fieldTypes` entries without the field name, such as `=c`."""
 
     value: bytes
@@ -51,7 +53,7 @@ class FieldDifference(NamedTuple):
     after: bytes
 
 
-def read_fields(record: RawRecord | None) -> dict[str, StoredField]:
+def read_fields(record: RawRecord | None) -> Mapping[str, StoredField]:
     """Return the fields of a record. A missing record has none, and a blob has one."""
     if record is None:
         return {}
@@ -60,10 +62,11 @@ def read_fields(record: RawRecord | None) -> dict[str, StoredField]:
     return split_body(record.body)
 
 
-def split_body(body: bytes) -> dict[str, StoredField]:
+@lru_cache(_CACHED_BODIES)
+def split_body(body: bytes) -> Mapping[str, StoredField]:
     """Split a document body into its fields, each with its `@fieldTypes` entries."""
     values = _decode_raw_fields(body)
-    field_types = msgspec.json.decode(values.pop(_FIELD_TYPES, b"null"))
+    field_types = msgspec.json.decode(values.pop(_FIELD_TYPES)) if _FIELD_TYPES in values else None
     entries = field_types.split(",") if isinstance(field_types, str) else ()
     types: dict[str, tuple[str, ...]] = {}
     for entry in entries:
@@ -99,8 +102,10 @@ def replace_fields(record: RawRecord, values: Mapping[str, StoredField | None]) 
         return record
     fields = {name: field for name, field in {**read_fields(record), **values}.items() if field is not None}
     if record.kind is RecordKind.BLOB:
-        return replace(record, body=msgspec.json.decode(fields[_BLOB_FIELD].value, type=bytes))
-    return replace(record, body=join_fields(fields))
+        body = msgspec.json.decode(fields[_BLOB_FIELD].value, type=bytes)
+    else:
+        body = join_fields(fields)
+    return RawRecord(record.rid, record.version, record.kind, body)
 
 
 def compare_fields(

@@ -195,7 +195,7 @@ class PartRecovery:
     async def apply_tasks(self) -> RecoveryReport:
         """Draft and check the changes for the worksheet's tasks. Then write them or, in a dry run, report them."""
         await self._plan_changes()
-        for changes in self._sheet.read_changes():
+        for changes in self._sheet.read_changes(only_linking=True):
             self._attempt.report_progress("check")
             self._dangling_links += await self._count_dangling_links(changes)
         if self._request.dry_run:

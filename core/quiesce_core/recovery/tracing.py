@@ -25,8 +25,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 from typing import NamedTuple
+
+import msgspec
 
 from quiesce.records import RID, RawRecord
 from quiesce.v1.changes_pb2 import ClusterChange, FieldLinks
@@ -73,7 +74,7 @@ class ArchivedWrite(NamedTuple):
     dropped_by: VersionAuthor | None
 
 
-class _PendingRevert(NamedTuple):
+class _PendingRevert(msgspec.Struct, frozen=True, array_like=True):
     """What is left to undo in one field. A value is None if the field is missing."""
 
     # The value before the first selected write.
@@ -83,7 +84,7 @@ class _PendingRevert(NamedTuple):
     writer_value: StoredField | None = None
 
 
-class _TracedChange(NamedTuple):
+class _TracedChange(msgspec.Struct, frozen=True, array_like=True):
     """One change of a field, with the state before it, so that a later undo of the change can be recognised."""
 
     statement_id: int
@@ -92,12 +93,11 @@ class _TracedChange(NamedTuple):
     old_pending: _PendingRevert | None
 
 
-@dataclass(slots=True)
-class _FieldTrace:
+class _FieldTrace(msgspec.Struct, array_like=True):
     """The history of one field. `pending` is None if there is nothing to undo in it."""
 
     pending: _PendingRevert | None = None
-    changes: list[_TracedChange] = field(default_factory=list)
+    changes: list[_TracedChange] = msgspec.field(default_factory=list)
 
     def add_change(
         self, old: StoredField | None, new: StoredField | None, author: VersionAuthor, *, is_covered: bool = False
@@ -150,8 +150,7 @@ class _FieldTrace:
         return undone[0] if undone[0] is self.changes[0] else None
 
 
-@dataclass(slots=True)
-class _LinkTrace:
+class _LinkTrace(msgspec.Struct, array_like=True):
     """The history of one link in one bag, as a count, because parallel lightweight edges repeat the same link.
 
     The undo aims for `original + by_others` occurrences. For example, if a link occurred twice, a selected statement
@@ -165,7 +164,7 @@ class _LinkTrace:
     # The net change by all other statements.
     by_others: int = 0
     # What each statement has contributed to `by_selected`.
-    shares: Counter[int] = field(default_factory=Counter)
+    shares: dict[int, int] = msgspec.field(default_factory=dict)
 
     def add_change(self, added: int, author: VersionAuthor) -> None:
         """Split a change of the count between `by_selected` and `by_others`. `added` is negative for a removal."""
@@ -173,7 +172,7 @@ class _LinkTrace:
         share = added if counts_as_selected else self._count_reverted(added, author)
         if share:
             self.by_selected += share
-            self.shares[author.statement_id] += share
+            self.shares[author.statement_id] = self.shares.get(author.statement_id, 0) + share
         elif added > 0 and not author.restores_old_state:
             # A new link must survive the undo, even if others previously removed a selected statement's link.
             self.by_others = max(self.by_others, -self.original)
@@ -194,8 +193,7 @@ class _LinkTrace:
         return sign * max(min(revertible_selected, remaining), 0)
 
 
-@dataclass(slots=True)
-class RecordTrace:
+class RecordTrace(msgspec.Struct, array_like=True):
     """What the selected statements did to a record, and what happened to it afterwards.
 
     Add all writes in log order, and then build the tasks. Tracing starts at the first selected write. Earlier writes
@@ -214,10 +212,10 @@ class RecordTrace:
     is_deleted_by_undo: bool = False
     # The last unrelated statement that wrote the record since tracing started, or 0.
     last_writer: int = 0
-    existence: _FieldTrace = field(default_factory=_FieldTrace)
+    existence: _FieldTrace = msgspec.field(default_factory=_FieldTrace)
     # Excludes bags. These traces outlive a deletion of the record, because the record may come back.
-    fields: dict[str, _FieldTrace] = field(default_factory=dict)
-    links: dict[BagLink, _LinkTrace] = field(default_factory=dict)
+    fields: dict[str, _FieldTrace] = msgspec.field(default_factory=dict)
+    links: dict[BagLink, _LinkTrace] = msgspec.field(default_factory=dict)
 
     def add_writes(self, writes: Iterable[ArchivedWrite], graph: GraphSchema, snapshot_id: str) -> None:
         """Trace the next archived writes of the record, in log order.

@@ -303,11 +303,13 @@ class _StatementTracer:
                     writes.setdefault(rid, []).append(ArchivedWrite(columns, row, author, dropped_by))
 
     def _trace_writes(self, writes: dict[RID, list[ArchivedWrite]], sheet: Worksheet, graph: GraphSchema) -> None:
-        for rid, record_writes in writes.items():
+        def extend_trace(rid: RID) -> tuple[RID, RecordTrace]:
             self._report_reading()
             trace = sheet.find_trace(rid) or RecordTrace(None)
-            trace.add_writes(record_writes, graph, self._point.snapshot.snapshot_id)
-            sheet.store_traces([(rid, trace)])
+            trace.add_writes(writes[rid], graph, self._point.snapshot.snapshot_id)
+            return rid, trace
+
+        sheet.store_traces(map(extend_trace, writes))
 
     def find_other_writes(self, own_ids: dict[RID, bool]) -> list[PlanNote]:
         """Return notes for up to UNDO_OTHER_RECORDS other records that were written since the first statement began."""
@@ -343,16 +345,19 @@ def _read_old_records(source: SnapshotDatabase, ids: list[RID]) -> Iterator[list
 
 def _add_tasks_from_traces(sheet: Worksheet, rules: PlanRules, drops: dict[int, str], attempt: RecoveryAttempt) -> None:
     """Turn the worksheet's traces into tasks. `drops` maps each dropped record cluster to its conflict message."""
-    for rid, trace in sheet.read_traces():
+    for traces in sheet.read_traces():
         attempt.report_progress("select")
-        if trace.last_writer:
-            sheet.add_notes([_build_later_write_note(rid, trace.last_writer)])
-        sheet.add_link_tasks(trace.build_link_tasks(rid))
-        if (task := trace.build_record_task()) is None:
-            continue
-        if rid.cluster in drops:
-            rules.obstacles[rid, RECORD_ACTION_PUT_BACK] = drops[rid.cluster]
-        sheet.add_record_tasks([(task, 0, _choose_stage(task, trace, sheet, rules.graph))])
+        sheet.add_notes(_build_later_write_note(rid, trace.last_writer) for rid, trace in traces if trace.last_writer)
+        sheet.add_link_tasks(link for rid, trace in traces for link in trace.build_link_tasks(rid))
+        tasks = []
+        for rid, trace in traces:
+            if (task := trace.build_record_task()) is None:
+                continue
+            if rid.cluster in drops:
+                rules.obstacles[rid, RECORD_ACTION_PUT_BACK] = drops[rid.cluster]
+            tasks.append((task, 0, _choose_stage(task, trace, sheet, rules.graph)))
+        sheet.add_record_tasks(tasks)
+    sheet.clear_traces()
 
 
 def _choose_stage(task: RecordTask, trace: RecordTrace, sheet: Worksheet, graph: GraphSchema) -> Stage:

@@ -79,9 +79,14 @@ def is_record_id(link: RID) -> bool:
     return 0 <= link.cluster <= MAX_CLUSTER_ID and 0 <= link.position <= MAX_POSITION
 
 
+def may_have_links(record: RawRecord) -> bool:
+    """Return False if a record certainly has no links. This does not decode the record."""
+    return record.kind is RecordKind.DOCUMENT and b"#" in record.body
+
+
 def list_link_targets(record: RawRecord) -> list[RID]:
     """Return the ids that a record links to, in any field and at any depth."""
-    if record.kind is RecordKind.BLOB or b"#" not in record.body:
+    if not may_have_links(record):
         return []
     return list(filter(is_record_id, find_links(record.document())))
 
@@ -204,5 +209,5 @@ def _build_bag(bag_type: type | None, links: list[RID]) -> object:
 
 
 def _replace_bags(body: bytes, bags: dict[str, object], removed_names: set[str]) -> bytes:
-    fields = split_body(body) | split_body(encode_document(bags))
+    fields = {**split_body(body), **split_body(encode_document(bags))}
     return join_fields({name: field for name, field in fields.items() if name not in removed_names})

@@ -4,26 +4,28 @@ It stores the tasks, the draft of their changes, and the progress of writing, so
 little memory. `planning.py` explains tasks, and `checks.py` explains claims and handovers of unique keys.
 
 SQLite keeps a small database in memory. A large one spills to an unnamed file in TMPDIR, so nothing is left behind
-after a crash.
+after a crash. Records, tasks and traces are stored as MessagePack, which msgspec converts by their type annotations.
 """
 
 from __future__ import annotations
 
 import contextlib
-import pickle
 import shutil
 import sqlite3
 import struct
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import lru_cache
 from itertools import groupby
 from typing import Any, TypeVar
+
+import msgspec
 
 from quiesce.client.watch import RawWatchedRecord
 from quiesce.errors import RecoveryInterrupted, RecoveryTooLarge
 from quiesce.limits import RECOVERY_STEP_BYTES, RECOVERY_STEP_RECORDS
-from quiesce.records import RID, RawRecord, RecordKind
+from quiesce.records import RID, RawRecord
 from quiesce.text import format_size
 from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_RELINK, RecordAction
 from quiesce_core.recovery.planning import (
@@ -37,6 +39,7 @@ from quiesce_core.recovery.planning import (
     WritePlan,
 )
 from quiesce_core.recovery.tracing import RecordTrace
+from quiesce_core.recovery.vertices import may_have_links
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 
 Item = TypeVar("Item")
@@ -52,7 +55,7 @@ PRAGMA temp_store = FILE;
 PRAGMA cache_size = -32768;
 -- Records that must be read from the recovery point. `depth` counts the links from the selection to them.
 CREATE TABLE requested (id BLOB PRIMARY KEY, depth, selected) WITHOUT ROWID;
-CREATE TABLE record_tasks (id BLOB PRIMARY KEY, version, kind, body, selected, reversal, depth, stage);
+CREATE TABLE record_tasks (id BLOB PRIMARY KEY, selected, depth, stage, task);
 CREATE INDEX record_tasks_by_depth ON record_tasks (stage, depth, id);
 CREATE TABLE links (vertex, bag, target, times, at_most, needed, PRIMARY KEY (vertex, bag, target)) WITHOUT ROWID;
 -- For an undo: the history of each record that the statements wrote.
@@ -62,8 +65,8 @@ CREATE TABLE later_writes (id BLOB PRIMARY KEY, start_version, is_deleted) WITHO
 -- The record tasks that still need a write. Tasks with the same non-zero `turn` must be written together.
 CREATE TABLE needed (id BLOB PRIMARY KEY, stage, turn) WITHOUT ROWID;
 CREATE INDEX needed_in_order ON needed (stage, turn, id);
--- The draft. A record that is deleted has no body.
-CREATE TABLE changes (id BLOB PRIMARY KEY, version, kind, body, action, old_version, old_body);
+-- The draft. `may_link` is false if the new body certainly has no links.
+CREATE TABLE changes (id BLOB PRIMARY KEY, action, may_link, before, after);
 -- The records that the recovery has changed in the cluster.
 CREATE TABLE written (id BLOB PRIMARY KEY, action) WITHOUT ROWID;
 CREATE TABLE notes (id, action, detail, is_draft, PRIMARY KEY (action, id)) WITHOUT ROWID;
@@ -129,17 +132,22 @@ class Worksheet:
 
     def store_traces(self, traces: Iterable[tuple[RID, RecordTrace]]) -> None:
         """Add traces, or replace them."""
-        rows = ((_pack_id(rid), pickle.dumps(trace)) for rid, trace in traces)
-        self._execute_many("INSERT OR REPLACE INTO traces VALUES (?, ?)", rows)
+        rows = ((_pack_id(rid), _encode(trace)) for rid, trace in traces)
+        self._execute_many("INSERT INTO traces VALUES (?1, ?2) ON CONFLICT (id) DO UPDATE SET trace = ?2", rows)
 
     def find_trace(self, rid: RID) -> RecordTrace | None:
         """Return the trace of a record."""
         row = self._execute("SELECT trace FROM traces WHERE id = ?", (_pack_id(rid),)).fetchone()
-        return None if row is None else _unpickle(row[0])
+        return None if row is None else _decode_trace(row[0])
 
-    def read_traces(self) -> Iterator[tuple[RID, RecordTrace]]:
-        """Yield all traces."""
-        return ((_unpack_id(key), _unpickle(trace)) for key, trace in self._execute("SELECT * FROM traces"))
+    def read_traces(self) -> Iterator[list[tuple[RID, RecordTrace]]]:
+        """Yield all traces in batches."""
+        for rows in batch_items(self._execute("SELECT id, trace FROM traces"), lambda row: len(row[1])):
+            yield [(_unpack_id(key), _decode_trace(trace)) for key, trace in rows]
+
+    def clear_traces(self) -> None:
+        """Discard all traces, so that the draft can use their disk space."""
+        self._execute("DELETE FROM traces")
 
     # --- the writes since an unfinished recovery began
 
@@ -162,10 +170,10 @@ class Worksheet:
     def add_record_tasks(self, records: Iterable[tuple[RecordTask, int, Stage]]) -> None:
         """Add record tasks, each given as `(task, depth, stage)`. A record that already has a task keeps it."""
         self._execute_many(
-            "INSERT OR IGNORE INTO record_tasks VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+            "INSERT OR IGNORE INTO record_tasks VALUES (?, ?, ?, ?, ?)",
             (
-                (*_pack_record(record), selected, pickle.dumps(reversal) if reversal else None, depth, int(stage))
-                for (record, selected, reversal), depth, stage in records
+                (_pack_id(task.record.rid), int(task.selected), depth, int(stage), _encode(task))
+                for task, depth, stage in records
             ),
         )
 
@@ -176,14 +184,12 @@ class Worksheet:
 
     def find_old_record(self, rid: RID) -> RawRecord | None:
         """Return the old state of a record, or None if the record has no task."""
-        row = self._execute(
-            "SELECT id, version, kind, body FROM record_tasks WHERE id = ?", (_pack_id(rid),)
-        ).fetchone()
-        return None if row is None else _unpack_record(*row)
+        task = self.find_task(rid)
+        return None if task is None else task.record
 
     def find_task(self, rid: RID) -> RecordTask | None:
         """Return the task for a record."""
-        row = self._execute("SELECT * FROM record_tasks WHERE id = ?", (_pack_id(rid),)).fetchone()
+        row = self._execute("SELECT task FROM record_tasks WHERE id = ?", (_pack_id(rid),)).fetchone()
         return None if row is None else _unpack_record_task(row)
 
     def count_record_tasks(self, *, only_selected: bool = False) -> int:
@@ -197,7 +203,7 @@ class Worksheet:
     def read_record_tasks(self, depth: int, stage: Stage) -> Iterator[list[RecordTask]]:
         """Yield the record tasks of one depth and stage in batches."""
         rows = self._execute(
-            "SELECT * FROM record_tasks WHERE stage = ? AND depth = ? ORDER BY id", (int(stage), depth)
+            "SELECT task FROM record_tasks WHERE stage = ? AND depth = ? ORDER BY id", (int(stage), depth)
         )
         return batch_items(map(_unpack_record_task, rows), measure_task_bytes)
 
@@ -207,7 +213,7 @@ class Worksheet:
             if stage is Stage.LINKS:
                 yield from batch_items(map(_unpack_link, self._execute("SELECT * FROM links")))
             else:
-                rows = self._execute("SELECT * FROM record_tasks WHERE stage = ? ORDER BY depth, id", (int(stage),))
+                rows = self._execute("SELECT task FROM record_tasks WHERE stage = ? ORDER BY depth, id", (int(stage),))
                 yield from batch_items(map(_unpack_record_task, rows), measure_task_bytes)
 
     def mark_needed(self, tasks: Sequence[PartTask], *, needed: bool) -> None:
@@ -242,13 +248,13 @@ class Worksheet:
     def _read_needed_records(self, first: Stage, last: Stage) -> Iterator[Sequence[Sequence[PartTask]]]:
         # CROSS JOIN makes SQLite follow the index, so that it does not have to sort rows that contain bodies.
         rows = self._execute(
-            "SELECT record_tasks.*, turn FROM needed CROSS JOIN record_tasks USING (id)"
+            "SELECT task, turn, id FROM needed CROSS JOIN record_tasks USING (id)"
             " WHERE needed.stage BETWEEN ? AND ? ORDER BY needed.stage, turn, needed.id",
             (int(first), int(last)),
         )
-        # Group by `turn` (the last column). If it is 0, use the id (the first column), so that the task stands alone.
+        # Group by `turn`. If it is 0, use the id, so that the task stands alone.
         groups: Iterator[list[PartTask]] = (
-            list(map(_unpack_record_task, group)) for _, group in groupby(rows, key=lambda row: row[-1] or row[0])
+            list(map(_unpack_record_task, group)) for _, group in groupby(rows, key=lambda row: row[1] or row[2])
         )
         return batch_items(groups, lambda group: sum(map(measure_task_bytes, group)))
 
@@ -260,7 +266,8 @@ class Worksheet:
         A record that is already in the draft keeps its original `before` state. A relink never replaces its action.
         """
         self._execute_many(
-            "INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET body = excluded.body,"
+            "INSERT INTO changes VALUES (?, ?, ?, ?, ?) ON CONFLICT (id)"
+            " DO UPDATE SET may_link = excluded.may_link, after = excluded.after,"
             " action = CASE excluded.action WHEN ? THEN action ELSE excluded.action END",
             ((*_pack_change(change), RECORD_ACTION_RELINK) for change in plan.changes),
         )
@@ -294,14 +301,15 @@ class Worksheet:
         """Yield the id and new state of each of these records that is in the draft. The state of a deletion is None."""
         for keys in batch_items((_pack_id(rid) for rid in ids), max_count=_IDS_PER_QUERY):
             placeholders = ",".join("?" * len(keys))
-            query = f"SELECT id, version, kind, body FROM changes WHERE id IN ({placeholders})"  # noqa: S608
-            for key, version, kind, body in self._execute(query, keys):
-                record = None if body is None else _unpack_record(key, version, kind, body)
-                yield _unpack_id(key), record
+            query = f"SELECT id, after FROM changes WHERE id IN ({placeholders})"  # noqa: S608
+            for key, after in self._execute(query, keys):
+                yield _unpack_id(key), _decode_record(after)
 
-    def read_changes(self) -> Iterator[list[PlannedChange]]:
-        """Yield the draft's changes in batches, in id order."""
-        rows = self._execute("SELECT * FROM changes ORDER BY id")
+    def read_changes(self, *, only_linking: bool = False) -> Iterator[list[PlannedChange]]:
+        """Yield the draft's changes in batches, in id order. `only_linking` skips most records that have no links."""
+        rows = self._execute(
+            "SELECT id, action, before, after FROM changes WHERE may_link >= ? ORDER BY id", (only_linking,)
+        )
         return batch_items(map(_unpack_change, rows), _measure_change_bytes)
 
     def count_changes(self, *, written: bool) -> Counter[RecordAction.ValueType]:
@@ -409,44 +417,36 @@ def _pack_id(rid: RID) -> bytes:
     return _ID.pack(*rid.parts)
 
 
+# A stored task or trace repeats its id in each version of the record, and building an id is slow.
+@lru_cache(maxsize=1)
 def _unpack_id(key: bytes) -> RID:
     return RID(*_ID.unpack(key))
 
 
-def _pack_record(record: RawRecord) -> tuple[bytes, int, int, bytes]:
-    return _pack_id(record.rid), record.version, int(record.kind), record.body
+def _build_decoder(stored_type: Any) -> Callable[[bytes], Any]:
+    # RID is the only stored type that msgspec does not know.
+    return msgspec.msgpack.Decoder(stored_type, dec_hook=lambda _, key: _unpack_id(key)).decode
 
 
-def _unpack_record(key: bytes, version: int, kind: int, body: bytes) -> RawRecord:
-    return RawRecord(_unpack_id(key), version, RecordKind(kind), body)
+_encode = msgspec.msgpack.Encoder(enc_hook=_pack_id).encode
+_decode_record: Callable[[bytes], RawRecord | None] = _build_decoder(RawRecord | None)
+_decode_task: Callable[[bytes], RecordTask] = _build_decoder(RecordTask)
+_decode_trace: Callable[[bytes], RecordTrace] = _build_decoder(RecordTrace)
 
 
 def _pack_change(change: PlannedChange) -> tuple[object, ...]:
     """Return a change as a row of the `changes` table."""
     rid, action, before, after = change
-    old_state = (None, None) if before is None else (before.version, before.body)
-    if after is not None:
-        return *_pack_record(after), action, *old_state
-    kind = None if before is None else int(before.kind)
-    return _pack_id(rid), None, kind, None, action, *old_state
+    return _pack_id(rid), action, int(after is not None and may_have_links(after)), _encode(before), _encode(after)
 
 
 def _unpack_change(row: tuple[Any, ...]) -> PlannedChange:
-    key, version, kind, body, action, old_version, old_body = row
-    before = None if old_body is None else _unpack_record(key, old_version, kind, old_body)
-    after = None if body is None else _unpack_record(key, version, kind, body)
-    return PlannedChange(_unpack_id(key), action, before, after)
-
-
-def _unpickle(data: bytes) -> Any:
-    # Unpickling is safe, because only this process writes the file.
-    return pickle.loads(data)  # noqa: S301
+    key, action, before, after = row
+    return PlannedChange(_unpack_id(key), action, _decode_record(before), _decode_record(after))
 
 
 def _unpack_record_task(row: tuple[Any, ...]) -> RecordTask:
-    key, version, kind, body, selected, pickled_reversal = row[:6]
-    reversal = _unpickle(pickled_reversal) if pickled_reversal else None
-    return RecordTask(_unpack_record(key, version, kind, body), bool(selected), reversal)
+    return _decode_task(row[0])
 
 
 def _pack_link(link: LinkTask) -> tuple[bytes, str, bytes]:
