@@ -182,6 +182,8 @@ def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnaps
 
         expected = Protection.from_message(request.protection)
         repository = open_repository(request.repository, expected=expected, retry_limit=RetryLimit.JOB)
+        # A label has the same syntax as an id. Reject it here, because two nodes could resolve it differently.
+        repository.read_manifest(request.snapshot_id)
         with contextlib.closing(DownloadCache(data.downloads)) as downloads:
             return restore_node(
                 data.path,

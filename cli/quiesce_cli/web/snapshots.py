@@ -1,7 +1,8 @@
 """Lets the status page's Data and Query views list snapshots, query them, and compare them with the live data.
 
-In a URL path, `shop@ID@REPOSITORY` refers to database `shop` in a snapshot. `shop@at:TIME@REPOSITORY` refers to it at a
-point in time, where TIME is any value that `--at` accepts. The coordinator checks the user's rights.
+In a URL path, `shop@ID@REPOSITORY` refers to database `shop` in a snapshot, where ID may also be a label.
+`shop@at:TIME@REPOSITORY` refers to it at a point in time, where TIME is any value that `--at` accepts. The coordinator
+checks the user's rights.
 """
 
 from __future__ import annotations
@@ -27,7 +28,6 @@ from quiesce.sql.rows import SqlRow
 from quiesce.sql.syntax import Select
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
-from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
 from quiesce_cli.web.headlines import Headline, Urgency
 from quiesce_cli.web.requests import WebRequest
@@ -57,20 +57,22 @@ class SnapshotPath(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> SnapshotPath | None:
         """Parse a path segment, or return None if it refers to a live database. Raises InvalidRequest."""
-        parts = text.split(_SEPARATOR)
-        if len(parts) not in (1, 3):
-            raise InvalidRequest(detail=f"expected a database name or DATABASE@SNAPSHOT@REPOSITORY, got `{text[:200]}`")
-        if len(parts) == 1:
+        if _SEPARATOR not in text:
             return None
-        database, state, repository = parts
+        # The part in the middle may contain the separator, for example in a label.
+        database, _, rest = text.partition(_SEPARATOR)
+        state, separator, repository = rest.rpartition(_SEPARATOR)
+        if not separator:
+            raise InvalidRequest(detail=f"expected a database name or DATABASE@SNAPSHOT@REPOSITORY, got `{text[:200]}`")
         if state.startswith(_TARGET_PREFIX):
             return cls(database, LATEST, repository, state.removeprefix(_TARGET_PREFIX) or "?")
         return cls(database, state, repository)
 
-    def resolve(self, point: ResolvedTarget | None) -> SnapshotPath:
-        """Return this path with its target replaced by the exact log position that it resolved to."""
-        if point is None:
-            return self
+    def resolve(self, database: AsyncServedDatabase) -> SnapshotPath:
+        """Return this path with the exact snapshot id and log position at which `database` was opened."""
+        if database.point is None:
+            return self._replace(snapshot_id=database.snapshot.id)
+        point = database.point.proto
         return self._replace(snapshot_id=point.snapshot_id, at=str(ChangePosition.from_message(point.position)))
 
     def format_command(self, command: str, *options: str) -> str:
@@ -151,8 +153,8 @@ async def compare_with_now(
     """
     # This allows the comparison to be cancelled if the client disconnects.
     request.read_only = True
-    # Use the exact log position, so that the suggested commands refer to the data that was compared.
-    path = path.resolve(database.point.proto if database.point else None)
+    # Use the exact id or log position, so that the suggested commands refer to the data that was compared.
+    path = path.resolve(database)
 
     def compare(thread: StatementThread) -> dict[str, Any]:
         """Diff the snapshot against the live database, if it still exists, and return JSON for the status page."""

@@ -375,7 +375,7 @@ class LeaseLost(QuiesceError, status=Status.ABORTED):
 
 
 class UnknownSnapshot(QuiesceError, status=Status.NOT_FOUND):
-    """The repository has no snapshot with this id."""
+    """The repository has no snapshot with this id or label."""
 
     template = (
         "There is no snapshot {snapshot_id} in repository {repository}. Run `quiesce snapshots` to list the snapshots."

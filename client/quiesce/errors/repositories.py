@@ -1,7 +1,7 @@
 """Errors about repositories, their copies and their protection."""
 
 from quiesce.errors.base import ExitCode, QuiesceError, Status
-from quiesce.errors.common import RepositoryUnusable, UnknownSnapshot
+from quiesce.errors.common import DamagedObject, RepositoryUnusable, UnknownSnapshot
 
 
 class SnapshotDeleted(UnknownSnapshot):
@@ -14,6 +14,30 @@ class SnapshotDeleted(UnknownSnapshot):
 class AmbiguousId(QuiesceError, status=Status.INVALID_ARGUMENT):
     template = (
         "The short id `{short_id}` is ambiguous, because it matches {matches}. Specify more characters, or the full id."
+    )
+
+
+class AmbiguousLabel(QuiesceError, status=Status.INVALID_ARGUMENT):
+    template = (
+        "The label `{label}` is ambiguous, because {count} snapshots have it: {matches}. Specify the id of the "
+        "snapshot that you mean."
+    )
+
+
+class LabelUncertain(DamagedObject):
+    """A label cannot be resolved, because a snapshot whose manifest is damaged may have it."""
+
+    template = (
+        "Cannot determine which snapshot has the label `{label}`, because manifest {object} in repository "
+        "{repository} is damaged: {detail}. Specify a snapshot id instead. Readable snapshots with this label: "
+        "{matches}."
+    )
+
+
+class NotASnapshot(QuiesceError, status=Status.INVALID_ARGUMENT):
+    template = (
+        "`{name}` is a restore point at log position {position}, but this operation needs a whole snapshot. Specify "
+        "the id or the label of a snapshot. To list the snapshots, run `quiesce snapshots`."
     )
 
 

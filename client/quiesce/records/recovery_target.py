@@ -41,6 +41,17 @@ def parse_target(text: str) -> RecoveryTarget:
         raise InvalidRequest(detail=f"{error}. You can also specify `{END}` or a log position such as 1234.5") from None
 
 
+def looks_like_target(text: str) -> bool:
+    """Return whether a string has the form of a time, a log position or `end`, even if its value is invalid.
+
+    The result does not depend on the current time or on the local time zone, so all machines agree on it.
+    """
+    text = text.strip()
+    if text == END or _is_relative_time(text) or _TIME_OF_DAY.match(text):
+        return True
+    return bool(_POSITION.fullmatch(text) or _UNIX_SECONDS.fullmatch(text) or _parse_timestamp(text))
+
+
 def to_target(at: datetime | str | RecoveryTarget | None) -> RecoveryTarget | None:
     """Convert the `at` argument of a client method to a recovery target. Raises InvalidRequest."""
     if at is None or isinstance(at, RecoveryTarget):

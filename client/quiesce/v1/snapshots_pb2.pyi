@@ -421,10 +421,12 @@ class GetSnapshotRequest(_message.Message):
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     AT_FIELD_NUMBER: _builtins.int
     WITH_WINDOW_FIELD_NUMBER: _builtins.int
+    ID_ONLY_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
     """A snapshot id, or `latest` for the newest snapshot that contains all databases of a cluster. This and all other
-    requests also accept a short id: at least four characters from the start of the id or of its random part.
+    requests also accept a short id, which is at least four characters from the start of the id or of its random part,
+    and a label that only one snapshot has.
     """
     source_cluster: _builtins.str
     """The name, id or id prefix of the snapshot's cluster. Required with `latest` if the repository contains several
@@ -434,6 +436,10 @@ class GetSnapshotRequest(_message.Message):
     """The maximum response size in bytes. Defaults to 4 MiB."""
     with_window: _builtins.bool
     """Also return `sole_base_end_ms`. This reads the recovery window, which may take seconds."""
+    id_only: _builtins.bool
+    """Only resolve `snapshot_id`, and return the full id in `summary.id`. This also works for the short id of a damaged
+    or missing snapshot.
+    """
     @_builtins.property
     def at(self) -> _recovery_target_pb2.RecoveryTarget:
         """Return the base snapshot for restoring this target."""
@@ -447,10 +453,11 @@ class GetSnapshotRequest(_message.Message):
         max_response_bytes: _builtins.int = ...,
         at: _recovery_target_pb2.RecoveryTarget | None = ...,
         with_window: _builtins.bool = ...,
+        id_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "max_response_bytes", b"max_response_bytes", "repository", b"repository", "snapshot_id", b"snapshot_id", "source_cluster", b"source_cluster", "with_window", b"with_window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "id_only", b"id_only", "max_response_bytes", b"max_response_bytes", "repository", b"repository", "snapshot_id", b"snapshot_id", "source_cluster", b"source_cluster", "with_window", b"with_window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -49,6 +49,7 @@ from quiesce_coordinator.repositories.access import Lane, Repositories, Reposito
 from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.repository import Repository
 from quiesce_core.repository.maintenance.summary import summarise_for_reader
+from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot
 from quiesce_core.repository.snapshots.pack_reads import Segment
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
 from quiesce_core.server.access import CALLER, Caller, format_roles_with_right
@@ -58,7 +59,6 @@ from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Principal
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST, Manifest, encode_manifest, reduce_manifest
 from quiesce_core.snapshot.pages import PAGE_POSITIONS, SegmentRow
-from quiesce_core.snapshot.short_ids import is_short_snapshot_id
 
 SNAPSHOT_RECORDS_SERVICE = messages.DESCRIPTOR.services_by_name["SnapshotRecords"].full_name
 # An open database is closed after being idle for this long.
@@ -164,9 +164,10 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         repository = self._repositories.get(request.repository, Lane.READERS)
         lineage = await self._fetch_lineage()
         require_snapshot_id(request.snapshot_id)
-        find_point = partial(self._statements.find_point, repository, request, lineage)
+        is_visible = _build_visibility_filter(lineage)
+        find_point = partial(self._statements.find_point, repository, request, lineage, is_visible)
         manifest, point = await self._run_for_caller(repository, find_point)
-        # The request may specify `latest`, but `_read` requires a concrete id.
+        # The request may specify `latest` or a label, which must be resolved only once.
         request.snapshot_id = manifest.snapshot_id
         caller = CALLER.get()
 
@@ -284,15 +285,14 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             return result
 
         async def open_and_read() -> Result:
-            full_id = snapshot_id
-            if is_short_snapshot_id(snapshot_id):
-                # The cache needs the full id, because a short id can become ambiguous.
-                full_id = (await repository.find_manifest(snapshot_id)).snapshot_id
-            key = _DatabaseKey(repository.location, full_id, until, request.database)
+            is_visible = _build_visibility_filter(await self._fetch_lineage())
             try:
+                # The cache needs the full id, because a short id or a label can become ambiguous.
+                full_id = await repository.find_snapshot_id(snapshot_id, is_visible=is_visible)
+                key = _DatabaseKey(repository.location, full_id, until, request.database)
                 opened = await self._open_database(repository, key)
             except UnknownSnapshot:
-                raise SnapshotDeleted(snapshot_id=full_id, repository=repository.location) from None
+                raise SnapshotDeleted(snapshot_id=snapshot_id, repository=repository.location) from None
             return await repository.run_blocking(lambda: read_and_check(opened))
 
         # The key identifies a retry of this call, which can then resume a slow read.
@@ -400,6 +400,14 @@ def is_own_snapshot(lineage: Lineage, manifest: Manifest) -> bool:
     """
     has_own_name = manifest.cluster_id == lineage.cluster_id or manifest.cluster_name == lineage.name
     return has_own_name and lineage.includes(manifest)
+
+
+def _build_visibility_filter(lineage: Lineage) -> SnapshotFilter:
+    """Return a filter for the snapshots that the caller can list, with `Snapshots.List` or `SnapshotRecords.List`."""
+    caller = CALLER.get()
+    if caller is None or RIGHT_MONITOR in caller.rights:
+        return accept_any_snapshot
+    return lambda manifest: is_own_snapshot(lineage, manifest) and bool(_describe_snapshot(manifest, caller).databases)
 
 
 def _authorize_snapshot(lineage: Lineage, manifest: Manifest, until: ChangePosition | None) -> None:

@@ -20,6 +20,7 @@ from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
     LastSnapshot,
+    NotASnapshot,
     QuiesceError,
     RestoreNodeUnreachable,
     SeveralClusters,
@@ -50,20 +51,16 @@ from quiesce_coordinator.upkeep.results import WorkKind
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.maintenance.summary import read_snapshot_details
 from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_for_operator, unpin_snapshot
+from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.snapshots.restore_check import check_restorable
 from quiesce_core.repository.snapshots.restore_plan import PlannedRestore, encode_description, plan_restore
-from quiesce_core.repository.snapshots.targets import (
-    expand_snapshot_id,
-    find_snapshot,
-)
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
-from quiesce_core.snapshot.manifest import Manifest, PolicyDocument, decode_manifest, encode_manifest
-from quiesce_core.snapshot.short_ids import is_short_snapshot_id
+from quiesce_core.snapshot.manifest import LATEST, Manifest, PolicyDocument, decode_manifest, encode_manifest
 
 SNAPSHOTS_SERVICE = snapshots_pb2.DESCRIPTOR.services_by_name["Snapshots"].full_name
 RETENTION_SERVICE = retention_pb2.DESCRIPTOR.services_by_name["Retention"].full_name
@@ -129,6 +126,9 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         repository = self._repositories.get(request.repository)
         snapshot_id = require_snapshot_id(request.snapshot_id)
         cluster = request.source_cluster
+        if request.id_only:
+            full_id = await self._find_snapshot_id(repository, snapshot_id, cluster)
+            return snapshots_pb2.SnapshotDetails(summary=snapshots_pb2.SnapshotSummary(id=full_id))
         at = request.at if request.HasField("at") else None
         details = await repository.run(
             lambda opened: read_snapshot_details(opened, snapshot_id, cluster, at, with_window=request.with_window)
@@ -237,8 +237,8 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
             survey = await _survey_restore_nodes(request)
         except RestoreNodeUnreachable:
             # Callers wait for nodes that are still starting, which is pointless if there is nothing to restore.
-            with contextlib.suppress(SeveralClusters, DamagedObject):
-                await repository.find_manifest(request.snapshot_id)
+            with contextlib.suppress(SeveralClusters, DamagedObject, NotASnapshot):
+                await repository.find_manifest(request.snapshot_id, request.source_cluster)
             raise
         plan = await repository.run(
             lambda opened: plan_restore(opened, request, nodes=survey.waiting.values(), earlier=survey.earlier_request)
@@ -330,7 +330,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         """
         repository = self._repositories.get(request.repository)
         now_ms = self._clock()
-        snapshot_id = await self._expand_id(repository, request.snapshot_id)
+        snapshot_id = await self._find_snapshot_id(repository, _refuse_latest(request.snapshot_id))
         remove = partial(remove_for_operator, snapshot_id=snapshot_id, now_ms=now_ms)
         try:
             existed = await repository.run(partial(remove, force=False))
@@ -354,12 +354,10 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
                 await self._monitor.check_repository(repository.location)
         return snapshots_pb2.DeleteSnapshotResponse(snapshot_id=snapshot_id)
 
-    async def _expand_id(self, repository: RepositoryHandle, snapshot_id: str) -> str:
-        """Expand a short id, which may also refer to a snapshot that is reported as missing."""
-        if not is_short_snapshot_id(require_snapshot_id(snapshot_id)):
-            return snapshot_id
+    async def _find_snapshot_id(self, repository: RepositoryHandle, name: str, source_cluster: str = "") -> str:
+        """Resolve a name. A short id may also refer to a snapshot that is reported as missing."""
         missing_ids = {summary.id for summary in self._monitor.list_missing(repository.location, ())}
-        return await repository.run(lambda opened: expand_snapshot_id(opened, snapshot_id, missing_ids))
+        return await repository.find_snapshot_id(require_snapshot_id(name), source_cluster, missing_ids=missing_ids)
 
     async def Pin(
         self, request: snapshots_pb2.PinSnapshotRequest, context: Context
@@ -389,7 +387,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     ) -> snapshots_pb2.UnpinSnapshotResponse:
         """Unpin a snapshot, and return the number of pins that were removed."""
         repository = self._repositories.get(request.repository)
-        snapshot_id = await self._expand_id(repository, request.snapshot_id)
+        snapshot_id = await self._find_snapshot_id(repository, _refuse_latest(request.snapshot_id))
         count = await repository.run(lambda opened: unpin_snapshot(opened, snapshot_id))
         await self._pruner.copy_pins(repository.location)
         return snapshots_pb2.UnpinSnapshotResponse(pins=count, snapshot_id=snapshot_id)
@@ -418,6 +416,13 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         await repository.accept(Protection(request.id, request.encrypted, request.lock_days))
         self._queue.request(WorkKind.COPY_SNAPSHOTS)
         return await repository.get_status(request.repository)
+
+
+def _refuse_latest(name: str) -> str:
+    """Return `name`, or raise InvalidRequest if it is `latest`, which must not remove a snapshot or its pins."""
+    if name == LATEST:
+        raise InvalidRequest(detail="`latest` can change at any time; specify the id or the label of a snapshot")
+    return name
 
 
 async def _survey_restore_nodes(request: snapshots_pb2.RestoreSnapshotRequest) -> NewMembers:

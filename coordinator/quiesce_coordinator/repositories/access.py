@@ -60,7 +60,7 @@ from quiesce_core.repository.maintenance.summary import (
 )
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.snapshots.check import Depth, check_repository
-from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot, find_snapshot, find_snapshot_id
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import (
     ANY_PROTECTION,
@@ -82,7 +82,7 @@ from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL
 from quiesce_core.snapshot.containers import MalformedObject
 from quiesce_core.snapshot.lineage import Lineage
-from quiesce_core.snapshot.manifest import Manifest, PolicyDocument, decode_manifest
+from quiesce_core.snapshot.manifest import Manifest, PolicyDocument, decode_manifest, is_generated_snapshot_id
 
 log = structlog.get_logger()
 
@@ -579,6 +579,24 @@ class RepositoryHandle:
     ) -> Manifest:
         """Return the manifest of a snapshot; see `find_snapshot`."""
         return await self.run(lambda repository: find_snapshot(repository, snapshot_id, source_cluster, lineage))
+
+    async def find_snapshot_id(
+        self,
+        name: str,
+        source_cluster: str = "",
+        lineage: Lineage | None = None,
+        *,
+        is_visible: SnapshotFilter = accept_any_snapshot,
+        missing_ids: Collection[str] = (),
+    ) -> str:
+        """Return the full id of a snapshot; see `find_snapshot_id`. The repository is opened only if necessary."""
+        if is_generated_snapshot_id(name) and not source_cluster:
+            return name
+        return await self.run(
+            lambda repository: find_snapshot_id(
+                repository, name, source_cluster, lineage, is_visible=is_visible, missing_ids=missing_ids
+            )
+        )
 
     async def has_archive(self, cluster_id: str) -> bool:
         """Return whether the repository may contain change files for a cluster."""

@@ -41,6 +41,7 @@ from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo_selection import resolve_undo
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.history import ClusterHistory, open_history
+from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot
 from quiesce_core.repository.snapshots.targets import find_point
 from quiesce_core.repository.storage.abandonment import ReadAbandoned
 from quiesce_core.server.access import CALLER
@@ -69,27 +70,43 @@ class StatementSearch:
         self._is_archive_paused = is_archive_paused
 
     async def find_point(
-        self, repository: RepositoryHandle, request: RecoverRequest | OpenSnapshotDatabaseRequest, lineage: Lineage
+        self,
+        repository: RepositoryHandle,
+        request: RecoverRequest | OpenSnapshotDatabaseRequest,
+        lineage: Lineage,
+        is_visible: SnapshotFilter = accept_any_snapshot,
     ) -> tuple[Manifest, ResolvedTarget | None]:
         """Resolve a request to a base snapshot and, if it specifies `at`, a recovery target after that snapshot.
 
         The archive lags behind the cluster, so a recent target such as "five seconds ago" can be outside the recovery
         window at first. In that case, wait for the archiver and search once more. If archiving is off, stuck or has
-        diverged, raise the error of the first search.
+        diverged, raise the error of the first search. `is_visible` is passed to `resolve_name`.
         """
         snapshot_id = request.snapshot_id or LATEST
         target = request.at
         if not request.HasField("at"):
-            return await repository.find_manifest(snapshot_id, request.source_cluster, lineage), None
+            return await repository.run(
+                lambda opened: find_point(
+                    opened, snapshot_id, request.source_cluster, None, lineage=lineage, is_visible=is_visible
+                )
+            )
 
         async def resolve(live_log: tuple[str, ChangeLogStatus] | None) -> tuple[Manifest, ResolvedTarget | None]:
             """Search the archive. `live_log` is the running cluster's timeline id and change log status, if known.
 
             It can prove that nothing changed after the last archived change, so that a later time is restorable too.
             """
-            options = {"lineage": lineage, "database": request.database, "live_log": live_log}
             return await repository.in_lane(Lane.SEARCHES).run(
-                lambda opened: find_point(opened, snapshot_id, request.source_cluster, target, **options)
+                lambda opened: find_point(
+                    opened,
+                    snapshot_id,
+                    request.source_cluster,
+                    target,
+                    lineage=lineage,
+                    is_visible=is_visible,
+                    database=request.database,
+                    live_log=live_log,
+                )
             )
 
         try:

@@ -13,7 +13,7 @@ from itertools import islice
 from quiesce.errors import AmbiguousId
 
 MIN_SHORT_ID_CHARACTERS = 4
-_MAX_LISTED_MATCHES = 10
+MAX_LISTED_MATCHES = 10
 # The start of a snapshot id's random part, or an incomplete snapshot id.
 _SHORT_SNAPSHOT_ID = re.compile(r"[0-9a-f]{1,6}|[0-9]{1,8}|[0-9]{8}T[0-9]{0,6}|[0-9]{8}T[0-9]{6}Z(-[0-9a-f]{0,5})?")
 
@@ -42,10 +42,10 @@ def select_only_match(text: str, matches: Iterable[str]) -> str | None:
     Raises:
         AmbiguousId: there are several matches.
     """
-    first_matches = list(islice(matches, _MAX_LISTED_MATCHES + 1))
+    first_matches = list(islice(matches, MAX_LISTED_MATCHES + 1))
     if len(first_matches) > 1:
-        listed = ", ".join(first_matches[:_MAX_LISTED_MATCHES])
-        more = " and others" if len(first_matches) > _MAX_LISTED_MATCHES else ""
+        listed = ", ".join(first_matches[:MAX_LISTED_MATCHES])
+        more = " and others" if len(first_matches) > MAX_LISTED_MATCHES else ""
         raise AmbiguousId(short_id=text, matches=listed + more)
     return next(iter(first_matches), None)
 

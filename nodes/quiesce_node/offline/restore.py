@@ -54,10 +54,10 @@ from quiesce_core.base.cgroups import count_usable_cores
 from quiesce_core.base.durable_files import make_directories, sync_directory, sync_path
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.window import compute_window
+from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.snapshots.pack_reads import Segment
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase, pin_base_snapshot
 from quiesce_core.repository.snapshots.restore_check import check_exclusions, read_restored_accounts
-from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.request_pool import RequestPool
 from quiesce_core.schema.changes import build_new_database, change_schema, check_database_name
@@ -151,7 +151,7 @@ def restore_node(
     Args:
         data_directory: the caller must hold its lock.
         repository: an open repository, or its address.
-        snapshot_id: a snapshot id, or `latest`.
+        snapshot_id: a snapshot id, or another name that `find_snapshot` accepts.
         node_id: this node's id in `members`.
         cluster_id: the id of the new cluster.
         members: the addresses of all nodes of the new cluster, by node id.

@@ -18,7 +18,7 @@ from google.protobuf.descriptor import MethodDescriptor
 
 from dev.harness.cluster import Cluster, free_ports
 from quiesce.client.connections import ConnectionPool
-from quiesce.errors import AmbiguousId, ServiceNotOffered
+from quiesce.errors import AmbiguousId, AmbiguousLabel, InvalidRequest, ServiceNotOffered
 from quiesce.rpc import methods_pb2
 from quiesce.rpc.method import RpcCall, RpcMethod
 from quiesce.v1.node_pb2 import Member
@@ -27,6 +27,9 @@ from tests.support.e2e.people import make_database
 
 Capture = pytest.CaptureFixture[str]
 
+# The slash and the dot must not make a command look for a file.
+_UNIQUE_LABEL = "release/1.2"
+_SHARED_LABEL = "before-migration"
 # These commands define repositories instead of selecting one, so their `--repository` is always an address.
 _DEFINING_COMMANDS = {"init", "up", "node", "coordinator", "repository kit write"}
 # The other arguments that a command needs before it uses its repository.
@@ -71,14 +74,17 @@ def list_commands_with_repository() -> list[str]:
 
 @dataclass(frozen=True)
 class Site:
-    """A cluster with two snapshots in its default repository, and with an empty repository named `offsite`."""
+    """A cluster with three snapshots in its default repository, and with an empty repository named `offsite`.
+
+    The first snapshot has the label `_UNIQUE_LABEL`, and the other two have `_SHARED_LABEL`.
+    """
 
     cluster: Cluster
-    snapshot_ids: tuple[str, str]
+    snapshot_ids: tuple[str, ...]
 
     @property
     def ambiguous_id(self) -> str:
-        """The year, with which both ids start."""
+        """The year, with which all ids start."""
         return self.snapshot_ids[0][:4]
 
 
@@ -87,9 +93,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with Cluster(tmp_path_factory.mktemp("site"), size=1, repositories=["offsite"]) as cluster:
         with cluster.client() as client, cluster.backups() as backups:
             make_database(client, 5, database="shop")
-            first_id = backups.create().wait().snapshot_id
-            second_id = backups.create().wait().snapshot_id
-        yield Site(cluster, (first_id, second_id))
+            labels = (_UNIQUE_LABEL, _SHARED_LABEL, _SHARED_LABEL)
+            snapshot_ids = tuple(backups.create(label=label).wait().snapshot_id for label in labels)
+        yield Site(cluster, snapshot_ids)
 
 
 @pytest.fixture(autouse=True)
@@ -186,7 +192,7 @@ def test_unknown_name_is_not_taken_for_a_new_directory(line: str, capsys: Captur
     assert not Path("unknown").exists()
 
 
-# --- short ids
+# --- short ids and labels
 
 # How to call each command that takes a snapshot id. `{}` stands for the id.
 _SNAPSHOT_ARGUMENTS = {
@@ -276,10 +282,23 @@ def test_command_lists_the_matches_of_an_ambiguous_id(command: str, route: str, 
 
 
 @pytest.mark.parametrize(("command", "route"), list_snapshot_commands())
-def test_command_accepts_a_short_id(command: str, route: str, site: Site, capsys: Capture) -> None:
-    full_id = site.snapshot_ids[0]
+def test_command_lists_the_snapshots_that_share_a_label(command: str, route: str, site: Site, capsys: Capture) -> None:
+    code, text = run_with_snapshot(capsys, site, command, route, _SHARED_LABEL)
 
-    code, text = run_with_snapshot(capsys, site, command, route, f"{full_id[-6:]} --output json")
+    assert code == 2
+    assert "AmbiguousLabel" in text
+    assert [snapshot_id in text for snapshot_id in site.snapshot_ids] == [False, True, True]
+
+
+@pytest.mark.parametrize("kind", ["short id", "label"])
+@pytest.mark.parametrize(("command", "route"), list_snapshot_commands())
+def test_command_accepts_a_short_id_and_a_label(
+    command: str, route: str, kind: str, site: Site, capsys: Capture
+) -> None:
+    full_id = site.snapshot_ids[0]
+    name = _UNIQUE_LABEL if kind == "label" else full_id[-6:]
+
+    code, text = run_with_snapshot(capsys, site, command, route, f"{name} --output json")
 
     # Without --yes, the deletion only shows what it would delete.
     assert code == 0 or "CONFIRMATION_REQUIRED" in text, text
@@ -290,6 +309,24 @@ def test_command_accepts_a_short_id(command: str, route: str, site: Site, capsys
 async def test_method_lists_the_matches_of_an_ambiguous_id(name: str, site: Site) -> None:
     with pytest.raises(AmbiguousId, match=site.snapshot_ids[0]):
         await send_call(site, site.cluster.coordinator_address, build_call(name, site.ambiguous_id))
+
+
+@pytest.mark.parametrize("name", list_snapshot_methods())
+async def test_method_lists_the_snapshots_that_share_a_label(name: str, site: Site) -> None:
+    with pytest.raises(AmbiguousLabel, match=f"{site.snapshot_ids[2]} .*{site.snapshot_ids[1]} "):
+        await send_call(site, site.cluster.coordinator_address, build_call(name, _SHARED_LABEL))
+
+
+def test_api_deletes_the_snapshot_of_a_label_but_never_the_latest_one(site: Site) -> None:
+    with site.cluster.backups() as backups, site.cluster.snapshots() as snapshots:
+        full_id = backups.create(label="mistake").wait().snapshot_id
+
+        for method in (snapshots.delete, snapshots.unpin):
+            with pytest.raises(InvalidRequest, match="`latest` can change"):
+                method("latest")
+        assert snapshots.delete("mistake") == full_id
+
+        assert [summary.id for summary in snapshots.list()] == list(site.snapshot_ids)
 
 
 def test_api_deletes_the_snapshot_of_a_short_id_and_returns_its_full_id(site: Site) -> None:

@@ -16,7 +16,7 @@ from quiesce import create
 from quiesce.client import Coordinator
 from quiesce.errors import LineageConflict, PartOfOtherDatabase, SeveralClusters, WrongCluster
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.snapshots.names import find_snapshot
 from tests.support.e2e.production import DAILY
 
 

@@ -18,7 +18,7 @@ from quiesce import Client, create
 from quiesce.errors import NotAllowed, StagingSharesAuthority, UnknownTokenId
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
-from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.snapshots.users import read_user_table
 from quiesce_core.server.access import hash_token
 from quiesce_core.server.certificates import create_authority, issue_certificate

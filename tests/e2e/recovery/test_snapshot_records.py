@@ -31,8 +31,8 @@ from quiesce.records import Row
 from quiesce.sql.point_queries import query_point_database
 from quiesce.sql.rows import SqlRow
 from quiesce_core.repository import open_repository
+from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.compat.interop.sql_generator import INDEXES, SCHEMA, SqlGenerator
 from tests.compat.interop.sql_pair import create_engine_records

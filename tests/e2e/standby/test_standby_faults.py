@@ -15,7 +15,7 @@ from dev.harness.standby import open_standby, wait_for_indexes, wait_for_standby
 from quiesce import Client
 from quiesce.records import create
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.snapshots.names import find_snapshot
 from tests.support.e2e.people import DATABASE, LONG_PAUSE_S, advanced, check_all, contents, hammer, make_database
 from tests.support.e2e.second_site import compute_content_id
 from tests.support.e2e.shop import Shop

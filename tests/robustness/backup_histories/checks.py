@@ -28,7 +28,8 @@ from quiesce_core.repository import RecoveryPoint
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.lineage_rule import LineageRule
 from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window
-from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
+from quiesce_core.repository.snapshots.names import find_snapshot
+from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.repository.storage.request_pool import RequestPool
 from tests.robustness.backup_histories.lineage_model import LineageModel
 from tests.robustness.backup_histories.world import RECORD_IDS, WINDOW_MS, Cluster, Records, Site, State, World

@@ -35,8 +35,9 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.json_forms import to_json_form
 from quiesce_core.base import failpoints
 from quiesce_core.recovery import worksheet, writer
+from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
+from quiesce_core.repository.snapshots.targets import resolve_target
 from tests.robustness.undos.model import Key, Link, Recover, Undo
 from tests.support.core.archived_site import ArchivedSite
 from tests.support.nodes.changes import read_changes

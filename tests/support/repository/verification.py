@@ -2,7 +2,7 @@
 
 from quiesce_core.repository import Repository
 from quiesce_core.repository.snapshots.check import Depth, check_repository
-from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.snapshot.manifest import Manifest
 
 

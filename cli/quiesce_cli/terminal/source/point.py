@@ -32,7 +32,7 @@ class Source:
     source_cluster: str = ""
     # For snapshot files.
     passphrase_file: Path | None = None
-    # An id, `latest`, or the path of a snapshot file.
+    # A name that `resolve_name` accepts, or the path of a snapshot file.
     snapshot: str = "latest"
     # If set, archived changes up to this target are applied on top of the snapshot.
     target: RecoveryTarget | None = None
@@ -52,7 +52,9 @@ class Source:
         if len(targets) > 1:
             raise click.UsageError("Specify --at or --before only once.")
         if snapshot is None and not targets:
-            raise click.UsageError("Missing argument 'SNAPSHOT'. Specify a snapshot id, `latest`, --at or --before.")
+            raise click.UsageError(
+                "Missing argument 'SNAPSHOT'. Specify a snapshot id, a label, `latest`, --at or --before."
+            )
         target = targets[0] if targets else None
         selected = replace(self, snapshot="latest" if snapshot is None else snapshot, target=target)
         if targets and selected.file:

@@ -27,7 +27,6 @@ from quiesce_cli.terminal.formatting import RepositoryWaitPrinter
 from quiesce_cli.terminal.output import pass_output
 from quiesce_cli.terminal.source.files import open_user_file
 from quiesce_cli.terminal.source.point import OpenedPoint, Source
-from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.recovery.history import open_only_history, read_history
 from quiesce_core.repository import RecoveryPoint, open_repository, removal
 from quiesce_core.repository.maintenance.garbage import GRACE_MS, collect_garbage
@@ -37,10 +36,10 @@ from quiesce_core.repository.maintenance.summary import (
     summarise_for_reader,
 )
 from quiesce_core.repository.snapshots.check import Depth, check_repository
+from quiesce_core.repository.snapshots.names import find_snapshot_id
 from quiesce_core.repository.snapshots.recovery_point import pin_base_snapshot
-from quiesce_core.repository.snapshots.targets import expand_snapshot_id, find_point, find_snapshot
-from quiesce_core.snapshot.manifest import LATEST, Manifest
-from quiesce_core.snapshot.short_ids import expand_id, is_short_snapshot_id
+from quiesce_core.repository.snapshots.targets import find_point
+from quiesce_core.snapshot.manifest import Manifest
 
 
 @contextmanager
@@ -106,13 +105,9 @@ class DirectRoute:
             self.repository, source.snapshot, source.source_cluster, source.target, database=database, on_wait=on_wait
         )
 
-    def resolve_id(self, snapshot_id: str) -> str:
-        """Resolve a snapshot id, a short id or `latest` to the actual id."""
-        return find_snapshot(self.repository, snapshot_id, self._source.source_cluster).snapshot_id
-
-    def expand_id(self, snapshot_id: str) -> str:
-        """Return the full id for a short id. Unlike `resolve_id`, this also works for a damaged snapshot."""
-        return expand_snapshot_id(self.repository, snapshot_id)
+    def find_id(self, name: str) -> str:
+        """Return the full id for a short id, a label or `latest`. The snapshot may be damaged."""
+        return find_snapshot_id(self.repository, name, self._source.source_cluster)
 
     def list_snapshots(self, on_damaged_drill: Callable[[DamagedObject], None]) -> list[SnapshotSummary]:
         """Return all snapshots, oldest first."""
@@ -129,7 +124,7 @@ class DirectRoute:
             findings = check_repository(
                 self.repository,
                 Depth.RECORDS,
-                [find_snapshot(self.repository, snapshot_id)],
+                [self.repository.read_manifest(snapshot_id)],
                 on_page=lambda step: on_progress(step.pages_done, step.pages_total),
             )
         return VerifyProgress(
@@ -148,7 +143,7 @@ class DirectRoute:
 
     def unpin(self, snapshot_id: str) -> UnpinSnapshotResponse:
         """Remove all pins from a snapshot, and return its full id and the number of pins."""
-        full_id = self.expand_id(snapshot_id)
+        full_id = self.find_id(snapshot_id)
         return UnpinSnapshotResponse(snapshot_id=full_id, pins=removal.unpin_snapshot(self.repository, full_id))
 
     def collect_garbage(self, grace_ms: int | None, *, dry_run: bool) -> CollectGarbageResponse:
@@ -171,21 +166,9 @@ class CoordinatorRoute:
         # The client's default timeouts leave the coordinator enough time to reach a remote repository.
         self._client = connect_coordinator(source.coordinator)
 
-    def resolve_id(self, snapshot_id: str) -> str:
-        """Resolve a short id or `latest` to the actual id, for requests that cannot specify a source cluster."""
-        if snapshot_id == LATEST or is_short_snapshot_id(snapshot_id) or self._source_cluster:
-            return self.get(snapshot_id).summary.id
-        return snapshot_id
-
-    def expand_id(self, snapshot_id: str) -> str:
-        """Return the full id for a short id. Unlike `resolve_id`, this also works for a damaged or missing snapshot."""
-        if not is_short_snapshot_id(snapshot_id):
-            return snapshot_id
-        full_ids = [summary.id for summary in self._client.snapshots.list(self._name)]
-        full_id = expand_id(snapshot_id, full_ids)
-        if full_id not in full_ids:
-            raise UnknownSnapshot(snapshot_id=snapshot_id, repository=self._name or DEFAULT_REPOSITORY)
-        return full_id
+    def find_id(self, name: str) -> str:
+        """Return the full id for a short id, a label or `latest`. The snapshot may be damaged or missing."""
+        return self._client.snapshots.find_id(name, repository=self._name, source_cluster=self._source_cluster)
 
     def list_snapshots(self, _on_damaged_drill: Callable[[DamagedObject], None]) -> list[SnapshotSummary]:
         """Return all snapshots, including missing ones. The coordinator logs damaged drill records itself."""

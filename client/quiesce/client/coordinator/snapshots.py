@@ -85,6 +85,37 @@ class AsyncSnapshots(ServiceClient):
         )
         return models.SnapshotDetails.from_proto(await self._call(call))
 
+    async def find_id(self, snapshot_id: str, *, repository: str = "", source_cluster: str = "") -> str:
+        """Return the full id for a short id, a label or `latest`, so that several calls refer to the same snapshot.
+
+        Unlike `get`, this also finds a damaged or missing snapshot by its short id. It does not check that a snapshot
+        with a full id exists.
+
+        Args:
+            snapshot_id: a snapshot id, a short id, a label, or `latest`.
+            repository: the repository (default: the main repository).
+            source_cluster: the name, id or id prefix of the snapshot's cluster (default: any cluster).
+
+        Returns:
+            The snapshot id.
+
+        Raises:
+            UnknownSnapshot: no snapshot matches.
+            AmbiguousId, AmbiguousLabel, SeveralClusters: several snapshots match.
+
+        Example:
+            >>> coordinator.snapshots.find_id("latest") == coordinator.snapshots.get("latest").id
+            True
+        """
+        call = rpc.Snapshots.Get(
+            repository=repository,
+            snapshot_id=snapshot_id,
+            source_cluster=source_cluster,
+            max_response_bytes=MESSAGE_BYTES,
+            id_only=True,
+        )
+        return (await self._call(call)).summary.id
+
     async def verify(
         self,
         snapshot_id: str,

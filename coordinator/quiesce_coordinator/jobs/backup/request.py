@@ -9,7 +9,6 @@ from __future__ import annotations
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from quiesce.errors import InvalidRequest
-from quiesce.limits import LABEL_CHARACTERS
 from quiesce.text import format_exact_duration
 from quiesce.v1.backup_job_pb2 import TRIGGER_COORDINATOR, TRIGGER_SCHEDULE, CreateBackupRequest, Drain
 from quiesce.v1.jobs_pb2 import Job
@@ -17,6 +16,7 @@ from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.jobs.backup.steps import MAX_LEASE_MS, MIN_LEASE_MS
 from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.repositories.access import Repositories
+from quiesce_core.repository.snapshots.names import check_name
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.manifest import SCHEDULE_REQUESTER
 
@@ -70,14 +70,8 @@ async def validate_request(request: CreateBackupRequest, client: DaemonClient, r
         raise InvalidRequest(detail=f"the lease must be between {limits}, but is {lease}")
     if request.drain not in Drain.values():
         raise InvalidRequest(detail=f"this coordinator does not support the `drain` value {request.drain}")
-    if len(request.label) > LABEL_CHARACTERS:
-        raise InvalidRequest(
-            detail=f"the label has {len(request.label)} characters, but the limit is {LABEL_CHARACTERS}"
-        )
-    if not request.label.isprintable() or request.label != request.label.strip():
-        raise InvalidRequest(
-            detail=f"the label {request.label!r} contains a control character, or begins or ends with a space"
-        )
+    if request.label:
+        check_name(request.label, "label")
     if len(set(request.databases)) < len(request.databases):
         raise InvalidRequest(detail="a database is listed twice")
     for name in request.databases:

@@ -22,7 +22,6 @@ from quiesce_coordinator.repositories.access import Lane, Repositories
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST
-from quiesce_core.snapshot.short_ids import is_short_snapshot_id
 
 log = structlog.get_logger("drill")
 
@@ -69,20 +68,19 @@ class DrillHandler(JobHandler):
         self._timeouts = timeouts
 
     async def prepare(self, job: Job) -> None:
-        """Assign the job id, and resolve a short id or `latest`, which prefers snapshots from this cluster's lineage.
+        """Assign the job id, and resolve the snapshot's name. `latest` prefers snapshots from this cluster's lineage.
 
         Raises:
-            UnknownSnapshot, SeveralClusters, AmbiguousId: no snapshot matches, or several do. Raising this before the
-                job exists keeps it from counting as a failed drill.
+            QuiesceError: see `find_snapshot_id`. Raising it before the job exists keeps it from counting as a failed
+                drill.
         """
         repository = self._repositories.get(job.repository)
         job.id = job.id or f"drill-{generate_id()}"
         job.repository = repository.location
+        lineage = None
         if job.snapshot_id == LATEST:
             lineage = Lineage.from_member_list((await self._client.admin.members()).proto)
-            job.snapshot_id = (await repository.find_manifest(LATEST, lineage=lineage)).snapshot_id
-        elif is_short_snapshot_id(job.snapshot_id):
-            job.snapshot_id = (await repository.find_manifest(job.snapshot_id)).snapshot_id
+        job.snapshot_id = await repository.find_snapshot_id(job.snapshot_id, lineage=lineage)
 
     def admit(self, job: Job, jobs: Sequence[Job]) -> None:  # noqa: ARG002
         """Raise DrillRunning if another drill is running."""

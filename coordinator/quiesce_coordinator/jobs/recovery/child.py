@@ -38,15 +38,14 @@ from quiesce_core.recovery.database import recover_database
 from quiesce_core.recovery.part import recover_part
 from quiesce_core.recovery.undo import undo_statement
 from quiesce_core.repository import open_repository
+from quiesce_core.repository.snapshots.names import find_snapshot_id
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.snapshot_file import open_snapshot_file
-from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.link import report_bucket_waits
 from quiesce_core.schema.bodies import validate_and_read_class
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.manifest import LATEST
-from quiesce_core.snapshot.short_ids import list_matching_ids
 
 _POLL_S = 0.05
 # Long enough that a leader election does not fail the attempt.
@@ -108,8 +107,8 @@ def _open_point(source: RecoverySource, request: RecoverRequest, attempt: Recove
     """Open the recovery point to read from, which is either in an uploaded snapshot file or in a repository."""
     if source.file:
         point = open_snapshot_file(Path(source.file), source.passphrase, name=source.file_name)
-        is_requested = list_matching_ids(request.snapshot_id, [point.manifest.snapshot_id])
-        if request.snapshot_id not in ("", LATEST) and not is_requested:
+        is_named = request.snapshot_id not in ("", LATEST)
+        if is_named and find_snapshot_id(point.repository, request.snapshot_id) != point.manifest.snapshot_id:
             raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=source.file_name)
         _validate_documents(point, request.database, attempt)
     else:
@@ -118,7 +117,7 @@ def _open_point(source: RecoverySource, request: RecoverRequest, attempt: Recove
         )
         point = RecoveryPoint(
             repository,
-            find_snapshot(repository, request.snapshot_id),
+            repository.read_manifest(request.snapshot_id),
             until=ChangePosition.from_message(request.point.position) if request.HasField("point") else None,
             on_progress=lambda: attempt.report_progress("changes"),
         )

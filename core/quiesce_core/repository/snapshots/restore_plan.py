@@ -18,6 +18,7 @@ from quiesce.errors import (
     OutsideRecoveryWindow,
     SeveralClusters,
     StagingSharesAuthority,
+    UnknownSnapshot,
 )
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_time
@@ -27,9 +28,9 @@ from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import get_snapshot_position
 from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.snapshots.names import NamedSnapshot, resolve_name
 from quiesce_core.repository.snapshots.targets import find_point, resolve_target
 from quiesce_core.snapshot.manifest import LATEST, Manifest, PolicyDocument, encode_manifest
-from quiesce_core.snapshot.short_ids import list_matching_ids
 
 _END = RecoveryTarget(end=True)
 
@@ -96,7 +97,7 @@ def plan_restore(
         The errors of `resolve_target`.
     """
     if earlier is not None:
-        request = _pin_to_earlier_point(request, earlier)
+        request = _pin_to_earlier_point(repository, request, earlier)
     target = request.at if request.HasField("at") else None
     if request.standby and target is None and earlier is None:
         # A standby keeps following the archive, so by default it starts at the latest archived change.
@@ -147,14 +148,16 @@ def encode_description(manifest: Manifest) -> bytes:
     return encode_manifest(description)
 
 
-def _pin_to_earlier_point(request: RestoreSnapshotRequest, earlier: RestoreNodeRequest) -> RestoreSnapshotRequest:
-    """Replace `latest`, `end` or a relative time with the recovery point that the interrupted restore used.
+def _pin_to_earlier_point(
+    repository: Repository, request: RestoreSnapshotRequest, earlier: RestoreNodeRequest
+) -> RestoreSnapshotRequest:
+    """Replace `latest`, a label, `end` or a relative time with the recovery point that the interrupted restore used.
 
     These may have moved since, but all nodes must start from the same data. An explicit id or an absolute target is
     kept, so that the caller gets an error if it selects a different point.
     """
     is_latest = request.snapshot_id == LATEST
-    if not is_latest and not list_matching_ids(request.snapshot_id, [earlier.snapshot_id]):
+    if not is_latest and not _is_name_of(repository, request.snapshot_id, earlier.snapshot_id):
         return request
 
     implies_newest_state = not request.HasField("at") and (is_latest or request.standby)
@@ -168,6 +171,15 @@ def _pin_to_earlier_point(request: RestoreSnapshotRequest, earlier: RestoreNodeR
         if earlier.HasField("until"):
             pinned.at.position.CopyFrom(earlier.until)
     return pinned
+
+
+def _is_name_of(repository: Repository, name: str, snapshot_id: str) -> bool:
+    """Return whether a name matches this snapshot, even if it also matches snapshots that were taken since."""
+    try:
+        named = resolve_name(repository, name, is_visible=lambda manifest: manifest.snapshot_id == snapshot_id)
+    except UnknownSnapshot:
+        return False
+    return named == NamedSnapshot(snapshot_id)
 
 
 def _find_later_changes(repository: Repository, snapshot: Manifest, request: RestoreSnapshotRequest) -> bool:

@@ -10,7 +10,7 @@ of them are searched. An ambiguous target is an error, never a guess.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Any, NamedTuple
 
@@ -38,16 +38,14 @@ from quiesce_core.repository.archive.window import (
     get_snapshot_position,
 )
 from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot, find_snapshot, find_snapshot_id
 from quiesce_core.snapshot.lineage import (
     Lineage,
     build_id_selector,
-    find_latest_snapshot,
     format_selector,
     is_timeline_of,
-    select_cluster_snapshots,
 )
 from quiesce_core.snapshot.manifest import LATEST, Manifest, Takeover, build_snapshot_id, may_be_newer
-from quiesce_core.snapshot.short_ids import is_short_snapshot_id, list_matching_ids, select_only_match
 
 _MAX_NAMED_STATEMENTS = 5
 
@@ -75,112 +73,27 @@ class _Boundary(NamedTuple):
 
 
 def find_point(
-    repository: Repository, snapshot_id: str, source_cluster: str, target: RecoveryTarget | None, **options: Any
+    repository: Repository,
+    snapshot_id: str,
+    source_cluster: str,
+    target: RecoveryTarget | None,
+    *,
+    lineage: Lineage | None = None,
+    is_visible: SnapshotFilter = accept_any_snapshot,
+    **options: Any,
 ) -> tuple[Manifest, ResolvedTarget | None]:
     """Return the base snapshot of a recovery point, and the resolved target (None if there is no `target`).
 
-    `resolve_target` describes the options and the errors.
+    `resolve_name` and `resolve_target` describe the options and the errors.
     """
     if target is None:
-        return find_snapshot(repository, snapshot_id, source_cluster), None
-    point = resolve_target(repository, target, snapshot_id=snapshot_id, source_cluster=source_cluster, **options)
+        return find_snapshot(repository, snapshot_id, source_cluster, lineage, is_visible=is_visible), None
+    if snapshot_id != LATEST:
+        snapshot_id = find_snapshot_id(repository, snapshot_id, source_cluster, is_visible=is_visible)
+    point = resolve_target(
+        repository, target, snapshot_id=snapshot_id, source_cluster=source_cluster, lineage=lineage, **options
+    )
     return repository.read_manifest(point.snapshot_id), point
-
-
-def find_snapshot(
-    repository: Repository, snapshot_id: str, source_cluster: str = "", lineage: Lineage | None = None
-) -> Manifest:
-    """Return the manifest of the snapshot that a user asked for, by id, by short id or as `latest`.
-
-    Args:
-        repository: the repository to search.
-        snapshot_id: an id, a short id, or `latest` for the newest snapshot that contains all databases of a cluster.
-        source_cluster: restricts the search to a cluster, by name, id or id prefix.
-        lineage: the calling cluster. Without `source_cluster`, `latest` refers to this cluster, or else to its
-            nearest ancestor that has a snapshot.
-
-    Raises:
-        UnknownSnapshot: there is no such snapshot.
-        AmbiguousId: a short id matches several snapshots.
-        SeveralClusters: `latest` is ambiguous, because there are several histories, or a successor has no snapshot.
-        DamagedObject: the manifest is damaged or, for `latest`, a manifest that may be newer is damaged.
-    """
-    if snapshot_id == LATEST:
-        return _find_latest(repository, source_cluster, lineage)
-    snapshot_id = expand_snapshot_id(repository, snapshot_id)
-    manifest = repository.read_manifest(snapshot_id)
-    if not select_cluster_snapshots([manifest], source_cluster):
-        raise UnknownSnapshot(snapshot_id=f"{snapshot_id} of cluster {source_cluster}", repository=repository.location)
-    return manifest
-
-
-def expand_snapshot_id(repository: Repository, snapshot_id: str, missing_ids: Collection[str] = ()) -> str:
-    """Return the full id for a short id, and any other text unchanged. This also works for damaged snapshots.
-
-    `missing_ids` are snapshots that have disappeared from the repository, but that the user may still mean.
-
-    Raises:
-        UnknownSnapshot, AmbiguousId: the short id matches no snapshot, or several.
-    """
-    if not is_short_snapshot_id(snapshot_id):
-        return snapshot_id
-    matches = list_matching_ids(snapshot_id, {*repository.list_snapshot_ids(), *missing_ids})
-    snapshot_ids = (match for match in matches if match in missing_ids or _is_published(repository, match))
-    full_id = select_only_match(snapshot_id, snapshot_ids)
-    if full_id is None:
-        raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
-    return full_id
-
-
-def _is_published(repository: Repository, snapshot_id: str) -> bool:
-    """Return whether a listed id is a snapshot, and not the withdrawal that a failed backup leaves under its id."""
-    try:
-        repository.read_manifest(snapshot_id)
-    except UnknownSnapshot:
-        return False
-    except DamagedObject:
-        # A damaged snapshot must still count, or its short id could silently select another snapshot.
-        pass
-    return True
-
-
-def _find_latest(repository: Repository, source_cluster: str, lineage: Lineage | None) -> Manifest:
-    """Resolve `latest` to the newest snapshot that contains all databases of a cluster.
-
-    A repository may hold snapshots of several clusters. The user can choose one by name or id with `source_cluster`.
-    The default is the first cluster in `lineage` that has such a snapshot: the calling cluster, then the cluster that
-    it was restored or promoted from, and so on.
-
-    Fail rather than return stale data: if a newer manifest is damaged, or if a promoted standby has replaced the
-    cluster (a takeover). Selecting the replaced cluster by id shows that the user does want its data.
-    """
-    window = compute_window(repository)
-    rule = LineageRule(window)
-    manifests = window.manifests
-    is_selected_by_id = is_cluster_selected_by_id(manifests, source_cluster)
-    in_lineage = [manifest for manifest in manifests if lineage and manifest.complete and lineage.includes(manifest)]
-    if lineage and in_lineage and not source_cluster:
-        manifests = in_lineage
-        nearest_cluster_id = min({manifest.cluster_id for manifest in in_lineage}, key=lineage.cluster_ids.index)
-        source_cluster = build_id_selector(nearest_cluster_id)
-    elif not is_selected_by_id:
-        # Ignore snapshots that an old primary took after a standby had taken over from it.
-        before_takeover = [manifest for manifest in manifests if not rule.is_after_takeover(manifest)]
-        # If there are none, keep all snapshots, so that the final check raises an error that mentions the successor.
-        manifests = before_takeover or manifests
-
-    # Snapshot ids start with a timestamp, so even an unreadable manifest can be recognized as newer or older.
-    candidates = select_cluster_snapshots(manifests, source_cluster)
-    newest_id = max((manifest.snapshot_id for manifest in candidates if manifest.complete), default="")
-    newest_damaged_id = max(window.damaged_manifests, default="")
-    if may_be_newer(newest_damaged_id, newest_id):
-        raise window.damaged_manifests[newest_damaged_id]
-
-    latest = find_latest_snapshot(manifests, source_cluster, repository.location)
-    newest_timeline = rule.select_timelines(source_cluster)[0]
-    if not is_selected_by_id and (newest_timeline.takeover is not None or rule.is_after_takeover(latest, lineage)):
-        raise rule.build_choice_error([newest_timeline])
-    return latest
 
 
 def resolve_target(

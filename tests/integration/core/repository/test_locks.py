@@ -31,7 +31,7 @@ from quiesce_core.repository.maintenance.garbage import collect_garbage
 from quiesce_core.repository.maintenance.lock_check import check_locks
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import compute_lock_end_ms, list_snapshot_objects, publish_snapshot
-from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.bucket_connection import BucketConnection
 from quiesce_core.repository.storage.versions import BucketVersions

@@ -16,7 +16,7 @@ from quiesce.errors import DamagedObject, RepositoryChanged, RepositoryMissing, 
 from quiesce_cli.terminal.main import run
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
-from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE, Protection
 from quiesce_core.snapshot.containers import seal_json

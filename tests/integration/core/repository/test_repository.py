@@ -23,7 +23,8 @@ from quiesce_core.repository import RecoveryPoint, Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key, summarise_keys
 from quiesce_core.repository.maintenance.summary import DrillError, DrillRecord, put_drill_record, read_verified_times
 from quiesce_core.repository.snapshots.check import Depth, check_repository
-from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
+from quiesce_core.repository.snapshots.names import find_snapshot
+from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.containers import MalformedObject, compute_digest, seal_json, unseal_json_as
 from tests.support.nodes.snapshots import build_sample_store, check_byte_flips, take_snapshot, take_snapshot_with_delta

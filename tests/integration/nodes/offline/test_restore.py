@@ -33,7 +33,7 @@ from quiesce_cli.terminal.commands.backups.restore import restore_snapshot
 from quiesce_cli.terminal.main import cli, run
 from quiesce_cli.terminal.output import Output
 from quiesce_core.repository import RecoveryPoint, Repository, open_repository
-from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
 from quiesce_node.data_directory import DataDirectory, read_identity
 from quiesce_node.offline import restore as node_module

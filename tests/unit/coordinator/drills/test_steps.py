@@ -49,7 +49,7 @@ from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.maintenance.summary import DrillRecord
-from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.storage.protection import Protection
 from tests.support.coordinator.drills import RECORDS, FakeTemporaryCluster, put_snapshot, release_file_locks
 from tests.support.coordinator.parts import new_repository

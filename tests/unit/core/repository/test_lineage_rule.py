@@ -16,7 +16,8 @@ from quiesce_cli.terminal.main import run
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
-from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
+from quiesce_core.repository.snapshots.names import find_snapshot
+from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.snapshot.containers import seal_json
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor, Takeover

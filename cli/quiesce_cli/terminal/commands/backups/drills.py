@@ -72,7 +72,7 @@ def run_drill(
     resolved_id = snapshot_id
     if source_cluster:
         route = CoordinatorRoute(Source(repository or "", coordinator, source_cluster))
-        resolved_id = route.resolve_id(snapshot_id or LATEST)
+        resolved_id = route.find_id(snapshot_id or LATEST)
     drills = connect_coordinator(coordinator).drills
     drill = drills.run(resolved_id, repository=repository or "", policy=policy, assertions=assertions)
     follow_drill(output, stream_protos(drill.watch()))

@@ -52,7 +52,7 @@ from quiesce_core.repository.keys.kit_file import RecoveryKit
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive, fill_holes
 from quiesce_core.repository.maintenance.copying import SNAPSHOT_ERRORS, copy_snapshot, open_copy_target
 from quiesce_core.repository.maintenance.recovery_kit import format_write_command, has_current_master_keys
-from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, Protection
 from quiesce_core.repository.storage.storage import KEYS, check_repository_user

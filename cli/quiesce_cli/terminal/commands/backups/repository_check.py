@@ -37,7 +37,7 @@ from quiesce_core.repository.maintenance.damage import ObjectDamage, repair_repo
 from quiesce_core.repository.maintenance.recovery_kit import (
     restore_key_objects,
 )
-from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, format_repair_command
 from quiesce_core.repository.storage.storage import check_repository_user
 
@@ -137,7 +137,7 @@ def run_repository_check(
 
 def _check_snapshot(output: Output, source: Source, snapshot_id: str) -> None:
     route = open_route(source)
-    snapshot_id = route.resolve_id(snapshot_id)
+    snapshot_id = route.find_id(snapshot_id)
     with output.show_progress("Check", unit="pages") as bar:
         result = route.verify(snapshot_id, bar.update)
     amounts = f"{format_amount(result.pages_total, 'pages')} checked, {format_size(result.bytes_read)} read"

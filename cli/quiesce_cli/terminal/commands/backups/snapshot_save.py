@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from quiesce.errors import InvalidRequest, QuiesceError
+from quiesce.errors import DatabaseNotInSnapshot, InvalidRequest, QuiesceError
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import escape_to_single_line, format_amount, format_size, format_time
 from quiesce_cli.terminal.clients import connect_coordinator
@@ -23,9 +23,8 @@ from quiesce_cli.terminal.source.options import add_source_options
 from quiesce_cli.terminal.source.point import Source
 from quiesce_cli.terminal.source.routes import DirectRoute
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
-from quiesce_core.snapshot.manifest import LATEST, decode_manifest
+from quiesce_core.snapshot.manifest import decode_manifest
 from quiesce_core.snapshot.pages import SegmentRow
-from quiesce_core.snapshot.short_ids import expand_id
 
 if TYPE_CHECKING:
     from quiesce.client.blocking.coordinator import Coordinator
@@ -174,31 +173,34 @@ def _open_through_coordinator(source: Source, names: Sequence[str]) -> Iterator[
     from quiesce_core.repository.snapshots.snapshot_file import DatabaseToSave
 
     records = connect_coordinator(source.coordinator).snapshot_records
-    first_name = names[0] if names else _find_readable_database(source)
-    # Resolve `latest` only once, because another backup may finish while the remaining databases are opened.
-    first = records.open(
-        source.snapshot, first_name, repository=source.repository, source_cluster=source.source_cluster
-    )
+    # Resolve the name only once, because another backup may finish while the remaining databases are opened.
+    if names:
+        first = records.open(
+            source.snapshot, names[0], repository=source.repository, source_cluster=source.source_cluster
+        )
+    else:
+        first = _open_readable_database(source)
     served = [
-        first if name == first_name else records.open(first.snapshot.id, name, repository=source.repository)
+        first if name == first.definition.name else records.open(first.snapshot.id, name, repository=source.repository)
         for name in dict.fromkeys(names or first.snapshot.databases)
     ]
     databases = [DatabaseToSave(decode_manifest(database.manifest), _read_frames(database)) for database in served]
     yield databases, first.from_encrypted_repository
 
 
-def _find_readable_database(source: Source) -> str:
-    """Return the name of a database in the snapshot that the user can read. Opening a snapshot requires one."""
-    snapshot = source.snapshot
+def _open_readable_database(source: Source) -> ServedDatabase:
+    """Open any database of the snapshot that the user can read, because only the coordinator can resolve its name.
+
+    The databases of the newest snapshots are tried first. Usually, the first one is in the requested snapshot too.
+    """
     records = connect_coordinator(source.coordinator).snapshot_records
     if not source.source_cluster:
-        readable_snapshots = to_protos(records.list(source.repository))
-        snapshot = expand_id(snapshot, (readable.id for readable in readable_snapshots))
-        for readable in readable_snapshots:
-            if snapshot == readable.id or (snapshot == LATEST and readable.complete):
-                return readable.databases[0]
+        snapshots = to_protos(records.list(source.repository))
+        for name in dict.fromkeys(name for snapshot in snapshots for name in snapshot.databases):
+            with suppress(DatabaseNotInSnapshot):
+                return records.open(source.snapshot, name, repository=source.repository)
     raise InvalidRequest(
-        detail=f"snapshot {snapshot} was not found for this cluster, or contains no database that you can read. "
+        detail=f"snapshot {source.snapshot} was not found for this cluster, or contains no database that you can read. "
         "To save another cluster's snapshot, specify its databases with --database"
     )
 

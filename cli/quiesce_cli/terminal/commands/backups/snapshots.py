@@ -192,7 +192,7 @@ def show_snapshot(output: Output, snapshot_id: str, source: Source) -> None:
     $ quiesce snapshots show latest
 
     Use `latest` to select the newest snapshot that includes all databases. In every command, you can abbreviate an id
-    to its random part, such as `3fa9c1` for `20261218T183000Z-3fa9c1`.
+    to its random part, such as `3fa9c1` for `20261218T183000Z-3fa9c1`, or use a label that only one snapshot has.
     """
     details = open_route(source).get(snapshot_id)
     summary = details.summary
@@ -249,8 +249,8 @@ def run_snapshot_deletion(output: Output, snapshot_id: str, force: bool, source:
     """
     _refuse_latest(snapshot_id)
     route = open_route(source)
-    # Expand a short id only once, so that the snapshot that the user confirms is the one that is deleted.
-    snapshot_id = route.expand_id(snapshot_id)
+    # Resolve the name only once, so that the snapshot that the user confirms is the one that is deleted.
+    snapshot_id = route.find_id(snapshot_id)
     window_loss = ""
     try:
         details = route.get(snapshot_id, with_window=True)
@@ -272,7 +272,7 @@ def run_snapshot_deletion(output: Output, snapshot_id: str, force: bool, source:
 def _refuse_latest(snapshot_id: str) -> None:
     if snapshot_id == LATEST:
         raise click.UsageError(
-            "Specify a snapshot id. `latest` is not allowed here, because it may change at any time."
+            "Specify a snapshot id or a label. `latest` is not allowed here, because it may change at any time."
         )
 
 
@@ -299,7 +299,7 @@ def pin_snapshot_command(output: Output, snapshot_id: str, reason: str, source: 
     Use `latest` to select the newest snapshot that includes all databases.
     """
     route = open_route(source)
-    resolved_id = route.resolve_id(snapshot_id)
+    resolved_id = route.find_id(snapshot_id)
     route.pin(resolved_id, reason, get_os_user_name())
     output.print_result(
         {"id": resolved_id, "pinned": True, "reason": reason}, f"Snapshot {resolved_id} pinned: {reason}"

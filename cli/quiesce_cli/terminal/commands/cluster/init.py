@@ -66,7 +66,7 @@ from quiesce_core.repository.maintenance.recovery_kit import (
     write_authority,
     write_kit,
 )
-from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.storage.protection import PLAIN_VARIABLE, Protection
 from quiesce_core.repository.storage.storage import check_repository_user

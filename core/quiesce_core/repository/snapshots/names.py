@@ -1,0 +1,278 @@
+"""Resolves the name by which a user refers to a backup: an id, a short id, `latest`, a label or a restore point.
+
+`resolve_name` is the only function that interprets such a name. Its meaning can change with the next backup, so a
+command resolves it once, and uses the result for its confirmation, its job and every retry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+
+from quiesce.errors import (
+    AmbiguousLabel,
+    DamagedObject,
+    InvalidRequest,
+    LabelUncertain,
+    NotASnapshot,
+    UnknownSnapshot,
+)
+from quiesce.limits import LABEL_CHARACTERS
+from quiesce.records.changes import ChangePosition
+from quiesce.records.recovery_target import END, looks_like_target
+from quiesce.text import format_time
+from quiesce_core.repository.archive.lineage_rule import LineageRule, is_cluster_selected_by_id
+from quiesce_core.repository.archive.window import compute_window, get_snapshot_position
+from quiesce_core.repository.removal import has_snapshot
+from quiesce_core.repository.repository import Repository
+from quiesce_core.snapshot.lineage import Lineage, build_id_selector, find_latest_snapshot, select_cluster_snapshots
+from quiesce_core.snapshot.manifest import LATEST, Manifest, is_generated_snapshot_id, is_snapshot_id, may_be_newer
+from quiesce_core.snapshot.short_ids import (
+    MAX_LISTED_MATCHES,
+    is_short_snapshot_id,
+    list_matching_ids,
+    select_only_match,
+)
+
+SnapshotFilter = Callable[[Manifest], bool]
+_PATH_PREFIXES = ("/", "./", "../")
+_FILE_SUFFIX = ".snapshot"
+
+
+@dataclass(frozen=True, slots=True)
+class NamedSnapshot:
+    """The snapshot that a name stands for. Its manifest may be damaged or missing."""
+
+    snapshot_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class NamedPosition:
+    """The log position that a name stands for, and the timeline whose archive contains the changes after it."""
+
+    timeline_id: str
+    position: ChangePosition
+
+
+def accept_any_snapshot(_manifest: Manifest) -> bool:
+    """The filter for a caller who may see all snapshots."""
+    return True
+
+
+def resolve_name(
+    repository: Repository,
+    name: str,
+    source_cluster: str = "",
+    lineage: Lineage | None = None,
+    *,
+    is_visible: SnapshotFilter = accept_any_snapshot,
+    missing_ids: Collection[str] = (),
+) -> NamedSnapshot | NamedPosition:
+    """Return the snapshot, or the position of the restore point, that a name stands for.
+
+    A full id is returned as it is, without a request to the repository.
+
+    Args:
+        repository: the repository to search.
+        name: an id, a short id, a label, a restore point, or `latest` for a cluster's newest snapshot of all databases.
+        source_cluster: restricts `latest` and labels to a cluster, by name, id or id prefix.
+        lineage: the calling cluster. Without `source_cluster`, `latest` refers to this cluster, or else to its
+            nearest ancestor that has a snapshot.
+        is_visible: short ids and labels match only the snapshots that it accepts, so that errors reveal no others.
+        missing_ids: snapshots that have disappeared from the repository, but that a short id may still mean.
+
+    Raises:
+        UnknownSnapshot: nothing has this name.
+        AmbiguousId, AmbiguousLabel: a short id or a label matches several snapshots.
+        SeveralClusters: `latest` is ambiguous, because there are several histories, or a successor has no snapshot.
+        DamagedObject: a damaged manifest may be newer than `latest`, or may have the label.
+    """
+    if name == LATEST:
+        return NamedSnapshot(_find_latest(repository, source_cluster, lineage).snapshot_id)
+    if is_short_snapshot_id(name):
+        return NamedSnapshot(_expand_short_id(repository, name, is_visible, missing_ids))
+    if is_generated_snapshot_id(name) or name in missing_ids:
+        return NamedSnapshot(name)
+    # The format also allows ids that the coordinator does not generate.
+    if is_snapshot_id(name) and has_snapshot(repository, name):
+        return NamedSnapshot(name)
+    if not is_valid_name(name):
+        # Earlier versions accepted any label. One that looks like a time, for example, does not name its snapshot.
+        raise UnknownSnapshot(snapshot_id=name, repository=repository.location)
+    # Restore points come before labels, so that a later label cannot hide one.
+    return NamedSnapshot(_find_labelled_snapshot(repository, name, source_cluster, is_visible))
+
+
+def find_snapshot_id(
+    repository: Repository,
+    name: str,
+    source_cluster: str = "",
+    lineage: Lineage | None = None,
+    *,
+    is_visible: SnapshotFilter = accept_any_snapshot,
+    missing_ids: Collection[str] = (),
+) -> str:
+    """Like `resolve_name`, for operations on a whole snapshot. This also finds a damaged snapshot, by its short id.
+
+    Raises:
+        NotASnapshot: the name is a restore point.
+        UnknownSnapshot: the snapshot does not belong to `source_cluster`.
+    """
+    named = resolve_name(repository, name, source_cluster, lineage, is_visible=is_visible, missing_ids=missing_ids)
+    if isinstance(named, NamedPosition):
+        raise NotASnapshot(name=name, position=named.position)
+    if source_cluster:
+        _read_cluster_manifest(repository, named.snapshot_id, source_cluster)
+    return named.snapshot_id
+
+
+def find_snapshot(
+    repository: Repository,
+    name: str,
+    source_cluster: str = "",
+    lineage: Lineage | None = None,
+    *,
+    is_visible: SnapshotFilter = accept_any_snapshot,
+) -> Manifest:
+    """Like `find_snapshot_id`, but return the manifest. Raises UnknownSnapshot or DamagedObject if there is none."""
+    return repository.read_manifest(find_snapshot_id(repository, name, source_cluster, lineage, is_visible=is_visible))
+
+
+def find_position(
+    repository: Repository, name: str, source_cluster: str = "", lineage: Lineage | None = None
+) -> NamedPosition:
+    """Like `resolve_name`, but return the log position of a snapshot instead of its id."""
+    named = resolve_name(repository, name, source_cluster, lineage)
+    if isinstance(named, NamedPosition):
+        return named
+    manifest = _read_cluster_manifest(repository, named.snapshot_id, source_cluster)
+    return NamedPosition(manifest.timeline_id, get_snapshot_position(manifest))
+
+
+def check_name(name: str, kind: str) -> None:
+    """Raise InvalidRequest unless a new label or restore point may have this name. `kind` is a noun for the error."""
+    if len(name) > LABEL_CHARACTERS:
+        raise InvalidRequest(detail=f"the {kind} has {len(name)} characters, but the limit is {LABEL_CHARACTERS}")
+    if problem := _find_name_problem(name):
+        raise InvalidRequest(detail=f"the {kind} {name!r} {problem}. Choose a name such as before-migration")
+
+
+def is_valid_name(name: str) -> bool:
+    """Return whether `check_name` accepts a name."""
+    return len(name) <= LABEL_CHARACTERS and not _find_name_problem(name)
+
+
+def _find_name_problem(name: str) -> str:
+    """Return why a name is invalid, or an empty string. Names share their arguments with ids, times and files."""
+    if not name:
+        return "is empty"
+    if not name.isprintable() or name != name.strip():
+        return "contains a control character, or begins or ends with a space"
+    if name.lower() in (LATEST, END):
+        return "is a reserved word"
+    if is_generated_snapshot_id(name) or is_short_snapshot_id(name):
+        return "looks like a snapshot id, or like a short id"
+    if looks_like_target(name):
+        return "looks like a time or a log position"
+    if name.startswith(_PATH_PREFIXES) or name.endswith(_FILE_SUFFIX):
+        return "looks like the path of a snapshot file"
+    return ""
+
+
+def _read_cluster_manifest(repository: Repository, snapshot_id: str, source_cluster: str) -> Manifest:
+    manifest = repository.read_manifest(snapshot_id)
+    if not select_cluster_snapshots([manifest], source_cluster):
+        raise UnknownSnapshot(snapshot_id=f"{snapshot_id} of cluster {source_cluster}", repository=repository.location)
+    return manifest
+
+
+def _expand_short_id(
+    repository: Repository, short_id: str, is_visible: SnapshotFilter, missing_ids: Collection[str]
+) -> str:
+    def is_candidate(snapshot_id: str) -> bool:
+        try:
+            return snapshot_id in missing_ids or is_visible(repository.read_manifest(snapshot_id))
+        except UnknownSnapshot:
+            # A failed backup leaves a withdrawal under its id.
+            return False
+        except DamagedObject:
+            # A damaged snapshot must still count, or its short id could silently select another snapshot.
+            return True
+
+    matches = list_matching_ids(short_id, {*repository.list_snapshot_ids(), *missing_ids})
+    full_id = select_only_match(short_id, filter(is_candidate, matches))
+    if full_id is None:
+        raise UnknownSnapshot(snapshot_id=short_id, repository=repository.location)
+    return full_id
+
+
+def _find_labelled_snapshot(repository: Repository, label: str, source_cluster: str, is_visible: SnapshotFilter) -> str:
+    """Return the id of the only snapshot with a label.
+
+    Unlike `latest`, a label prefers neither the newest snapshot nor the caller's own cluster, because its user means
+    one particular snapshot.
+    """
+    damages: list[DamagedObject] = []
+    visible = [manifest for manifest in repository.list_snapshots(damages.append) if is_visible(manifest)]
+    matches = [manifest for manifest in select_cluster_snapshots(visible, source_cluster) if manifest.label == label]
+    if len(matches) > 1:
+        raise AmbiguousLabel(label=label, count=len(matches), matches=_describe_matches(matches))
+    if damages:
+        raise LabelUncertain(label=label, matches=_describe_matches(matches) or "none", **damages[0].fields)
+    if not matches:
+        description = f"{label} of cluster {source_cluster}" if source_cluster else label
+        raise UnknownSnapshot(snapshot_id=description, repository=repository.location)
+    return matches[0].snapshot_id
+
+
+def _describe_matches(oldest_first: Sequence[Manifest]) -> str:
+    """List the newest of these snapshots, with what a user needs to choose between them."""
+    has_several_clusters = len({manifest.cluster_id for manifest in oldest_first}) > 1
+    descriptions = []
+    for manifest in reversed(oldest_first[-MAX_LISTED_MATCHES:]):
+        details = f"taken {format_time(manifest.log_position.time_ms)} by {manifest.requester or 'an unknown user'}"
+        if has_several_clusters:
+            details += f", in cluster {manifest.cluster_name} with the id {manifest.cluster_id}"
+        descriptions.append(f"{manifest.snapshot_id} ({details})")
+    if unlisted_count := len(oldest_first) - len(descriptions):
+        descriptions.append(f"and {unlisted_count:,} more")
+    return ", ".join(descriptions)
+
+
+def _find_latest(repository: Repository, source_cluster: str, lineage: Lineage | None) -> Manifest:
+    """Resolve `latest` to the newest snapshot that contains all databases of a cluster.
+
+    A repository may hold snapshots of several clusters. The user can choose one by name or id with `source_cluster`.
+    The default is the first cluster in `lineage` that has such a snapshot: the calling cluster, then the cluster that
+    it was restored or promoted from, and so on.
+
+    Fail rather than return stale data: if a newer manifest is damaged, or if a promoted standby has replaced the
+    cluster (a takeover). Selecting the replaced cluster by id shows that the user does want its data.
+    """
+    window = compute_window(repository)
+    rule = LineageRule(window)
+    manifests = window.manifests
+    is_selected_by_id = is_cluster_selected_by_id(manifests, source_cluster)
+    in_lineage = [manifest for manifest in manifests if lineage and manifest.complete and lineage.includes(manifest)]
+    if lineage and in_lineage and not source_cluster:
+        manifests = in_lineage
+        nearest_cluster_id = min({manifest.cluster_id for manifest in in_lineage}, key=lineage.cluster_ids.index)
+        source_cluster = build_id_selector(nearest_cluster_id)
+    elif not is_selected_by_id:
+        # Ignore snapshots that an old primary took after a standby had taken over from it.
+        before_takeover = [manifest for manifest in manifests if not rule.is_after_takeover(manifest)]
+        # If there are none, keep all snapshots, so that the final check raises an error that mentions the successor.
+        manifests = before_takeover or manifests
+
+    # Snapshot ids start with a timestamp, so even an unreadable manifest can be recognized as newer or older.
+    candidates = select_cluster_snapshots(manifests, source_cluster)
+    newest_id = max((manifest.snapshot_id for manifest in candidates if manifest.complete), default="")
+    newest_damaged_id = max(window.damaged_manifests, default="")
+    if may_be_newer(newest_damaged_id, newest_id):
+        raise window.damaged_manifests[newest_damaged_id]
+
+    latest = find_latest_snapshot(manifests, source_cluster, repository.location)
+    newest_timeline = rule.select_timelines(source_cluster)[0]
+    if not is_selected_by_id and (newest_timeline.takeover is not None or rule.is_after_takeover(latest, lineage)):
+        raise rule.build_choice_error([newest_timeline])
+    return latest
