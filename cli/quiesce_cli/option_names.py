@@ -34,6 +34,7 @@ OPTIONS_BY_ARGUMENT = {
     "records": "--record",
     "replace": "--replace",
     "repository": "--repository",
+    "request_id": "--request-id",
     "since": "--since",
     "source_cluster": "--source-cluster",
     "target_database": "--as",

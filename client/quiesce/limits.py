@@ -162,6 +162,11 @@ HISTORY_NAMES = 10
 HISTORY_COMPARED_VALUES = 5_000
 # Seconds that history and undo wait for the latest changes to be archived.
 ARCHIVE_WAIT_S = 15
+# Change files per minute that the archiver writes ahead of its regular interval, because a search is waiting for them.
+EARLY_FILES_PER_MINUTE = 60
+# Restore points in the recovery window, and new ones per minute. Each new one can cost a change file.
+RESTORE_POINTS = 10_000
+RESTORE_POINTS_PER_MINUTE = 60
 # Properties per class that get their own column in a Parquet export.
 PARQUET_COLUMNS = 1_000
 # Sizes at which a Parquet export starts a new row group, and a new file.

@@ -537,12 +537,16 @@ class GetHistoryResponse(Model[history_pb2.GetHistoryResponse], message=history_
         versions: ``list[RecordVersion]``.
         more: ``bool``. Whether older results exist. To fetch them, repeat the request with `until`.
         warnings: ``list[str]``. Human-readable warnings about periods that are missing from the archive.
+        restore_points: ``list[RestorePoint]``. The restore points of the requested period, newest first, and at most
+            `limit` of them. If `more` is set, the period begins with the oldest statement of this response. Empty if
+            the request specifies a record.
     """
 
     statements: list[StatementSummary]
     versions: list[RecordVersion]
     more: bool
     warnings: list[str]
+    restore_points: list[RestorePoint]
 
 
 class ImportKeyConflict(Model[orientdb_files_pb2.ImportKeyConflict], message=orientdb_files_pb2.ImportKeyConflict):
@@ -1474,6 +1478,7 @@ class RecoveryTarget(Model[recovery_target_pb2.RecoveryTarget], message=recovery
         position: ``str | None``. The state after the change at this position.
         end: ``bool | None``. The latest state that can be restored from the repository.
         before_statement: ``str | None``. The state before the first change of the statement with this id.
+        name: ``str | None``. The state at the restore point with this name.
         relative: ``bool``. `time` was computed from the current time, as for "10 minutes ago". If a restore with such a
             target is repeated after an interruption, it keeps the recovery point of its first attempt.
     """
@@ -1482,6 +1487,7 @@ class RecoveryTarget(Model[recovery_target_pb2.RecoveryTarget], message=recovery
     position: str | None
     end: bool | None
     before_statement: str | None
+    name: str | None
     relative: bool
 
 
@@ -1801,6 +1807,31 @@ class RestorePlan(Model[node_pb2.RestorePlan], message=node_pb2.RestorePlan):
     finished_node_ids: list[int]
     standby_promoted: bool
     point_manifest: str
+
+
+class RestorePoint(Model[recovery_target_pb2.RestorePoint], message=recovery_target_pb2.RestorePoint):
+    """A log position that a user has named. It exists as long as the recovery window covers the position.
+
+    Attributes:
+        name: ``str``. Empty in the response of RestorePoints.Wait.
+        cluster_id: ``str``.
+        position: ``str | None``.
+        time: ``datetime | None``. The time that the log had reached. On an idle cluster, it can be two seconds behind
+            the call.
+        user: ``str``. Who created it. Empty if the cluster has no users.
+        repository: ``str``. The repository whose archive contains it. Only Create and Wait set this field and
+            `retention`.
+        retention: ``str``. A human-readable description of how long it lasts, and of when it reaches the copies of the
+            repository.
+    """
+
+    name: str
+    cluster_id: str
+    position: str | None
+    time: datetime | None
+    user: str
+    repository: str
+    retention: str
 
 
 class RestoreProgress(Model[node_pb2.RestoreProgress], message=node_pb2.RestoreProgress):

@@ -45,6 +45,7 @@ from quiesce_coordinator.api.main_repository import MainRepository
 from quiesce_coordinator.api.orientdb import ORIENTDB_FILES_SERVICE, OrientDbFilesService
 from quiesce_coordinator.api.policies import POLICIES_SERVICE, PoliciesService
 from quiesce_coordinator.api.recoveries import RECOVERIES_SERVICE, RecoveriesService, build_audit_entry
+from quiesce_coordinator.api.restore_points import RESTORE_POINTS_SERVICE, RestorePointsService
 from quiesce_coordinator.api.snapshot_records import SNAPSHOT_RECORDS_SERVICE, SnapshotRecordsService
 from quiesce_coordinator.api.snapshots import RETENTION_SERVICE, SNAPSHOTS_SERVICE, RetentionService, SnapshotsService
 from quiesce_coordinator.cluster_state.cluster_watch import translate_wrong_cluster, watch_cluster_members
@@ -68,6 +69,7 @@ from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_coordinator.jobs.spool import Spool
 from quiesce_coordinator.policies.store import PolicyStore
 from quiesce_coordinator.repositories.access import Repositories
+from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_coordinator.standby.fencing import Fencing
@@ -104,6 +106,7 @@ SERVICES = [
     DRILLS_SERVICE,
     RETENTION_SERVICE,
     RECOVERIES_SERVICE,
+    RESTORE_POINTS_SERVICE,
 ]
 # Services that every coordinator provides, whether or not it is the leader.
 LEADERLESS_SERVICES = [ORIENTDB_FILES_SERVICE, CONDITIONS_SERVICE, SNAPSHOT_RECORDS_SERVICE, STANDBY_SERVICE]
@@ -191,6 +194,7 @@ class RunningCoordinator:
         )
         context = UpkeepContext(client, policies, repositories, LineageChecker(client, backups), clock_ms)
 
+        self._archiver_link = ArchiverLink()
         self._build_jobs(context, backups)
         self._build_upkeep(context, heartbeats)
         list_backups = partial(self._jobs.list_jobs, JOB_KIND_BACKUP)
@@ -220,7 +224,9 @@ class RunningCoordinator:
             client, backups, repositories, context.lineage_checker, context.policies, config.timeouts
         )
 
-        self._statements = StatementSearch(client, context.lineage_checker, context.policies.is_archive_paused)
+        self._statements = StatementSearch(
+            client, context.lineage_checker, context.policies.is_archive_paused, self._archiver_link
+        )
         processes = RecoveryProcesses(
             cluster=config.cluster,
             repositories=repositories,
@@ -260,7 +266,9 @@ class RunningCoordinator:
         self._plan_temp_file_removal = partial(plan_temp_file_removal, context)
         self._copier = Copier(context, throttle, self._checks.add_file)
         settings = ArchiverSettings(config.cluster, config.spool_directory / "archiver", self._stall_s)
-        self._archive = ArchiveSupervisor(context, self._queue, self._leadership, self._checks, settings)
+        self._archive = ArchiveSupervisor(
+            context, self._queue, self._leadership, self._checks, self._archiver_link, settings
+        )
 
         self._standby = StandbySupervisor(context, self._queue, config.cluster)
         self._fencing = Fencing(context)
@@ -288,8 +296,12 @@ class RunningCoordinator:
             spool=spool, cluster=config.cluster, stall_s=self._stall_s, idle_s=IMPORT_EXPORT_IDLE_S
         )
 
+        restore_points = RestorePointsService(context, jobs, self._queue, self._checks, self._archiver_link)
+
         jobs_pb2_grpc.add_JobsServicer_to_server(JobsService(jobs), server)
-        backups_pb2_grpc.add_BackupsServicer_to_server(BackupsService(jobs, self._backups), server)
+        backups = BackupsService(jobs, self._backups, restore_points.check_label)
+        backups_pb2_grpc.add_BackupsServicer_to_server(backups, server)
+        backups_pb2_grpc.add_RestorePointsServicer_to_server(restore_points, server)
         drills_pb2_grpc.add_DrillsServicer_to_server(DrillsService(jobs, self._scheduler), server)
         recoveries_pb2_grpc.add_RecoveriesServicer_to_server(RecoveriesService(jobs, self._recoveries), server)
         policies_pb2_grpc.add_PoliciesServicer_to_server(policies, server)

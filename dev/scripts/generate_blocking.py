@@ -28,7 +28,7 @@ CLASSES = {
     "cluster": ("Client", "Database", "Admin", "Users", "AuditLog", "RawClient"),
     "coordinator": (
         "Coordinator", "JobHandle", "Backups", "Snapshots", "SnapshotRecords", "Policies", "Standby", "Drills",
-        "Recoveries", "Retention", "OrientDbFiles",
+        "Recoveries", "Retention", "RestorePoints", "OrientDbFiles",
     ),
 }  # fmt: skip
 HEADER = '''# Written by `make generate` from the asynchronous clients and base.py. Change it there.

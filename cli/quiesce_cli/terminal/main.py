@@ -36,6 +36,10 @@ _COMMANDS = {
     "status": ("doctor.status:show_status", "Show cluster health and the recovery window."),
     "doctor": ("doctor.command:run_doctor", "Check the setup for problems and suggest fixes."),
     "backup": ("commands.backups.backup:run_backup", "Take an online backup of the cluster."),
+    "restore-points": (
+        "commands.backups.restore_points:restore_points_group",
+        "Mark the current state, to return to it later.",
+    ),
     "snapshots": (
         "commands.backups.snapshots:snapshots_group",
         "List, compare, save, pin and delete snapshots.",

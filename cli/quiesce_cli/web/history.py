@@ -64,7 +64,14 @@ def _describe_history(history: GetHistoryResponse, repository: str) -> dict[str,
     ]
     notes = tuple((warning,) for warning in history.warnings)
     answer = Headline(Urgency.WARN if notes else Urgency.NOTE, parts, notes)
-    return {"answer": answer, "statements": statements, "more": history.more}
+    points = [to_json_form(point) for point in history.restore_points]
+    return {
+        "answer": answer,
+        "statements": statements,
+        "more": history.more,
+        "restore_points": points,
+        "repository": repository,
+    }
 
 
 def _format_undo(statement: StatementSummary, repository: str) -> str:

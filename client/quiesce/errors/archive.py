@@ -1,7 +1,8 @@
 """Errors about the archive of changes and its recovery points."""
 
+from quiesce.errors.backups import RequestIdReused
 from quiesce.errors.base import ExitCode, QuiesceError, Status
-from quiesce.errors.common import DamagedObject, UnknownDatabase
+from quiesce.errors.common import DamagedObject, NotApplied, UnknownDatabase
 
 
 class OutsideRecoveryWindow(QuiesceError, status=Status.NOT_FOUND):
@@ -146,4 +147,86 @@ class ChangesNotArchived(QuiesceError, status=Status.NOT_FOUND):
     template = (
         "The archive in repository {repository} does not contain {target}: {detail}. Run `quiesce status` to see which "
         "times can be restored."
+    )
+
+
+class NoContinuousBackup(NotApplied, status=Status.FAILED_PRECONDITION):
+    """A restore point requires continuous backup, but no policy uses it."""
+
+    template = (
+        "A restore point requires continuous backup, which is off. To mark the current state without it, take a "
+        "snapshot with `quiesce backup --label {name:shell}`. To turn it on, see `--continuous` in `quiesce policies "
+        "update --help`."
+    )
+
+
+class ContinuousBackupPaused(NoContinuousBackup):
+    template = (
+        "A restore point requires continuous backup, but policy {policy} is paused. Resume it with `quiesce policies "
+        "update {policy:shell} --resume`, or take a snapshot with `quiesce backup --label {name:shell}`."
+    )
+
+
+class PositionNotRestorable(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """No base snapshot and unbroken archive reach the current log position."""
+
+    template = (
+        "Repository {repository} cannot restore the current log position, {position}, because {cause}. Take a snapshot "
+        "with `quiesce backup --policy {policy:shell}`, or wait for the running backup to finish. Then try again."
+    )
+
+
+class NotArchivedInTime(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.UNAVAILABLE):
+    """The latest writes did not reach the repository before the deadline of the call."""
+
+    template = (
+        "Timed out after {seconds:duration} waiting for log position {position} to reach repository {repository}. "
+        "{cause} Run `quiesce status` to see why archiving is behind."
+    )
+
+
+class RestorePointUncertain(NotArchivedInTime, exit_code=ExitCode.UNKNOWN_OUTCOME):
+    template = (
+        "Timed out after {seconds:duration} waiting for restore point `{name}` to reach repository {repository}. "
+        '{cause} The restore point may still be created. To find out, repeat the call with `request_id="{request_id}"`.'
+    )
+
+
+class NameInUse(NotApplied, status=Status.ALREADY_EXISTS):
+    """A restore point or a label already has this name."""
+
+    template = "The name `{name}` is already used by {owner}. Choose another name."
+
+
+class RestorePointRequestReused(RequestIdReused):
+    template = (
+        "Request id {request_id} was already used to create restore point `{name}`. This request was not executed. "
+        "Retry with a new request id."
+    )
+
+
+class TooManyRestorePoints(NotApplied, status=Status.RESOURCE_EXHAUSTED):
+    """The limit on the number or the rate of restore points was reached."""
+
+    template = (
+        "The restore point was not created, because the cluster has reached the limit of {limit}. Try again later, or "
+        "take a snapshot with `quiesce backup --label {name:shell}`. To wait until your writes are archived, leave out "
+        "the name."
+    )
+
+
+class UnknownTarget(QuiesceError, status=Status.NOT_FOUND):
+    """A recovery target is neither a time nor the name of a restore point."""
+
+    template = (
+        "`{name}` is not a time, and repository {repository} has no restore point with this name. To list the names, "
+        'run `quiesce restore-points list`. Examples of other targets: "2026-12-18 10:15:30", "10 minutes ago", a log '
+        "position such as 1234.5, or `end`."
+    )
+
+
+class AmbiguousRestorePoint(QuiesceError, status=Status.FAILED_PRECONDITION):
+    template = (
+        "Several restore points have the name `{name}`: {matches}. Specify one of these snapshots, together with "
+        '`at="POSITION"`.'
     )

@@ -17,6 +17,8 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 END = "end"
 _POSITION = re.compile(r"[0-9.]+")
 _TIME_OF_DAY = re.compile(r"[0-9]{1,2}:")
+# The beginning of a time of day, with or without a date, or of a Unix time.
+_TIME_PREFIX = re.compile(r"(?:[0-9]{4}-[0-9]{2}-[0-9]{2}[ T])?[0-9]{1,2}:|@[0-9]")
 # Unit words. Each is abbreviated to its first letter for `parse_duration_ms`: "10 minutes" becomes "10 m".
 _UNIT_WORD = re.compile(r"(?:sec|second|minute|hour|day|week)s?\b")
 _UNIX_SECONDS = re.compile(r"@[0-9]{1,11}(?:\.[0-9]{1,9})?")
@@ -27,12 +29,16 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 def parse_target(text: str) -> RecoveryTarget:
     """Parse a recovery target: a time (see `parse_time_ms`), a log position such as `1234.5`, or `end`.
 
+    Any other string is taken for the name of a restore point.
+
     Raises:
-        InvalidRequest: the string matches none of these forms.
+        InvalidRequest: the string is empty, or is an invalid time or position.
     """
     text = text.strip()
     if text == END:
         return RecoveryTarget(end=True)
+    if text and text.isprintable() and not looks_like_target(text):
+        return RecoveryTarget(name=text)
     if _POSITION.fullmatch(text):
         return RecoveryTarget(position=ChangePosition.parse(text).to_message())
     try:
@@ -47,9 +53,9 @@ def looks_like_target(text: str) -> bool:
     The result does not depend on the current time or on the local time zone, so all machines agree on it.
     """
     text = text.strip()
-    if text == END or _is_relative_time(text) or _TIME_OF_DAY.match(text):
+    if text == END or _is_relative_time(text) or _TIME_PREFIX.match(text):
         return True
-    return bool(_POSITION.fullmatch(text) or _UNIX_SECONDS.fullmatch(text) or _parse_timestamp(text))
+    return bool(_POSITION.fullmatch(text) or _parse_timestamp(text))
 
 
 def to_target(at: datetime | str | RecoveryTarget | None) -> RecoveryTarget | None:
@@ -157,6 +163,8 @@ def format_target(target: RecoveryTarget) -> str:
             return format_exact_time(target.time_ms)
         case "position":
             return f"log position {ChangePosition.from_message(target.position)}"
+        case "name":
+            return f"restore point `{target.name}`"
         case "before_statement":
             return f"the state before statement {format_statement_id(target.before_statement)}"
     return "the end of the archive"

@@ -17,6 +17,7 @@ from quiesce.v1 import query_pb2
 from quiesce.v1 import records_pb2
 from quiesce.v1 import recoveries_pb2
 from quiesce.v1 import recovery_job_pb2
+from quiesce.v1 import recovery_target_pb2
 from quiesce.v1 import retention_pb2
 from quiesce.v1 import snapshot_records_pb2
 from quiesce.v1 import snapshots_pb2
@@ -94,6 +95,12 @@ class Jobs:
 class Backups:
     Create = RpcMethod("quiesce.v1.Backups.Create", backup_job_pb2.CreateBackupRequest, jobs_pb2.JobProgress)
     Preview = RpcMethod("quiesce.v1.Backups.Preview", backup_job_pb2.CreateBackupRequest, backups_pb2.BackupPreview)
+
+
+class RestorePoints:
+    Create = RpcMethod("quiesce.v1.RestorePoints.Create", backups_pb2.CreateRestorePointRequest, recovery_target_pb2.RestorePoint)
+    Wait = RpcMethod("quiesce.v1.RestorePoints.Wait", backups_pb2.WaitForArchiveRequest, recovery_target_pb2.RestorePoint)
+    List = RpcMethod("quiesce.v1.RestorePoints.List", backups_pb2.ListRestorePointsRequest, backups_pb2.ListRestorePointsResponse)
 
 
 class Retention:

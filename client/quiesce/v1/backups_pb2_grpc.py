@@ -6,6 +6,7 @@ import warnings
 from quiesce.v1 import backup_job_pb2 as quiesce_dot_v1_dot_backup__job__pb2
 from quiesce.v1 import backups_pb2 as quiesce_dot_v1_dot_backups__pb2
 from quiesce.v1 import jobs_pb2 as quiesce_dot_v1_dot_jobs__pb2
+from quiesce.v1 import recovery_target_pb2 as quiesce_dot_v1_dot_recovery__target__pb2
 
 GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
@@ -149,6 +150,184 @@ class Backups(object):
             '/quiesce.v1.Backups/Preview',
             quiesce_dot_v1_dot_backup__job__pb2.CreateBackupRequest.SerializeToString,
             quiesce_dot_v1_dot_backups__pb2.BackupPreview.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
+class RestorePointsStub(object):
+    """Names log positions in the archive of continuous backup. Offered by every coordinator.
+
+    Create and Wait fail with NO_CONTINUOUS_BACKUP or CONTINUOUS_BACKUP_PAUSED if nothing is being archived, and with
+    POSITION_NOT_RESTORABLE unless a base snapshot and an unbroken archive reach the position. While the repository is
+    unreachable, they keep trying, and fail with NOT_ARCHIVED_IN_TIME shortly before their deadline.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.Create = channel.unary_unary(
+                '/quiesce.v1.RestorePoints/Create',
+                request_serializer=quiesce_dot_v1_dot_backups__pb2.CreateRestorePointRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_recovery__target__pb2.RestorePoint.FromString,
+                _registered_method=True)
+        self.Wait = channel.unary_unary(
+                '/quiesce.v1.RestorePoints/Wait',
+                request_serializer=quiesce_dot_v1_dot_backups__pb2.WaitForArchiveRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_recovery__target__pb2.RestorePoint.FromString,
+                _registered_method=True)
+        self.List = channel.unary_unary(
+                '/quiesce.v1.RestorePoints/List',
+                request_serializer=quiesce_dot_v1_dot_backups__pb2.ListRestorePointsRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_backups__pb2.ListRestorePointsResponse.FromString,
+                _registered_method=True)
+
+
+class RestorePointsServicer(object):
+    """Names log positions in the archive of continuous backup. Offered by every coordinator.
+
+    Create and Wait fail with NO_CONTINUOUS_BACKUP or CONTINUOUS_BACKUP_PAUSED if nothing is being archived, and with
+    POSITION_NOT_RESTORABLE unless a base snapshot and an unbroken archive reach the position. While the repository is
+    unreachable, they keep trying, and fail with NOT_ARCHIVED_IN_TIME shortly before their deadline.
+    """
+
+    def Create(self, request, context):
+        """Names the current log position, which follows every write that was acknowledged before this call. Returns once
+        the position and its name are in the archive. It reads no records, and does not wait for a running backup.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Wait(self, request, context):
+        """Returns once every write that was acknowledged before this call can be restored from the policy's repository. It
+        waits for the regular upload, which happens every two seconds, but not for copies of the repository.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def List(self, request, context):
+        """Lists the restore points of the cluster and its ancestors that a repository can restore, oldest first.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_RestorePointsServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'Create': grpc.unary_unary_rpc_method_handler(
+                    servicer.Create,
+                    request_deserializer=quiesce_dot_v1_dot_backups__pb2.CreateRestorePointRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_recovery__target__pb2.RestorePoint.SerializeToString,
+            ),
+            'Wait': grpc.unary_unary_rpc_method_handler(
+                    servicer.Wait,
+                    request_deserializer=quiesce_dot_v1_dot_backups__pb2.WaitForArchiveRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_recovery__target__pb2.RestorePoint.SerializeToString,
+            ),
+            'List': grpc.unary_unary_rpc_method_handler(
+                    servicer.List,
+                    request_deserializer=quiesce_dot_v1_dot_backups__pb2.ListRestorePointsRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_backups__pb2.ListRestorePointsResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'quiesce.v1.RestorePoints', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('quiesce.v1.RestorePoints', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class RestorePoints(object):
+    """Names log positions in the archive of continuous backup. Offered by every coordinator.
+
+    Create and Wait fail with NO_CONTINUOUS_BACKUP or CONTINUOUS_BACKUP_PAUSED if nothing is being archived, and with
+    POSITION_NOT_RESTORABLE unless a base snapshot and an unbroken archive reach the position. While the repository is
+    unreachable, they keep trying, and fail with NOT_ARCHIVED_IN_TIME shortly before their deadline.
+    """
+
+    @staticmethod
+    def Create(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.RestorePoints/Create',
+            quiesce_dot_v1_dot_backups__pb2.CreateRestorePointRequest.SerializeToString,
+            quiesce_dot_v1_dot_recovery__target__pb2.RestorePoint.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Wait(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.RestorePoints/Wait',
+            quiesce_dot_v1_dot_backups__pb2.WaitForArchiveRequest.SerializeToString,
+            quiesce_dot_v1_dot_recovery__target__pb2.RestorePoint.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def List(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.RestorePoints/List',
+            quiesce_dot_v1_dot_backups__pb2.ListRestorePointsRequest.SerializeToString,
+            quiesce_dot_v1_dot_backups__pb2.ListRestorePointsResponse.FromString,
             options,
             channel_credentials,
             insecure,

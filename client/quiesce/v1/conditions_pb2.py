@@ -24,10 +24,11 @@ _sym_db = _symbol_database.Default()
 
 from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 from quiesce.v1 import changes_pb2 as quiesce_dot_v1_dot_changes__pb2
+from quiesce.v1 import recovery_target_pb2 as quiesce_dot_v1_dot_recovery__target__pb2
 from quiesce.v1 import snapshots_pb2 as quiesce_dot_v1_dot_snapshots__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bquiesce/v1/conditions.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/changes.proto\x1a\x1aquiesce/v1/snapshots.proto\"?\n\x10GetHealthRequest\x12\x0f\n\x07refresh\x18\x01 \x01(\x08\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\"\xc8\x03\n\x0cHealthReport\x12/\n\nconditions\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.HealthCondition\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x14\n\x0c\x63luster_name\x18\x03 \x01(\t\x12\r\n\x05nodes\x18\x04 \x01(\r\x12\x33\n\x0c\x63oordinators\x18\x05 \x03(\x0b\x32\x1d.quiesce.v1.CoordinatorStatus\x12\r\n\x05leads\x18\x06 \x01(\x08\x12\x17\n\x0flast_success_ms\x18\x07 \x01(\x04\x12\x32\n\x0crepositories\x18\x08 \x03(\x0b\x32\x1c.quiesce.v1.RepositoryStatus\x12+\n\x07\x61rchive\x18\xd7\x01 \x01(\x0b\x32\x19.quiesce.v1.ArchiveStatus\x12-\n\x0breplication\x18\xd8\x01 \x01(\x0b\x32\x17.quiesce.v1.Replication\x12\x17\n\x0estandby_lag_ms\x18\xd9\x01 \x01(\x04\x12\x1a\n\x11\x65xpected_standbys\x18\xe6\x01 \x01(\r\x12,\n\x08standbys\x18\xe7\x01 \x03(\x0b\x32\x19.quiesce.v1.StandbyStatus\"\x9d\x01\n\rStandbyStatus\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x12\n\nrepository\x18\x02 \x01(\t\x12%\n\x04role\x18\x03 \x01(\x0e\x32\x17.quiesce.v1.ClusterRole\x12\x0e\n\x06lag_ms\x18\x04 \x01(\x04\x12\x0e\n\x06\x61ge_ms\x18\x05 \x01(\x04\x12\x0e\n\x06silent\x18\x06 \x01(\x08\x12\r\n\x05\x65rror\x18\x07 \x01(\t\"\xc6\x03\n\rArchiveStatus\x12\x0e\n\x06policy\x18\x01 \x01(\t\x12\x12\n\nrepository\x18\x02 \x01(\t\x12,\n\x08\x61rchived\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0e\n\x06lag_ms\x18\x04 \x01(\x04\x12*\n\x07periods\x18\x05 \x03(\x0b\x32\x19.quiesce.v1.ArchivePeriod\x12\x14\n\x0csnapshots_ms\x18\x06 \x03(\x04\x12/\n\nhistograms\x18\x07 \x03(\x0b\x32\x1b.quiesce.v1.ChangeHistogram\x12.\n\nrestorable\x18\x08 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12)\n\x06\x63opies\x18\t \x03(\x0b\x32\x19.quiesce.v1.ArchiveStatus\x12*\n\x07\x65\x61rlier\x18\n \x03(\x0b\x32\x19.quiesce.v1.ArchiveStatus\x12\x12\n\ncluster_id\x18\x0b \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x0c \x01(\t\x12\x14\n\x0csuccessor_id\x18( \x01(\t\x12\x1a\n\x12protected_since_ms\x18) \x01(\x04\">\n\rArchivePeriod\x12\x10\n\x08start_ms\x18\x01 \x01(\x04\x12\x0e\n\x06\x65nd_ms\x18\x02 \x01(\x04\x12\x0b\n\x03gap\x18\x03 \x01(\t\"D\n\x0f\x43hangeHistogram\x12\x10\n\x08start_ms\x18\x01 \x01(\x04\x12\x0f\n\x07step_ms\x18\x02 \x01(\x04\x12\x0e\n\x06\x63ounts\x18\x03 \x03(\x04\"\xb5\x01\n\x0fHealthCondition\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12/\n\x08severity\x18\x03 \x01(\x0e\x32\x1d.quiesce.v1.ConditionSeverity\x12\x0f\n\x07summary\x18\x04 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x05 \x01(\t\x12\x0e\n\x06remedy\x18\x06 \x01(\t\x12\x0f\n\x07\x63ommand\x18\x07 \x01(\t\x12\x10\n\x08since_ms\x18\x08 \x01(\x04\"\x90\x02\n\x11\x43oordinatorStatus\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\r\n\x05leads\x18\x03 \x01(\x08\x12\x0f\n\x07\x61nswers\x18\x04 \x01(\x08\x12\x1e\n\x16\x63\x65rtificate_expires_ms\x18\x05 \x01(\x04\x12\x1c\n\x14\x61uthority_expires_ms\x18\x06 \x01(\x04\x12\x18\n\x10\x63\x65rtificate_name\x18\x07 \x01(\t\x12\x16\n\x0e\x63lock_ahead_ms\x18\x08 \x01(\x01\x12\x16\n\x0e\x63lock_error_ms\x18\t \x01(\x01\x12\x13\n\x0blacks_alarm\x18\n \x01(\x08\x12\x1c\n\x14sas_token_expires_ms\x18\x0b \x01(\x04*u\n\x11\x43onditionSeverity\x12\"\n\x1e\x43ONDITION_SEVERITY_UNSPECIFIED\x10\x00\x12\x1e\n\x1a\x43ONDITION_SEVERITY_WARNING\x10\x01\x12\x1c\n\x18\x43ONDITION_SEVERITY_ERROR\x10\x02\x32Z\n\nConditions\x12L\n\tGetHealth\x12\x1c.quiesce.v1.GetHealthRequest\x1a\x18.quiesce.v1.HealthReport\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x42\x41\n\nquiesce.v1B\x0f\x43onditionsProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bquiesce/v1/conditions.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/changes.proto\x1a quiesce/v1/recovery_target.proto\x1a\x1aquiesce/v1/snapshots.proto\"?\n\x10GetHealthRequest\x12\x0f\n\x07refresh\x18\x01 \x01(\x08\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\"\xc8\x03\n\x0cHealthReport\x12/\n\nconditions\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.HealthCondition\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x14\n\x0c\x63luster_name\x18\x03 \x01(\t\x12\r\n\x05nodes\x18\x04 \x01(\r\x12\x33\n\x0c\x63oordinators\x18\x05 \x03(\x0b\x32\x1d.quiesce.v1.CoordinatorStatus\x12\r\n\x05leads\x18\x06 \x01(\x08\x12\x17\n\x0flast_success_ms\x18\x07 \x01(\x04\x12\x32\n\x0crepositories\x18\x08 \x03(\x0b\x32\x1c.quiesce.v1.RepositoryStatus\x12+\n\x07\x61rchive\x18\xd7\x01 \x01(\x0b\x32\x19.quiesce.v1.ArchiveStatus\x12-\n\x0breplication\x18\xd8\x01 \x01(\x0b\x32\x17.quiesce.v1.Replication\x12\x17\n\x0estandby_lag_ms\x18\xd9\x01 \x01(\x04\x12\x1a\n\x11\x65xpected_standbys\x18\xe6\x01 \x01(\r\x12,\n\x08standbys\x18\xe7\x01 \x03(\x0b\x32\x19.quiesce.v1.StandbyStatus\"\x9d\x01\n\rStandbyStatus\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x12\n\nrepository\x18\x02 \x01(\t\x12%\n\x04role\x18\x03 \x01(\x0e\x32\x17.quiesce.v1.ClusterRole\x12\x0e\n\x06lag_ms\x18\x04 \x01(\x04\x12\x0e\n\x06\x61ge_ms\x18\x05 \x01(\x04\x12\x0e\n\x06silent\x18\x06 \x01(\x08\x12\r\n\x05\x65rror\x18\x07 \x01(\t\"\xf8\x03\n\rArchiveStatus\x12\x0e\n\x06policy\x18\x01 \x01(\t\x12\x12\n\nrepository\x18\x02 \x01(\t\x12,\n\x08\x61rchived\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0e\n\x06lag_ms\x18\x04 \x01(\x04\x12*\n\x07periods\x18\x05 \x03(\x0b\x32\x19.quiesce.v1.ArchivePeriod\x12\x14\n\x0csnapshots_ms\x18\x06 \x03(\x04\x12/\n\nhistograms\x18\x07 \x03(\x0b\x32\x1b.quiesce.v1.ChangeHistogram\x12.\n\nrestorable\x18\x08 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12)\n\x06\x63opies\x18\t \x03(\x0b\x32\x19.quiesce.v1.ArchiveStatus\x12*\n\x07\x65\x61rlier\x18\n \x03(\x0b\x32\x19.quiesce.v1.ArchiveStatus\x12\x12\n\ncluster_id\x18\x0b \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x0c \x01(\t\x12\x14\n\x0csuccessor_id\x18( \x01(\t\x12\x1a\n\x12protected_since_ms\x18) \x01(\x04\x12\x30\n\x0erestore_points\x18* \x03(\x0b\x32\x18.quiesce.v1.RestorePoint\">\n\rArchivePeriod\x12\x10\n\x08start_ms\x18\x01 \x01(\x04\x12\x0e\n\x06\x65nd_ms\x18\x02 \x01(\x04\x12\x0b\n\x03gap\x18\x03 \x01(\t\"D\n\x0f\x43hangeHistogram\x12\x10\n\x08start_ms\x18\x01 \x01(\x04\x12\x0f\n\x07step_ms\x18\x02 \x01(\x04\x12\x0e\n\x06\x63ounts\x18\x03 \x03(\x04\"\xb5\x01\n\x0fHealthCondition\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12/\n\x08severity\x18\x03 \x01(\x0e\x32\x1d.quiesce.v1.ConditionSeverity\x12\x0f\n\x07summary\x18\x04 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x05 \x01(\t\x12\x0e\n\x06remedy\x18\x06 \x01(\t\x12\x0f\n\x07\x63ommand\x18\x07 \x01(\t\x12\x10\n\x08since_ms\x18\x08 \x01(\x04\"\x90\x02\n\x11\x43oordinatorStatus\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\r\n\x05leads\x18\x03 \x01(\x08\x12\x0f\n\x07\x61nswers\x18\x04 \x01(\x08\x12\x1e\n\x16\x63\x65rtificate_expires_ms\x18\x05 \x01(\x04\x12\x1c\n\x14\x61uthority_expires_ms\x18\x06 \x01(\x04\x12\x18\n\x10\x63\x65rtificate_name\x18\x07 \x01(\t\x12\x16\n\x0e\x63lock_ahead_ms\x18\x08 \x01(\x01\x12\x16\n\x0e\x63lock_error_ms\x18\t \x01(\x01\x12\x13\n\x0blacks_alarm\x18\n \x01(\x08\x12\x1c\n\x14sas_token_expires_ms\x18\x0b \x01(\x04*u\n\x11\x43onditionSeverity\x12\"\n\x1e\x43ONDITION_SEVERITY_UNSPECIFIED\x10\x00\x12\x1e\n\x1a\x43ONDITION_SEVERITY_WARNING\x10\x01\x12\x1c\n\x18\x43ONDITION_SEVERITY_ERROR\x10\x02\x32Z\n\nConditions\x12L\n\tGetHealth\x12\x1c.quiesce.v1.GetHealthRequest\x1a\x18.quiesce.v1.HealthReport\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x42\x41\n\nquiesce.v1B\x0f\x43onditionsProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,24 +38,24 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\017ConditionsProtoP\001Z example.com/quiesce/v1;quiescev1'
   _globals['_CONDITIONS'].methods_by_name['GetHealth']._loaded_options = None
   _globals['_CONDITIONS'].methods_by_name['GetHealth']._serialized_options = b'\220\002\001\310\245\031\006'
-  _globals['_CONDITIONSEVERITY']._serialized_start=1856
-  _globals['_CONDITIONSEVERITY']._serialized_end=1973
-  _globals['_GETHEALTHREQUEST']._serialized_start=122
-  _globals['_GETHEALTHREQUEST']._serialized_end=185
-  _globals['_HEALTHREPORT']._serialized_start=188
-  _globals['_HEALTHREPORT']._serialized_end=644
-  _globals['_STANDBYSTATUS']._serialized_start=647
-  _globals['_STANDBYSTATUS']._serialized_end=804
-  _globals['_ARCHIVESTATUS']._serialized_start=807
-  _globals['_ARCHIVESTATUS']._serialized_end=1261
-  _globals['_ARCHIVEPERIOD']._serialized_start=1263
-  _globals['_ARCHIVEPERIOD']._serialized_end=1325
-  _globals['_CHANGEHISTOGRAM']._serialized_start=1327
-  _globals['_CHANGEHISTOGRAM']._serialized_end=1395
-  _globals['_HEALTHCONDITION']._serialized_start=1398
-  _globals['_HEALTHCONDITION']._serialized_end=1579
-  _globals['_COORDINATORSTATUS']._serialized_start=1582
-  _globals['_COORDINATORSTATUS']._serialized_end=1854
-  _globals['_CONDITIONS']._serialized_start=1975
-  _globals['_CONDITIONS']._serialized_end=2065
+  _globals['_CONDITIONSEVERITY']._serialized_start=1940
+  _globals['_CONDITIONSEVERITY']._serialized_end=2057
+  _globals['_GETHEALTHREQUEST']._serialized_start=156
+  _globals['_GETHEALTHREQUEST']._serialized_end=219
+  _globals['_HEALTHREPORT']._serialized_start=222
+  _globals['_HEALTHREPORT']._serialized_end=678
+  _globals['_STANDBYSTATUS']._serialized_start=681
+  _globals['_STANDBYSTATUS']._serialized_end=838
+  _globals['_ARCHIVESTATUS']._serialized_start=841
+  _globals['_ARCHIVESTATUS']._serialized_end=1345
+  _globals['_ARCHIVEPERIOD']._serialized_start=1347
+  _globals['_ARCHIVEPERIOD']._serialized_end=1409
+  _globals['_CHANGEHISTOGRAM']._serialized_start=1411
+  _globals['_CHANGEHISTOGRAM']._serialized_end=1479
+  _globals['_HEALTHCONDITION']._serialized_start=1482
+  _globals['_HEALTHCONDITION']._serialized_end=1663
+  _globals['_COORDINATORSTATUS']._serialized_start=1666
+  _globals['_COORDINATORSTATUS']._serialized_end=1938
+  _globals['_CONDITIONS']._serialized_start=2059
+  _globals['_CONDITIONS']._serialized_end=2149
 # @@protoc_insertion_point(module_scope)

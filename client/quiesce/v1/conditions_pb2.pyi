@@ -9,6 +9,7 @@ from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from quiesce.v1 import changes_pb2 as _changes_pb2
+from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
 from quiesce.v1 import snapshots_pb2 as _snapshots_pb2
 import builtins as _builtins
 import sys
@@ -212,6 +213,7 @@ class ArchiveStatus(_message.Message):
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     SUCCESSOR_ID_FIELD_NUMBER: _builtins.int
     PROTECTED_SINCE_MS_FIELD_NUMBER: _builtins.int
+    RESTORE_POINTS_FIELD_NUMBER: _builtins.int
     policy: _builtins.str
     repository: _builtins.str
     lag_ms: _builtins.int
@@ -255,6 +257,10 @@ class ArchiveStatus(_message.Message):
     def earlier(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveStatus]:
         """Up to 3 recovery windows in the same repository from before a restore, promotion or rollback, newest first."""
 
+    @_builtins.property
+    def restore_points(self) -> _containers.RepeatedCompositeFieldContainer[_recovery_target_pb2.RestorePoint]:
+        """The restore points in this window, oldest first. Limited to the 20 most recent."""
+
     def __init__(
         self,
         *,
@@ -272,10 +278,11 @@ class ArchiveStatus(_message.Message):
         snapshot_id: _builtins.str = ...,
         successor_id: _builtins.str = ...,
         protected_since_ms: _builtins.int = ...,
+        restore_points: _abc.Iterable[_recovery_target_pb2.RestorePoint] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "restorable", b"restorable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "cluster_id", b"cluster_id", "copies", b"copies", "earlier", b"earlier", "histograms", b"histograms", "lag_ms", b"lag_ms", "periods", b"periods", "policy", b"policy", "protected_since_ms", b"protected_since_ms", "repository", b"repository", "restorable", b"restorable", "snapshot_id", b"snapshot_id", "snapshots_ms", b"snapshots_ms", "successor_id", b"successor_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "cluster_id", b"cluster_id", "copies", b"copies", "earlier", b"earlier", "histograms", b"histograms", "lag_ms", b"lag_ms", "periods", b"periods", "policy", b"policy", "protected_since_ms", b"protected_since_ms", "repository", b"repository", "restorable", b"restorable", "restore_points", b"restore_points", "snapshot_id", b"snapshot_id", "snapshots_ms", b"snapshots_ms", "successor_id", b"successor_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

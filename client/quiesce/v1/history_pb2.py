@@ -24,9 +24,10 @@ _sym_db = _symbol_database.Default()
 
 from quiesce.v1 import changes_pb2 as quiesce_dot_v1_dot_changes__pb2
 from quiesce.v1 import records_pb2 as quiesce_dot_v1_dot_records__pb2
+from quiesce.v1 import recovery_target_pb2 as quiesce_dot_v1_dot_recovery__target__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quiesce/v1/history.proto\x12\nquiesce.v1\x1a\x18quiesce/v1/changes.proto\x1a\x18quiesce/v1/records.proto\"\xe4\x02\n\x10StatementSummary\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12)\n\x05\x66irst\x18\x04 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12(\n\x04last\x18\x05 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x10\n\x08\x66irst_ms\x18\x06 \x01(\x04\x12\x0f\n\x07last_ms\x18\x07 \x01(\x04\x12\x0f\n\x07\x63reated\x18\x08 \x01(\x04\x12\x0f\n\x07updated\x18\t \x01(\x04\x12\x0f\n\x07\x64\x65leted\x18\n \x01(\x04\x12\x0f\n\x07\x63lasses\x18\x0b \x03(\t\x12\x14\n\x0cmore_classes\x18\x0c \x01(\r\x12\x16\n\x0e\x63hanges_schema\x18\r \x01(\x08\x12\x15\n\rdrops_records\x18\x0e \x01(\x08\x12\x13\n\x0b\x64\x65scription\x18\x0f \x01(\t\x12\x0e\n\x06\x66ields\x18\x10 \x03(\t\"\xe5\x01\n\x11GetHistoryRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x02 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x03 \x01(\r\x12\x10\n\x08since_ms\x18\x04 \x01(\x04\x12\x10\n\x08until_ms\x18\x05 \x01(\x04\x12\x0c\n\x04user\x18\x06 \x01(\t\x12\x12\n\nclass_name\x18\x07 \x01(\t\x12\x13\n\x0bmin_records\x18\x08 \x01(\x04\x12$\n\x06record\x18\t \x01(\x0b\x32\x14.quiesce.v1.RecordId\x12\r\n\x05limit\x18\n \x01(\r\"\x93\x01\n\x12GetHistoryResponse\x12\x30\n\nstatements\x18\x01 \x03(\x0b\x32\x1c.quiesce.v1.StatementSummary\x12+\n\x08versions\x18\x02 \x03(\x0b\x32\x19.quiesce.v1.RecordVersion\x12\x0c\n\x04more\x18\x03 \x01(\x08\x12\x10\n\x08warnings\x18\x04 \x03(\t\"\xe9\x02\n\rRecordVersion\x12.\n\x05\x65vent\x18\x01 \x01(\x0e\x32\x1f.quiesce.v1.RecordVersion.Event\x12,\n\x08position\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x03 \x01(\x04\x12\x14\n\x0cstatement_id\x18\x04 \x01(\x06\x12\x0c\n\x04user\x18\x05 \x01(\t\x12\x0f\n\x07version\x18\x06 \x01(\r\x12\'\n\x06\x66ields\x18\x07 \x03(\x0b\x32\x17.quiesce.v1.FieldChange\x12\x13\n\x0bmore_fields\x18\x08 \x01(\r\x12\x0c\n\x04\x62ody\x18\t \x01(\t\"h\n\x05\x45vent\x12\x15\n\x11\x45VENT_UNSPECIFIED\x10\x00\x12\x0f\n\x0b\x45VENT_FOUND\x10\x01\x12\x11\n\rEVENT_CREATED\x10\x02\x12\x11\n\rEVENT_UPDATED\x10\x03\x12\x11\n\rEVENT_DELETED\x10\x04\":\n\x0b\x46ieldChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x62\x65\x66ore\x18\x02 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\tB>\n\nquiesce.v1B\x0cHistoryProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quiesce/v1/history.proto\x12\nquiesce.v1\x1a\x18quiesce/v1/changes.proto\x1a\x18quiesce/v1/records.proto\x1a quiesce/v1/recovery_target.proto\"\xe4\x02\n\x10StatementSummary\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12)\n\x05\x66irst\x18\x04 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12(\n\x04last\x18\x05 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x10\n\x08\x66irst_ms\x18\x06 \x01(\x04\x12\x0f\n\x07last_ms\x18\x07 \x01(\x04\x12\x0f\n\x07\x63reated\x18\x08 \x01(\x04\x12\x0f\n\x07updated\x18\t \x01(\x04\x12\x0f\n\x07\x64\x65leted\x18\n \x01(\x04\x12\x0f\n\x07\x63lasses\x18\x0b \x03(\t\x12\x14\n\x0cmore_classes\x18\x0c \x01(\r\x12\x16\n\x0e\x63hanges_schema\x18\r \x01(\x08\x12\x15\n\rdrops_records\x18\x0e \x01(\x08\x12\x13\n\x0b\x64\x65scription\x18\x0f \x01(\t\x12\x0e\n\x06\x66ields\x18\x10 \x03(\t\"\xe5\x01\n\x11GetHistoryRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x02 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x03 \x01(\r\x12\x10\n\x08since_ms\x18\x04 \x01(\x04\x12\x10\n\x08until_ms\x18\x05 \x01(\x04\x12\x0c\n\x04user\x18\x06 \x01(\t\x12\x12\n\nclass_name\x18\x07 \x01(\t\x12\x13\n\x0bmin_records\x18\x08 \x01(\x04\x12$\n\x06record\x18\t \x01(\x0b\x32\x14.quiesce.v1.RecordId\x12\r\n\x05limit\x18\n \x01(\r\"\xc5\x01\n\x12GetHistoryResponse\x12\x30\n\nstatements\x18\x01 \x03(\x0b\x32\x1c.quiesce.v1.StatementSummary\x12+\n\x08versions\x18\x02 \x03(\x0b\x32\x19.quiesce.v1.RecordVersion\x12\x0c\n\x04more\x18\x03 \x01(\x08\x12\x10\n\x08warnings\x18\x04 \x03(\t\x12\x30\n\x0erestore_points\x18\x05 \x03(\x0b\x32\x18.quiesce.v1.RestorePoint\"\xe9\x02\n\rRecordVersion\x12.\n\x05\x65vent\x18\x01 \x01(\x0e\x32\x1f.quiesce.v1.RecordVersion.Event\x12,\n\x08position\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x03 \x01(\x04\x12\x14\n\x0cstatement_id\x18\x04 \x01(\x06\x12\x0c\n\x04user\x18\x05 \x01(\t\x12\x0f\n\x07version\x18\x06 \x01(\r\x12\'\n\x06\x66ields\x18\x07 \x03(\x0b\x32\x17.quiesce.v1.FieldChange\x12\x13\n\x0bmore_fields\x18\x08 \x01(\r\x12\x0c\n\x04\x62ody\x18\t \x01(\t\"h\n\x05\x45vent\x12\x15\n\x11\x45VENT_UNSPECIFIED\x10\x00\x12\x0f\n\x0b\x45VENT_FOUND\x10\x01\x12\x11\n\rEVENT_CREATED\x10\x02\x12\x11\n\rEVENT_UPDATED\x10\x03\x12\x11\n\rEVENT_DELETED\x10\x04\":\n\x0b\x46ieldChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x62\x65\x66ore\x18\x02 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\tB>\n\nquiesce.v1B\x0cHistoryProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,16 +35,16 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quiesce.v1.history_pb2', _g
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\014HistoryProtoP\001Z example.com/quiesce/v1;quiescev1'
-  _globals['_STATEMENTSUMMARY']._serialized_start=93
-  _globals['_STATEMENTSUMMARY']._serialized_end=449
-  _globals['_GETHISTORYREQUEST']._serialized_start=452
-  _globals['_GETHISTORYREQUEST']._serialized_end=681
-  _globals['_GETHISTORYRESPONSE']._serialized_start=684
-  _globals['_GETHISTORYRESPONSE']._serialized_end=831
-  _globals['_RECORDVERSION']._serialized_start=834
-  _globals['_RECORDVERSION']._serialized_end=1195
-  _globals['_RECORDVERSION_EVENT']._serialized_start=1091
-  _globals['_RECORDVERSION_EVENT']._serialized_end=1195
-  _globals['_FIELDCHANGE']._serialized_start=1197
-  _globals['_FIELDCHANGE']._serialized_end=1255
+  _globals['_STATEMENTSUMMARY']._serialized_start=127
+  _globals['_STATEMENTSUMMARY']._serialized_end=483
+  _globals['_GETHISTORYREQUEST']._serialized_start=486
+  _globals['_GETHISTORYREQUEST']._serialized_end=715
+  _globals['_GETHISTORYRESPONSE']._serialized_start=718
+  _globals['_GETHISTORYRESPONSE']._serialized_end=915
+  _globals['_RECORDVERSION']._serialized_start=918
+  _globals['_RECORDVERSION']._serialized_end=1279
+  _globals['_RECORDVERSION_EVENT']._serialized_start=1175
+  _globals['_RECORDVERSION_EVENT']._serialized_end=1279
+  _globals['_FIELDCHANGE']._serialized_start=1281
+  _globals['_FIELDCHANGE']._serialized_end=1339
 # @@protoc_insertion_point(module_scope)

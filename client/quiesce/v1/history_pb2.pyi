@@ -10,6 +10,7 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from quiesce.v1 import changes_pb2 as _changes_pb2
 from quiesce.v1 import records_pb2 as _records_pb2
+from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -175,6 +176,7 @@ class GetHistoryResponse(_message.Message):
     VERSIONS_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    RESTORE_POINTS_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     """Whether older results exist. To fetch them, repeat the request with `until_ms`."""
     @_builtins.property
@@ -187,6 +189,12 @@ class GetHistoryResponse(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Human-readable warnings about periods that are missing from the archive."""
 
+    @_builtins.property
+    def restore_points(self) -> _containers.RepeatedCompositeFieldContainer[_recovery_target_pb2.RestorePoint]:
+        """The restore points of the requested period, newest first, and at most `limit` of them. If `more` is set, the period
+        begins with the oldest statement of this response. Empty if the request specifies a record.
+        """
+
     def __init__(
         self,
         *,
@@ -194,10 +202,11 @@ class GetHistoryResponse(_message.Message):
         versions: _abc.Iterable[Global___RecordVersion] | None = ...,
         more: _builtins.bool = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        restore_points: _abc.Iterable[_recovery_target_pb2.RestorePoint] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["more", b"more", "statements", b"statements", "versions", b"versions", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["more", b"more", "restore_points", b"restore_points", "statements", b"statements", "versions", b"versions", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -33,6 +33,7 @@ class RecoveryTarget(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     BEFORE_STATEMENT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
     RELATIVE_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     """Unix milliseconds. The state after the last change up to this time."""
@@ -40,6 +41,8 @@ class RecoveryTarget(_message.Message):
     """The latest state that can be restored from the repository."""
     before_statement: _builtins.int
     """The state before the first change of the statement with this id."""
+    name: _builtins.str
+    """The state at the restore point with this name."""
     relative: _builtins.bool
     """`time_ms` was computed from the current time, as for "10 minutes ago". If a restore with such a target is repeated
     after an interruption, it keeps the recovery point of its first attempt.
@@ -55,13 +58,14 @@ class RecoveryTarget(_message.Message):
         position: _changes_pb2.ChangePosition | None = ...,
         end: _builtins.bool = ...,
         before_statement: _builtins.int = ...,
+        name: _builtins.str = ...,
         relative: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["before_statement", b"before_statement", "end", b"end", "kind", b"kind", "position", b"position", "time_ms", b"time_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["before_statement", b"before_statement", "end", b"end", "kind", b"kind", "name", b"name", "position", b"position", "time_ms", b"time_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_statement", b"before_statement", "end", b"end", "kind", b"kind", "position", b"position", "relative", b"relative", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_statement", b"before_statement", "end", b"end", "kind", b"kind", "name", b"name", "position", b"position", "relative", b"relative", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["time_ms", "position", "end", "before_statement"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["time_ms", "position", "end", "before_statement", "name"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -110,3 +114,48 @@ class ResolvedTarget(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ResolvedTarget: _TypeAlias = ResolvedTarget  # noqa: Y015
+
+@_typing.final
+class RestorePoint(_message.Message):
+    """A log position that a user has named. It exists as long as the recovery window covers the position."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    RETENTION_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Empty in the response of RestorePoints.Wait."""
+    cluster_id: _builtins.str
+    time_ms: _builtins.int
+    """The time that the log had reached, in Unix milliseconds. On an idle cluster, it can be two seconds behind the call."""
+    user: _builtins.str
+    """Who created it. Empty if the cluster has no users."""
+    repository: _builtins.str
+    """The repository whose archive contains it. Only Create and Wait set this field and `retention`."""
+    retention: _builtins.str
+    """A human-readable description of how long it lasts, and of when it reaches the copies of the repository."""
+    @_builtins.property
+    def position(self) -> _changes_pb2.ChangePosition: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        cluster_id: _builtins.str = ...,
+        position: _changes_pb2.ChangePosition | None = ...,
+        time_ms: _builtins.int = ...,
+        user: _builtins.str = ...,
+        repository: _builtins.str = ...,
+        retention: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "name", b"name", "position", b"position", "repository", b"repository", "retention", b"retention", "time_ms", b"time_ms", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestorePoint: _TypeAlias = RestorePoint  # noqa: Y015

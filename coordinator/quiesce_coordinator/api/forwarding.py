@@ -37,6 +37,7 @@ from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import SILENCE_KEY, Idempotency, RpcCall
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.v1.backups_pb2 import CreateRestorePointRequest
 from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.jobs_pb2 import Job, JobProgress, ListJobsResponse
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
@@ -346,8 +347,11 @@ class _IncomingCall:
 
 
 def _ensure_request_id(request: Any) -> None:
-    """Add a request id to a job request, so that a retry finds the existing job instead of starting a second one."""
-    if isinstance(request, CreateBackupRequest | RecoverRequest | RunDrillRequest) and not request.request_id:
+    """Add a request id to a request, so that a retry finds the job or restore point that an earlier attempt made."""
+    has_request_id = isinstance(
+        request, CreateBackupRequest | CreateRestorePointRequest | RecoverRequest | RunDrillRequest
+    )
+    if has_request_id and not request.request_id:
         request.request_id = uuid.uuid4().hex
 
 

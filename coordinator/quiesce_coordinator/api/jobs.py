@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import copy
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
 from quiesce.errors import DeadlineExceeded, InvalidRequest, UnknownJob
 from quiesce.v1 import (
@@ -116,14 +116,16 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
 
 
 class BackupsService(backups_pb2_grpc.BackupsServicer):
-    """Implements `Backups` of backups.proto."""
+    """Implements `Backups` of backups.proto. `check_label` raises NameInUse for the name of a restore point."""
 
-    def __init__(self, jobs: JobManager, handler: BackupHandler) -> None:
+    def __init__(self, jobs: JobManager, handler: BackupHandler, check_label: Callable[[str], None]) -> None:
         self._jobs = jobs
+        self._check_label = check_label
         self._handler = handler
 
     async def Create(self, request: backup_job_pb2.CreateBackupRequest, context: Context) -> AsyncIterator[JobProgress]:
         """Start a backup job, and stream its progress. The docstring of `jobs.backup` traces the path from here."""
+        self._check_label(request.label)
         job_id = await self._jobs.start(build_backup_job(request, get_caller_name()))
         async for progress in stream_job(self._jobs, job_id):
             yield progress

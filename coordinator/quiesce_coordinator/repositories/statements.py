@@ -34,6 +34,7 @@ from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce.v1.snapshot_records_pb2 import OpenSnapshotDatabaseRequest
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log, is_unchanged_since_promotion
 from quiesce_coordinator.repositories.access import Lane, RepositoryHandle
+from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
@@ -63,11 +64,16 @@ class StatementSearch:
     """
 
     def __init__(
-        self, client: DaemonClient, lineage_checker: LineageChecker, is_archive_paused: Callable[[], Awaitable[bool]]
+        self,
+        client: DaemonClient,
+        lineage_checker: LineageChecker,
+        is_archive_paused: Callable[[], Awaitable[bool]],
+        archiver_link: ArchiverLink,
     ) -> None:
         self._client = client
         self._lineage_checker = lineage_checker
         self._is_archive_paused = is_archive_paused
+        self._archiver_link = archiver_link
 
     async def find_point(
         self,
@@ -235,7 +241,7 @@ class StatementSearch:
     async def _wait_for_archive(
         self, repository: RepositoryHandle, timeline_id: str, until_ms: int = 0, *, extra_s: float = 0
     ) -> ChangeLogStatus:
-        """Poll the archive until it contains the cluster's latest change, or has passed `until_ms` if that is set.
+        """Wait until the archive contains the cluster's latest change, or has passed `until_ms` if that is set.
 
         Return the change log status from the start of the wait. `extra_s` extends the default timeout.
 
@@ -260,7 +266,11 @@ class StatementSearch:
                 return change_log
             elif time.monotonic() > deadline_s:
                 raise ArchiveBehind(repository=repository.location, time=format_time(end.time_ms), seconds=wait_s)
-            await asyncio.sleep(_POLL_S)
+            # The archiver may run in another coordinator, or the repository may be a copy. In those cases, this polls.
+            archiver = self._archiver_link.find_archiver(repository.location, timeline_id)
+            if archiver is not None:
+                archiver.request_flush(last)
+            await self._archiver_link.wait_for_progress(_POLL_S)
 
     async def _fetch_change_log(self) -> ChangeLogStatus:
         change_log = await fetch_change_log(self._client)

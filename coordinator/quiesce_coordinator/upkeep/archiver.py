@@ -6,6 +6,8 @@ repository. This single recovery path covers failed uploads, crashes and races w
 
 The archiver only receives changes that a majority of the replicas has confirmed; see `DaemonAdmin.watch_all`.
 
+It writes a file every two seconds, or at once if the coordinator sends an `ArchiverOrder`.
+
 It is a separate process because its work would delay the daemon's lease renewals, and because a hung upload could not
 be stopped in the daemon. Its priority is not lowered, because it must keep up with writes. See docs/decisions/0120.
 """
@@ -17,6 +19,7 @@ import contextlib
 import math
 import time
 import traceback
+from bisect import bisect_right
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass, field, replace
 from typing import NoReturn, TypeVar
@@ -26,6 +29,7 @@ from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
 from quiesce.v1.changes_pb2 import Change, ChangeLogStatus, WatchResponse
 from quiesce_coordinator.cluster_state.change_log import fetch_log_end, has_diverged
+from quiesce_coordinator.repositories.archiver_link import ArchiverOrder
 from quiesce_coordinator.upkeep.archive_state import ArchiveProgress, ArchiverReport, ArchiverTask
 from quiesce_core.base import event_log
 from quiesce_core.base.failpoints import hit_failpoint
@@ -34,7 +38,13 @@ from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.daemon.child_protocol import ChildCrash, Parent
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
-from quiesce_core.repository.archive.archive_format import FILE_BYTES, IDLE_FILE_INTERVAL_S, ChangeFileHeader, get_group
+from quiesce_core.repository.archive.archive_format import (
+    FILE_BYTES,
+    IDLE_FILE_INTERVAL_S,
+    ArchivedRestorePoint,
+    ChangeFileHeader,
+    get_group,
+)
 from quiesce_core.repository.archive.coverage import summarize_full_groups
 from quiesce_core.repository.storage.waiting import describe_outage, start_in_thread, wait_for_repositories
 from quiesce_core.server.daemon_client import DaemonClient
@@ -73,10 +83,13 @@ class _Batch:
         return min(self.time_ms, self.received_ms)
 
     def add_response(self, response: WatchResponse) -> None:
-        self.changes += response.changes
-        if response.changes:
+        """Add a response that starts at or before `until`. Two streams can deliver the same changes."""
+        changes = response.changes[:]
+        first_new = bisect_right(changes, self.until, key=lambda change: ChangePosition.from_message(change.position))
+        if first_new < len(changes):
+            self.changes += changes[first_new:]
             self.size_bytes += response.ByteSize()
-        self.until = _get_position(response)
+        self.until = max(self.until, _get_position(response))
         self.time_ms = max(self.time_ms, response.time_ms)
         self.received_ms = clock_ms()
 
@@ -100,9 +113,21 @@ class Archiver:
         self._is_watch_over = False
         self._summary_error = ""
         self._unreported_files: list[ChangeFileHeader] = []
+        # The archive must reach this position as soon as possible.
+        self._ordered_position = ChangePosition(0)
+        self._unwritten_points: list[ArchivedRestorePoint] = []
+        self._has_order = asyncio.Event()
         self._may_be_due = asyncio.Event()
         self._has_space = asyncio.Event()
         self._has_full_group = asyncio.Event()
+
+    def accept_order(self, order: ArchiverOrder) -> None:
+        """Write a file as soon as the changes up to the order's position have arrived."""
+        self._ordered_position = max(self._ordered_position, order.position)
+        if order.restore_point is not None:
+            self._unwritten_points.append(order.restore_point)
+        self._has_order.set()
+        self._may_be_due.set()
 
     async def run(self) -> None:
         """Archive changes until the node that streams them goes away. Raises QuiesceError."""
@@ -112,9 +137,11 @@ class Archiver:
                 archive = await self._call_repository(self._open_archive)
                 end, responses = await self._resume(archive)
                 tasks.create_task(self._receive_changes(responses))
+                orders = tasks.create_task(self._receive_ordered_changes(archive))
                 summaries = tasks.create_task(self._write_summaries(archive))
                 await self._write_files(archive, end)
                 reports.cancel()
+                orders.cancel()
                 summaries.cancel()
         except ExceptionGroup as errors:
             # Not `except*`, because Debian 12's Python 3.11.2 wraps what that clause raises in a new group.
@@ -138,7 +165,7 @@ class Archiver:
     def _watch(self, after: ChangePosition | None) -> AsyncGenerator[WatchResponse, None]:
         return self._client.admin.watch_all(None if after is None else WatchToken(self._task.cluster_id, after))
 
-    def _watch_for_archive(self, archive: Archive, after: ChangePosition) -> AsyncIterator[WatchResponse]:
+    def _watch_for_archive(self, archive: Archive, after: ChangePosition) -> AsyncGenerator[WatchResponse, None]:
         """Stream the changes to archive. Credential hashes are requested only if the repository is encrypted."""
         token = WatchToken(self._task.cluster_id, after)
         return self._client.admin.watch_all(token, with_secrets=archive.repository.encrypted is not None)
@@ -212,13 +239,36 @@ class Archiver:
     async def _receive_changes(self, responses: AsyncIterator[WatchResponse]) -> None:
         """Fill the next batch during the current upload. Once it is full, further changes wait in the change log."""
         async for response in responses:
-            self._batch.add_response(response)
-            self._may_be_due.set()
-            if self._batch.size_bytes >= self._file_bytes:
-                self._has_space.clear()
-                await self._has_space.wait()
+            await self._add_response(response)
         self._is_watch_over = True
         self._may_be_due.set()
+
+    async def _receive_ordered_changes(self, archive: Archive) -> NoReturn:
+        """Read the changes that an order waits for from a second, short stream.
+
+        To save CPU time, a node lets an open stream lag by up to a second. A new stream is answered immediately.
+        """
+        while True:
+            await self._has_order.wait()
+            self._has_order.clear()
+            if self._batch.until >= self._ordered_position:
+                continue
+            # If this stream fails, the first one still delivers the changes.
+            with event_log.warn_on_error("could not read the latest changes early", QuiesceError):
+                async with contextlib.aclosing(self._watch_for_archive(archive, self._batch.until)) as responses:
+                    async for response in responses:
+                        # Once the first stream has ended, the cluster may have come back with a different log.
+                        if not self._is_watch_over:
+                            await self._add_response(response)
+                        if self._batch.until >= self._ordered_position:
+                            break
+
+    async def _add_response(self, response: WatchResponse) -> None:
+        self._batch.add_response(response)
+        self._may_be_due.set()
+        if self._batch.size_bytes >= self._file_bytes:
+            self._has_space.clear()
+            await self._has_space.wait()
 
     async def _write_files(self, archive: Archive, end: ArchiveEnd) -> None:
         """Write each batch as a change file when it is due, until the change stream ends."""
@@ -240,8 +290,11 @@ class Archiver:
             del batch
 
     async def _wait_until_due(self, end: ArchiveEnd, last_file_s: float, idle_pause_s: float) -> None:
-        """Wait until the batch is full, the stream ends, or the log has advanced and the flush interval is over."""
+        """Wait until the batch is full or ordered, the stream ends, or the log has advanced and the pause is over."""
         while self._batch.size_bytes < self._file_bytes and not self._is_watch_over:
+            is_ordered = self._unwritten_points or end.position < self._ordered_position
+            if is_ordered and self._batch.until >= self._ordered_position:
+                return
             self._may_be_due.clear()
             pause_s = FLUSH_INTERVAL_S if self._batch.changes else idle_pause_s
             wait_s = last_file_s + pause_s - time.monotonic()
@@ -254,6 +307,8 @@ class Archiver:
 
     async def _write_batch(self, archive: Archive, end: ArchiveEnd, batch: _Batch) -> ArchiveEnd:
         """Append a batch to the archive after `end`, report the progress to the coordinator, and return the new end."""
+        points = [point for point in self._unwritten_points if point.position <= batch.until]
+        self._unwritten_points = [point for point in self._unwritten_points if point.position > batch.until]
 
         def append_changes() -> ArchiveEnd:
             # If the repository was wiped or unmounted, the upload would succeed but no restore could use it. Fail
@@ -262,7 +317,7 @@ class Archiver:
             if has_written_before and not archive.has_file(end.number):
                 raise archive.repository.build_damage_error(archive.format_name(end.number), "it is missing")
             hit_failpoint("archive.append.before")
-            return archive.append(end, batch.changes, batch.until, batch.time_ms)
+            return archive.append(end, batch.changes, batch.until, batch.time_ms, points)
 
         self._is_writing = True
         started_s = time.monotonic()
@@ -339,4 +394,12 @@ def _describe_failure(error: Exception) -> str:
 async def run_archiver(task: ArchiverTask, parent: Parent[ArchiverReport]) -> None:
     """The child process's entry point. It returns normally when the node that it is watching stops."""
     async with DaemonClient(task.cluster, name="archiver", timeout=_CALL_TIMEOUT_S) as client:
-        await Archiver(task, client, parent.report).run()
+        archiver = Archiver(task, client, parent.report)
+        loop = asyncio.get_running_loop()
+
+        def read_orders() -> None:
+            for order in parent.iter_orders(ArchiverOrder):
+                loop.call_soon_threadsafe(archiver.accept_order, order)
+
+        start_in_thread(read_orders)
+        await archiver.run()

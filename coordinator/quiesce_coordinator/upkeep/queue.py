@@ -242,6 +242,11 @@ class WorkQueue:
             # Trigger a planning round, which stores the result.
             self._policies.changed.set()
 
+    def describe_obstacle(self, key: WorkKey) -> str:
+        """Return the outage that blocks an item, or else its last error. The result is empty if it has neither."""
+        entry = self._entries.get(key)
+        return (entry and entry.outage) or self._failed.get(key, WorkResult()).error
+
     def record_outage(self, key: WorkKey, outage: str) -> None:
         """Record why running work is blocked on a repository, or "" if it is not. Endless work calls this itself.
 

@@ -148,9 +148,10 @@ class _Watch:
     location: str
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     next_refresh_s: float = -math.inf
-    # The cluster's current timeline in this repository. Only set with continuous backup.
+    # The cluster's current timeline in this repository. Only set with continuous backup. It stays set during a check,
+    # so that restore points do not have to wait for one.
     timeline: Timeline | None = None
-    # The change files that have not been added to `timeline` yet.
+    # The change files since the window was last stored. A running check may have missed them.
     new_files: deque[ChangeFileHeader] = field(default_factory=lambda: deque(maxlen=GROUP_FILES))
     requirement: WindowRequirement = WindowRequirement()  # noqa: RUF009 - immutable
     # The archive size, in groups of change files.
@@ -222,8 +223,35 @@ class RepositoryMonitor:
 
     def add_file(self, location: str, header: ChangeFileHeader) -> None:
         """Extend a repository's recovery window with a change file that was just written to it."""
-        self._watches[location].new_files.append(header)
+        watch = self._watches[location]
+        watch.new_files.append(header)
+        self._extend_timeline(watch, header)
         self._queue.request(WorkKind.EXTEND_WINDOW, location)
+
+    def _extend_timeline(self, watch: _Watch, header: ChangeFileHeader) -> None:
+        if (timeline := watch.timeline) is None:
+            return
+        # The last check may already have listed this file. Compare the position too, because file numbers are reused
+        # if the archive lost all its files and started again.
+        is_known = header.number in timeline.coverage.numbers and header.span.until <= timeline.coverage.spans[-1].until
+        if header.timeline_id != timeline.id or not (is_known or timeline.add_file(header)):
+            # The file does not simply extend the timeline, so the window must be recomputed.
+            self._queue.request(WorkKind.CHECK, watch.location)
+
+    def get_history(self, location: str) -> list[Timeline]:
+        """Return the cluster's timelines in a repository, newest first, as of the last check and the files since.
+
+        The list is empty without continuous backup, and unless the last check succeeded. Its coverages are loaded.
+        """
+        watch = self._watches[location]
+        return [] if watch.timeline is None else [watch.timeline, *watch.requirement.earlier_timelines]
+
+    async def wait_for_check(self, location: str) -> None:
+        """Wait for the running check of a repository, or for a new one. Cancelling the wait does not stop the check."""
+        key = WorkKey(WorkKind.CHECK, location)
+        if not self._queue.is_running(key):
+            self._queue.request(key.kind, location)
+        await self._queue.wait_idle([key])
 
     async def refresh(self) -> None:
         """Check the repositories now, subject to a rate limit, and wait. Cancelling the wait does not stop them."""
@@ -243,7 +271,7 @@ class RepositoryMonitor:
         async with watch.lock:
             began_s = time.monotonic()
             watch.next_refresh_s = math.inf
-            watch.timeline = None
+            old_timeline = watch.timeline
             try:
                 with (
                     share_validation(),
@@ -259,6 +287,9 @@ class RepositoryMonitor:
                 self._queue.record_result(WorkKey(WorkKind.CHECK, location))
                 raise WorkPostponed from None
             finally:
+                if watch.timeline is old_timeline:
+                    # The check failed, or continuous backup no longer uses this repository.
+                    watch.timeline = None
                 watch.next_refresh_s = began_s + (time.monotonic() - began_s) / _MAX_REFRESH_SHARE
 
     async def _check_window(self, watch: _Watch, entry: StoredDocument[RepositoryInventory] | None) -> None:
@@ -444,15 +475,7 @@ class RepositoryMonitor:
         if (timeline := watch.timeline) is None:
             return
         while watch.new_files:
-            header = watch.new_files.popleft()
-            # The last check may already have listed this file. Compare the position too, because file numbers are
-            # reused if the archive lost all its files and started again.
-            is_known = (
-                header.number in timeline.coverage.numbers and header.span.until <= timeline.coverage.spans[-1].until
-            )
-            if header.timeline_id != timeline.id or not (is_known or timeline.add_file(header)):
-                # The file does not simply extend the timeline, so the window must be recomputed.
-                self._queue.request(WorkKind.CHECK, watch.location)
+            self._extend_timeline(watch, watch.new_files.popleft())
 
         entry = await _load_document(self._windows, watch.location)
         previous = entry.value if entry else WindowState(watch.location, since_ms=0)
@@ -562,14 +585,14 @@ def _build_requirement(
     location: str, rule: LineageRule, policy: BackupPolicy, history: _ClusterHistory
 ) -> WindowRequirement:
     """Return what a repository's recovery window must cover. This reads the repository, so it must run in a thread."""
-    timelines = rule.list_history(history.lineage)
-    statuses = (describe_timeline(timeline) for timeline in timelines if timeline.id != history.timeline_id)
-    restorable = [status for status in statuses if status.snapshot_id]
+    timelines = [timeline for timeline in rule.list_history(history.lineage) if timeline.id != history.timeline_id]
+    restorable = [status for status in map(describe_timeline, timelines) if status.snapshot_id]
     archive = history.archive
     return WindowRequirement(
         since_ms=archive.since_ms if archive else 0,
         window_ms=policy.spec.continuous_ms,
         accepted=history.decisions.accepted_losses.get(location, WindowMark()),
+        earlier_timelines=timelines,
         earlier=restorable[:_MAX_EARLIER_WINDOWS],
         has_begun=bool(archive and archive.progress),
         end=rule.find_end(rule.window.get_timeline(history.timeline_id)),

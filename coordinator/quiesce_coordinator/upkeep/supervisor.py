@@ -25,6 +25,7 @@ from quiesce_coordinator.cluster_state.leadership import Leadership
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.policies.timetable import RunRetry
+from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.lineage import LineageDecisions
 from quiesce_coordinator.upkeep.archive_state import (
     ARCHIVER,
@@ -73,7 +74,7 @@ class ArchiverSettings:
 
 
 class ArchiveSupervisor:
-    """Runs continuous backup, and notifies `monitor` of each new change file."""
+    """Runs continuous backup, and notifies `monitor` and `link` of each new change file."""
 
     def __init__(
         self,
@@ -81,6 +82,7 @@ class ArchiveSupervisor:
         queue: WorkQueue,
         leadership: Leadership,
         monitor: RepositoryMonitor,
+        link: ArchiverLink,
         settings: ArchiverSettings,
     ) -> None:
         """Set up an idle supervisor for the archiver, the child process that copies changes to a repository."""
@@ -89,6 +91,7 @@ class ArchiveSupervisor:
         self._queue = queue
         self._leadership = leadership
         self._monitor = monitor
+        self._link = link
         self._settings = settings
         self._states = ArchiveStateStore(context.client)
         # Prevents a request from enabling the change log after we found it unneeded, but before we disable it.
@@ -249,7 +252,8 @@ class ArchiveSupervisor:
         try:
             with ScratchDirectory(self._settings.directory).allocate() as directory:
                 async with run_child(ARCHIVER, task, silence_s=_SILENCE_S, directory=directory) as child:
-                    await self._read_reports(child)
+                    with self._link.connect(repository.location, task.timeline_id, child.send_order):
+                        await self._read_reports(child)
         except ChildFailed as failure:
             raise ArchiverFailed(detail=failure) from failure
         except ArchiveDiverged:
@@ -291,6 +295,7 @@ class ArchiveSupervisor:
     def _handle_report(self, report: ArchiverReport) -> None:
         for header in report.files:
             self._monitor.add_file(self._state.location, header)
+        self._link.record_progress(report.files, report.progress.end if report.progress else None)
         self._queue.record_outage(_KEY, report.outage)
         if report.progress or report.error:
             self._queue.record_result(_KEY, report.error)

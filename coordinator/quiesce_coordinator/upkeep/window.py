@@ -38,6 +38,7 @@ class _HistogramScale(NamedTuple):
 # The state is stored after every change file, so it includes only the newest periods and snapshots to stay small.
 _MAX_PERIODS = 40
 _MAX_SNAPSHOTS = 100
+_MAX_RESTORE_POINTS = 20
 _HOUR_SCALE = _HistogramScale(interval_minutes=1, intervals=60)
 _DAY_SCALE = _HistogramScale(interval_minutes=15, intervals=96)
 _ARCHIVE_INTERVALS = 96
@@ -74,7 +75,8 @@ class WindowRequirement(NamedTuple):
     window_ms: int = 0
     # An operator accepted all losses up to this point.
     accepted: WindowMark = WindowMark()
-    # The windows of earlier timelines, which the status also shows.
+    # The other timelines of the cluster's history, newest first. The status also shows the windows of some of them.
+    earlier_timelines: Sequence[Timeline] = ()
     earlier: Sequence[ArchiveStatus] = ()
     # False until the archiver writes a file. Until then, the archive may end where continuous backup was turned off.
     has_begun: bool = True
@@ -213,13 +215,14 @@ def _build_status(timeline: Timeline, requirement: WindowRequirement) -> Archive
 def describe_timeline(timeline: Timeline) -> ArchiveStatus:
     """Summarize a timeline for `quiesce status` and the status page.
 
-    The result lists the restorable periods and gaps, the snapshot times, and the last archived and restorable
-    positions. It also has histograms of the changes in the last hour, the last day and the entire archive.
+    The result lists the restorable periods and gaps, the snapshot times, the restore points, and the last archived and
+    restorable positions. It also has histograms of the changes in the last hour, the last day and the entire archive.
     """
     status = ArchiveStatus(
         periods=[ArchivePeriod(**msgspec.structs.asdict(period)) for period in timeline.list_periods()[-_MAX_PERIODS:]],
         snapshots_ms=[base.start_ms for base in timeline.bases[-_MAX_SNAPSHOTS:]],
         successor_id=timeline.successor_id,
+        restore_points=map(timeline.describe_restore_point, timeline.list_restore_points()[-_MAX_RESTORE_POINTS:]),
     )
 
     if spans := timeline.coverage.unbroken_spans:

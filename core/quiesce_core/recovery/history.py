@@ -114,7 +114,22 @@ def read_history(history: ClusterHistory, request: GetHistoryRequest) -> GetHist
         _add_versions(response, history, request, limit)
     else:
         _add_statements(response, history, request, limit)
+        _add_restore_points(response, history, request, limit)
     return response
+
+
+def _add_restore_points(
+    response: GetHistoryResponse, history: ClusterHistory, request: GetHistoryRequest, limit: int
+) -> None:
+    """Add the newest `limit` restore points of the period that the response's statements cover."""
+    since_ms = min(statement.first_ms for statement in response.statements) if response.more else request.since_ms
+    points = (
+        timeline.describe_restore_point(point)
+        for timeline in reversed(history.timelines)
+        for point in reversed(timeline.list_restore_points())
+        if point.time_ms >= since_ms and not _is_after_until(request, point.time_ms)
+    )
+    response.restore_points.extend(islice(points, limit))
 
 
 def _add_versions(

@@ -10,7 +10,7 @@ import pytest
 from dev.harness.cli import refused
 from dev.harness.waiting import until
 from quiesce import Client
-from quiesce.errors import OutsideRecoveryWindow, UndoConflict
+from quiesce.errors import NotAllowed, OutsideRecoveryWindow, UndoConflict
 from quiesce.records.changes import format_statement_id
 from quiesce.text import clock_ms, format_exact_time
 from tests.support.e2e.people import contents
@@ -50,6 +50,23 @@ def test_time_between_two_writes_restores_exactly(site: Production, application:
     site.run("recover", "--at", good_time, "--database", database, "--as", "past", "--yes")
     assert contents(application, "past") == good_records
     refused(site.try_run("snapshots", "diff", "--at", "1 day ago", "--database", database), OutsideRecoveryWindow)
+
+
+@pytest.mark.promise("P29")
+def test_restore_point_is_in_the_bucket_on_return(site: Production, application: Client, database: str) -> None:
+    application.database(database).command("UPDATE Person SET name = 'marked'")
+    site.run("restore-points", "create", "before-migration")
+    application.database(database).command("DELETE FROM Person WHERE number > 2")
+
+    query = ("--database", database, "-c", "SELECT count(*) AS n FROM Person WHERE name = 'marked'", "--output", "json")
+    bucket = ("--repository", site.repository, "--key-file", str(site.kit))
+    assert '"n":20' in site.run("console", "--at", "before-migration", *bucket, *query).replace(" ", "")
+
+    # An application may wait for its writes, but only users who may take backups can add names.
+    as_application = {"QUIESCE_TOKEN": site.application_token}
+    refused(site.try_run("restore-points", "create", "another", **as_application), NotAllowed)
+    site.run("restore-points", "create", **as_application)
+    assert '"n":3' in site.run("console", "--at", "end", *bucket, *query).replace(" ", "")
 
 
 @pytest.mark.promise("P20")

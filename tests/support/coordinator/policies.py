@@ -89,7 +89,7 @@ async def serving(coordinator: Coordinator, *, leads: bool = True) -> AsyncItera
     server = MemoryServer()
     policies_pb2_grpc.add_PoliciesServicer_to_server(coordinator.service, server.grpc)
     backups_pb2_grpc.add_BackupsServicer_to_server(
-        BackupsService(coordinator.jobs, coordinator.leading.backups), server.grpc
+        BackupsService(coordinator.jobs, coordinator.leading.backups, check_label=lambda _: None), server.grpc
     )
     jobs_pb2_grpc.add_JobsServicer_to_server(JobsService(coordinator.jobs), server.grpc)
     await coordinator.start(leads=leads)

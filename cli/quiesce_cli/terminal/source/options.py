@@ -96,8 +96,8 @@ def add_point_options(function: Command) -> Command:
         multiple=True,
         type=_build_type("time", parse_target),
         metavar="TIME",
-        help='Point in time to use: a timestamp, a relative time such as "10 minutes ago", a log position, or `end` '
-        "for the latest archived change.",
+        help='Point in time to use: a timestamp, a relative time such as "10 minutes ago", a restore point, a log '
+        "position, or `end` for the latest archived change.",
     )
     @click.option(
         "--before",

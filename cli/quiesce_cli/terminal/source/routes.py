@@ -19,7 +19,7 @@ from quiesce.records.changes import ChangePosition
 from quiesce.rpc.conversion import to_datetime, to_protos
 from quiesce.text import clock_ms
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
-from quiesce.v1.recovery_target_pb2 import ResolvedTarget
+from quiesce.v1.recovery_target_pb2 import ResolvedTarget, RestorePoint
 from quiesce.v1.retention_pb2 import CollectGarbageResponse
 from quiesce.v1.snapshots_pb2 import SnapshotDetails, SnapshotSummary, UnpinSnapshotResponse, VerifyProgress
 from quiesce_cli.terminal.clients import connect_coordinator
@@ -36,7 +36,7 @@ from quiesce_core.repository.maintenance.summary import (
     summarise_for_reader,
 )
 from quiesce_core.repository.snapshots.check import Depth, check_repository
-from quiesce_core.repository.snapshots.names import find_snapshot_id
+from quiesce_core.repository.snapshots.names import find_snapshot_id, list_restore_points
 from quiesce_core.repository.snapshots.recovery_point import pin_base_snapshot
 from quiesce_core.repository.snapshots.targets import find_point
 from quiesce_core.snapshot.manifest import Manifest
@@ -113,6 +113,10 @@ class DirectRoute:
         """Return all snapshots, oldest first."""
         return summarise_all_snapshots(self.repository, on_damaged_drill)
 
+    def list_restore_points(self) -> list[RestorePoint]:
+        """Return the restore points, oldest first."""
+        return list_restore_points(self.repository, self._source.source_cluster)
+
     def get(self, snapshot_id: str, *, with_window: bool = False) -> SnapshotDetails:
         """Return a snapshot with its manifest."""
         return read_snapshot_details(self.repository, snapshot_id, self._source.source_cluster, with_window=with_window)
@@ -173,6 +177,10 @@ class CoordinatorRoute:
     def list_snapshots(self, _on_damaged_drill: Callable[[DamagedObject], None]) -> list[SnapshotSummary]:
         """Return all snapshots, including missing ones. The coordinator logs damaged drill records itself."""
         return to_protos(self._client.snapshots.list(self._name))
+
+    def list_restore_points(self) -> list[RestorePoint]:
+        """Return the restore points, oldest first."""
+        return to_protos(self._client.restore_points.list(self._name, source_cluster=self._source_cluster))
 
     def get(self, snapshot_id: str, *, with_window: bool = False) -> SnapshotDetails:
         """Return a snapshot with its manifest."""

@@ -3,7 +3,7 @@
 // A source in the URL selects the data. It is a database name with an optional suffix:
 //   shop                                          the live database
 //   shop@SNAPSHOT@REPOSITORY                      the database in a snapshot
-//   shop@at:2026-12-18T09:15:30.000Z@REPOSITORY   the database at a point in time
+//   shop@at:2026-12-18T09:15:30.000Z@REPOSITORY   the database at a point in time, or at a restore point with this name
 // A suffix without a name selects the first database that existed at that point.
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";

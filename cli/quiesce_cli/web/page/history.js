@@ -3,6 +3,7 @@
 import { html, useState } from "./vendor/preact.js";
 import { CopyableCommand, Headline, TableHead, Time, TimeField, usePolling } from "./common.js";
 import { Options, buildHash, getEmptyHeadline, useSources } from "./data.js";
+import { RestorePointTable } from "./timeline.js";
 
 const StatementRow = ({ first_ms, user, description, command }) => html`<tr>
   <th scope="row"><${Time} unixMs=${first_ms} withSeconds withoutAge /></th>
@@ -36,5 +37,7 @@ export function HistoryView({ route: [source], health }) {
       <${TableHead} names=${["Time", "User", "Change", "Undo"]} />
       <tbody>${statements.map((statement) => html`<${StatementRow} ...${statement} />`)}</tbody></table>
       ${history.data.more && html`<p class="facts">To see earlier statements, set “Until” or another filter.</p>`}
-      <p class="hint">Add <code>--dry-run</code> to see what a command would change.</p>`}`;
+      <p class="hint">Add <code>--dry-run</code> to see what a command would change.</p>`}
+    <${RestorePointTable} points=${history.data?.restore_points} repository=${history.data?.repository}
+      database=${database} />`;
 }

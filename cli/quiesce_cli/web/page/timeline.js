@@ -39,6 +39,16 @@ const WindowRow = ({ name, timeline, lag }) => html`<tr><th scope="row">${name}<
     html`<div><${RestorablePeriod} endsMs=${[start_ms, end_ms]} /></div>`)}</td>
   <td class="number">${lag}</td></tr>`;
 
+/** List restore points, newest first. Each name links to the data at that point, in `database` or the first one. */
+export function RestorePointTable({ points, repository, database = "" }) {
+  if (!points?.length) return null;
+  const buildLink = (name) => `#/data/${encodeURIComponent(`${database}@at:${name}@${repository}`)}`;
+  return html`<table class="restore-points"><${TableHead} names=${["Restore point", "Time", "User"]} />
+    <tbody>${points.map(({ name, time_ms, user }) => html`<tr>
+      <th scope="row"><a href=${buildLink(name)}>${name}</a></th>
+      <td><${Time} unixMs=${time_ms} withSeconds withoutAge /></td><td>${user || "–"}</td></tr>`)}</tbody></table>`;
+}
+
 export function ArchiveTimeline({ archive }) {
   // A restored cluster has no recovery window of its own until its policy is resumed, so draw an earlier one.
   const drawn = [archive, ...archive.earlier].find((timeline) => listRanges(timeline).length > 0);
@@ -51,6 +61,8 @@ export function ArchiveTimeline({ archive }) {
         ${copy.earlier.map((timeline) => html`<${WindowRow} timeline=${timeline} lag="–"
           name=${`${copy.repository}, earlier timeline of cluster ${timeline.cluster_id.slice(0, 8)}`} />`)}`)}
       </tbody></table>
+    <${RestorePointTable} repository=${archive.repository}
+      points=${[archive, ...archive.earlier].flatMap((timeline) => [...timeline.restore_points].reverse())} />
   </section>`;
 }
 

@@ -16,6 +16,7 @@ from quiesce.client.coordinator.client import AsyncCoordinator
 from quiesce.client.coordinator.orientdb_files import AsyncOrientDbFiles
 from quiesce.client.coordinator.policies import AsyncPolicies, AsyncRetention, PolicySettings
 from quiesce.client.coordinator.recoveries import AsyncRecoveries, ConflictRule
+from quiesce.client.coordinator.restore_points import AsyncRestorePoints
 from quiesce.client.coordinator.snapshot_records import ServedDatabase
 from quiesce.client.coordinator.snapshots import AsyncSnapshots
 from quiesce.client.coordinator.standby import AsyncStandby, _log
@@ -36,6 +37,7 @@ class Coordinator(base.BlockingClient[AsyncCoordinator]):
 
     Attributes:
         backups: takes backups, and lists their jobs.
+        restore_points: names the current state in the archive, or waits until the latest writes are archived.
         snapshots: lists, verifies, pins, deletes and restores the snapshots that backups create.
         policies: schedules backups, with their retention rules.
         retention: previews and applies those rules.
@@ -85,6 +87,7 @@ class Coordinator(base.BlockingClient[AsyncCoordinator]):
             )
         )
         self.backups = Backups(self._thread, self._async_client.backups)
+        self.restore_points = RestorePoints(self._thread, self._async_client.restore_points)
         self.snapshots = Snapshots(self._thread, self._async_client.snapshots)
         self.snapshot_records = SnapshotRecords(self._thread, self._async_client.snapshot_records)
         self.policies = Policies(self._thread, self._async_client.policies)
@@ -815,7 +818,8 @@ class SnapshotRecords(base.SnapshotRecordsBase):
 
         Returns:
             The history. Each of its `statements` contains `id`, `user`, `first_time`, `description`, and counts of
-            `created`, `updated` and `deleted` records. With `record`, the history contains `versions` instead.
+            `created`, `updated` and `deleted` records. Its `restore_points` are from the same period. With `record`,
+            the history contains `versions` instead.
 
         Raises:
             ChangeLogOff, NoArchive: continuous backup is off, or uses another repository.
@@ -1606,6 +1610,61 @@ class Retention(base.Blocking[AsyncRetention]):
             '... bytes can be freed'
         """
         return self._thread.run(self._async_client.collect(repository=repository, dry_run=dry_run, grace=grace))
+
+
+class RestorePoints(base.Blocking[AsyncRestorePoints]):
+    """Creates and lists restore points. Available as `AsyncCoordinator.restore_points`."""
+
+    def create(self, name: str | None = None, *, request_id: str = "") -> models.RestorePoint:
+        """Name the current state, or wait until it is archived. This requires continuous backup.
+
+        When the call returns, the policy's repository can restore every write that was acknowledged before the call,
+        even if the cluster is lost. Copies of the repository receive these writes later.
+
+        Args:
+            name: the name of a new restore point, which requires the `backup` right. You can pass it as `at` to other
+                methods, for as long as the recovery window covers it. Without a name, the call stores nothing and
+                requires only the `write` right. It waits for the regular upload, which happens every two seconds.
+            request_id: an idempotency key. A call that repeats it returns the restore point of the first call, even if
+                that call came from an earlier run of your program (default: a new key).
+
+        Returns:
+            The restore point, with `name`, `position`, `time` and `retention`. Without a name, `position` is a
+            restorable position that includes your writes.
+
+        Raises:
+            NameInUse, TooManyRestorePoints, InvalidRequest: the name was refused.
+            NoContinuousBackup: no policy uses continuous backup, or that policy is paused.
+            PositionNotRestorable: there is no base snapshot yet, or the archive has a gap after the last one.
+            NotArchivedInTime: the client's timeout expired, for example because the repository is unreachable. The
+                restore point may still be created later.
+
+        Example:
+            >>> coordinator.restore_points.create("before-migration").name
+            'before-migration'
+            >>> _ = coordinator.restore_points.create()  # the latest writes now survive the loss of the cluster
+        """
+        return self._thread.run(self._async_client.create(name, request_id=request_id))
+
+    def list(self, repository: str = "", *, source_cluster: str = "") -> builtins.list[models.RestorePoint]:
+        """Return the restore points that a repository can restore, oldest first.
+
+        Args:
+            repository: the repository to search (default: the main repository).
+            source_cluster: the name or id of another cluster (default: this cluster and its ancestors).
+
+        Returns:
+            The restore points, each with `name`, `position`, `time` and `user`.
+
+        Raises:
+            UnknownRepository, RepositoryUnusable: the repository cannot be read.
+
+        Example:
+            >>> _ = coordinator.restore_points.create("before-cleanup")
+            >>> coordinator.restore_points.list()[-1].name
+            'before-cleanup'
+        """
+        return self._thread.run(self._async_client.list(repository, source_cluster=source_cluster))
 
 
 class OrientDbFiles(base.Blocking[AsyncOrientDbFiles]):

@@ -11,6 +11,7 @@ from quiesce.client.coordinator.calls import CoordinatorDispatcher
 from quiesce.client.coordinator.orientdb_files import AsyncOrientDbFiles
 from quiesce.client.coordinator.policies import AsyncPolicies, AsyncRetention
 from quiesce.client.coordinator.recoveries import AsyncRecoveries
+from quiesce.client.coordinator.restore_points import AsyncRestorePoints
 from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords
 from quiesce.client.coordinator.snapshots import AsyncSnapshots
 from quiesce.client.coordinator.standby import AsyncStandby
@@ -30,6 +31,7 @@ class AsyncCoordinator:
 
     Attributes:
         backups: takes backups, and lists their jobs.
+        restore_points: names the current state in the archive, or waits until the latest writes are archived.
         snapshots: lists, verifies, pins, deletes and restores the snapshots that backups create.
         policies: schedules backups, with their retention rules.
         retention: previews and applies those rules.
@@ -88,6 +90,7 @@ class AsyncCoordinator:
             addresses, credentials, to_seconds("timeout", timeout), repository_wait_s
         )
         self.backups = AsyncBackups(self._dispatcher)
+        self.restore_points = AsyncRestorePoints(self._dispatcher)
         self.snapshots = AsyncSnapshots(self._dispatcher)
         self.snapshot_records = AsyncSnapshotRecords(self._dispatcher)
         self.policies = AsyncPolicies(self._dispatcher)

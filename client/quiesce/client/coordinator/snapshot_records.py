@@ -150,7 +150,8 @@ class AsyncSnapshotRecords(ServiceClient):
 
         Returns:
             The history. Each of its `statements` contains `id`, `user`, `first_time`, `description`, and counts of
-            `created`, `updated` and `deleted` records. With `record`, the history contains `versions` instead.
+            `created`, `updated` and `deleted` records. Its `restore_points` are from the same period. With `record`,
+            the history contains `versions` instead.
 
         Raises:
             ChangeLogOff, NoArchive: continuous backup is off, or uses another repository.

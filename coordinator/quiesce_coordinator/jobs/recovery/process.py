@@ -117,7 +117,7 @@ class RecoveryProcesses:
             # The snapshot comes from a cluster that this one was restored from, which may have taken newer ones since.
             manifest = await self._choose_latest_of_ancestor(repository, lineage, manifest)
 
-        if is_partial and await self._lineage_checker.is_abandoned(manifest, with_changes=request.HasField("at")):
+        if is_partial and await self._lineage_checker.is_abandoned(manifest, with_changes=point is not None):
             detail = "the cluster was rolled back to a state before the snapshot"
             raise PartOfOtherDatabase(database=request.database, detail=detail)
         request.snapshot_id = manifest.snapshot_id

@@ -41,7 +41,9 @@ from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive_format import (
+    RESTORE_POINT_PLACEHOLDER,
     ArchivedCheckpoint,
+    ArchivedRestorePoint,
     ArchiveSpan,
     ChangeFile,
     ChangeFileHeader,
@@ -151,12 +153,19 @@ class Archive:
         origin = ArchiveEnd(number=number - 1, position=position, time_ms=time_ms, written_ms=0, digest="")
         return self._write_file(origin, position, time_ms)
 
-    def append(self, end: ArchiveEnd, changes: Sequence[Change], until: ChangePosition, time_ms: int) -> ArchiveEnd:
+    def append(
+        self,
+        end: ArchiveEnd,
+        changes: Sequence[Change],
+        until: ChangePosition,
+        time_ms: int,
+        restore_points: Sequence[ArchivedRestorePoint] = (),
+    ) -> ArchiveEnd:
         """Archive all changes after `end` up to `until`, and return the new end once they are durable and locked.
 
         The caller guarantees that no later change has a time before `time_ms`. If `changes` is empty, the file just
         records that time has passed. After an error, some of the changes may have been stored, and repeating the call
-        then raises ArchiveAdvanced.
+        then raises ArchiveAdvanced. The positions of `restore_points` must not be after `until`.
 
         Raises:
             ArchiveAdvanced: another writer appended first. Continue from `read_end`.
@@ -166,7 +175,7 @@ class Archive:
         if positions != sorted(positions) or (positions and not end.position < positions[0] <= positions[-1] <= until):
             raise ValueError(f"the changes are not in order after {end.position}, up to {until}")
         self._check_end_and_take_over(end)
-        if changes:
+        if changes or restore_points:
             self.reload_and_lock_keys()
 
         # Split into files of at most FILE_BYTES, but never between two changes at the same position.
@@ -181,7 +190,7 @@ class Archive:
                 first = index
                 size = 0
             size += change_bytes
-        return self._write_file(end, until, time_ms, changes[first:], messages[first:])
+        return self._write_file(end, until, time_ms, changes[first:], messages[first:], restore_points)
 
     def append_gap(self, end: ArchiveEnd, until: ChangePosition, time_ms: int, reason: str) -> ArchiveEnd:
         """Record that the changes after `end`, up to `until`, are lost. `time_ms` is the time of `until`, or later.
@@ -228,6 +237,7 @@ class Archive:
         time_ms: int,
         changes: Sequence[Change] = (),
         messages: Sequence[bytes] = (),
+        restore_points: Sequence[ArchivedRestorePoint] = (),
         gap: str = "",
     ) -> ArchiveEnd:
         """Write the file that follows `end` and reaches `until`, and return the new end of the archive.
@@ -255,9 +265,10 @@ class Archive:
             until=until,
             until_ms=until_ms,
             gap=gap,
-            checkpoints=_extract_checkpoints(events),
+            checkpoints=_extract_checkpoints(events) + (RESTORE_POINT_PLACEHOLDER,) * len(restore_points),
             clock_jumps=_extract_clock_jumps(events),
             skewed_ms=((end.time_ms, until_ms),) if is_skewed else (),
+            restore_points=tuple(restore_points),
         )
 
         content, secrets = archive_format.separate_secrets(changes, messages)

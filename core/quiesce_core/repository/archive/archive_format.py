@@ -57,6 +57,21 @@ class ArchivedCheckpoint(msgspec.Struct, frozen=True):
     time_ms: Time
 
 
+class ArchivedRestorePoint(msgspec.Struct, frozen=True):
+    """A log position that a user has named. `time_ms` is the time that the log had reached there."""
+
+    name: str
+    position: ChangePosition
+    time_ms: Time
+    user: str
+    request_id: str
+
+
+# A span has one of these among its checkpoints for each restore point. Version 0.6.0 omits restore points from the
+# summaries that it writes, but keeps all checkpoints, so they reveal the omission. No snapshot has the index 0.
+RESTORE_POINT_PLACEHOLDER = ArchivedCheckpoint(index=0, log_time_ms=0, time_ms=0)
+
+
 class ArchiveSpan(msgspec.Struct, frozen=True, kw_only=True):
     """The positions after `after`, up to and including `until`, with their times in Unix milliseconds.
 
@@ -72,6 +87,13 @@ class ArchiveSpan(msgspec.Struct, frozen=True, kw_only=True):
     clock_jumps: tuple[ClockJump, ...] = ()
     # The intervals in which the nodes' and the archiver's clocks disagreed. None if an older version wrote the span.
     skewed_ms: tuple[tuple[Time, Time], ...] | None = None
+    # Their positions are at most `until`, but may precede the span.
+    restore_points: tuple[ArchivedRestorePoint, ...] = ()
+
+    @property
+    def omits_restore_points(self) -> bool:
+        """Whether this span is from a summary in which version 0.6.0 has left out the restore points of its files."""
+        return self.checkpoints.count(RESTORE_POINT_PLACEHOLDER) > len(self.restore_points)
 
     def find_checkpoint(self, snapshot: Manifest) -> ArchivedCheckpoint | None:
         """Return a snapshot's checkpoint, or None. It proves that the snapshot and this span come from the same log."""

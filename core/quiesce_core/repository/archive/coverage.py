@@ -327,6 +327,7 @@ def join_spans(spans: Iterable[ArchiveSpan]) -> list[ArchiveSpan]:
                 until=span.until,
                 until_ms=span.until_ms,
                 checkpoints=last.checkpoints + span.checkpoints,
+                restore_points=last.restore_points + span.restore_points,
                 clock_jumps=last.clock_jumps + span.clock_jumps,
                 skewed_ms=tuple(merge_intervals((last.skewed_ms or ()) + (span.skewed_ms or ()))),
             )
@@ -351,7 +352,8 @@ def read_summary_headers(archive: Archive, first_group: int = 0) -> dict[int, Su
     """Return the readable summary headers from `first_group` on, by group number.
 
     A summary is one object that describes a full group of consecutive change files. Headers are cached by object
-    version, so only new or modified summaries are read.
+    version, so only new or modified summaries are read. A summary that omits restore points counts as missing, so that
+    readers use the file headers, and `summarize_full_groups` replaces it.
     """
     infos = archive.repository.objects.list_objects(f"{storage.SUMMARIES}/{archive.folder}")
     infos_by_group = {
@@ -375,7 +377,11 @@ def read_summary_headers(archive: Archive, first_group: int = 0) -> dict[int, Su
     memory.summaries = {
         info: headers[group] for group, info in infos_by_group.items() if group in headers and info.version
     }
-    return {group: header for group, header in headers.items() if group >= first_group}
+    return {
+        group: header
+        for group, header in headers.items()
+        if group >= first_group and not any(span.omits_restore_points for span in header.spans)
+    }
 
 
 def read_summarized_files(archive: Archive, group: int) -> list[SummarizedFile] | None:

@@ -427,3 +427,37 @@ def describe_origin(parent: Ancestor) -> str:
     """Describe how a cluster was created from its nearest ancestor."""
     verb = "restored" if parent.takeover is None else "promoted"
     return f"{verb} from {parent.cluster_id}"
+
+
+class SearchScope(NamedTuple):
+    """The timelines in which a target is looked up, newest first, and the lineage that they follow, if any."""
+
+    rule: LineageRule
+    timelines: list[Timeline]
+    lineage: Lineage | None
+    # The former primaries of a cluster that was selected by id. They are searched only if `timelines` has no match.
+    predecessors: Sequence[Timeline] = ()
+
+    @property
+    def searched(self) -> list[Timeline]:
+        """The timelines, followed by their predecessors."""
+        return [*self.timelines, *self.predecessors]
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the newest timeline belongs to the calling cluster itself, and not to an ancestor."""
+        return self.lineage is not None and is_timeline_of(self.timelines[0].id, self.lineage.cluster_id)
+
+
+def select_cluster_scope(window: RecoveryWindow, source_cluster: str, lineage: Lineage | None) -> SearchScope:
+    """Return the timelines of `lineage` that have snapshots, or else the timelines that `source_cluster` selects."""
+    rule = LineageRule(window)
+    if lineage:
+        timelines = [timeline for timeline in rule.list_history(lineage) if timeline.snapshots]
+        if timelines:
+            return SearchScope(rule, timelines, lineage)
+    timelines = rule.select_timelines(source_cluster)
+    predecessors = []
+    if is_cluster_selected_by_id(window.manifests, source_cluster):
+        predecessors = rule.list_predecessors(Lineage.from_manifest(timelines[0].snapshots[-1]))
+    return SearchScope(rule, timelines, lineage=None, predecessors=predecessors)

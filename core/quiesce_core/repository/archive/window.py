@@ -17,11 +17,18 @@ import msgspec
 
 from quiesce.errors import DamagedObject
 from quiesce.records.changes import ChangePosition
+from quiesce.v1.recovery_target_pb2 import RestorePoint
 from quiesce_core.base.cached_attribute import cached_attribute
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
-from quiesce_core.repository.archive.archive_format import MAX_QUIET_MS, MINUTE_MS, ArchiveSpan, ChangeFileHeader
+from quiesce_core.repository.archive.archive_format import (
+    MAX_QUIET_MS,
+    MINUTE_MS,
+    ArchivedRestorePoint,
+    ArchiveSpan,
+    ChangeFileHeader,
+)
 from quiesce_core.repository.archive.clocks import Interval, find_wrong_times, merge_intervals, subtract_intervals
 from quiesce_core.repository.archive.coverage import ArchiveCoverage, compute_coverage
 from quiesce_core.repository.repository import ObjectListing, Repository
@@ -191,6 +198,28 @@ class Timeline:
     def list_joined_bases(self, base: RecoveryBase) -> list[RecoveryBase]:
         """Return `base` and all base snapshots that are connected to it without a gap, in order."""
         return [other for other in self.bases if other is base or (base.span and other.span is base.span)]
+
+    def list_restore_points(self) -> list[ArchivedRestorePoint]:
+        """Return the restore points whose positions can be restored, in log order."""
+        points = [point for span in self.coverage.unbroken_spans for point in span.restore_points]
+        # This is `find_base` as a binary search, because the status needs the list after each change file.
+        starts = [base.start for base in self.bases]
+        restorable = []
+        for point in sorted(points, key=lambda point: point.position):
+            earlier_count = bisect_right(starts, point.position)
+            if earlier_count and point.position <= self.bases[earlier_count - 1].end:
+                restorable.append(point)
+        return restorable
+
+    def describe_restore_point(self, point: ArchivedRestorePoint) -> RestorePoint:
+        """Return one of `list_restore_points` as a message."""
+        return RestorePoint(
+            name=point.name,
+            cluster_id=self.snapshots[-1].cluster_id,
+            position=point.position.to_message(),
+            time_ms=point.time_ms,
+            user=point.user,
+        )
 
     @property
     def end(self) -> ChangePosition:

@@ -11,18 +11,24 @@ from dataclasses import dataclass
 
 from quiesce.errors import (
     AmbiguousLabel,
+    AmbiguousRestorePoint,
     DamagedObject,
     InvalidRequest,
     LabelUncertain,
     NotASnapshot,
+    OutsideRecoveryWindow,
     UnknownSnapshot,
+    UnknownTarget,
 )
 from quiesce.limits import LABEL_CHARACTERS
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import END, looks_like_target
 from quiesce.text import format_time
-from quiesce_core.repository.archive.lineage_rule import LineageRule, is_cluster_selected_by_id
-from quiesce_core.repository.archive.window import compute_window, get_snapshot_position
+from quiesce.v1.recovery_target_pb2 import RestorePoint
+from quiesce_core.repository.archive.archive import list_archived_timelines
+from quiesce_core.repository.archive.archive_format import ArchivedRestorePoint
+from quiesce_core.repository.archive.lineage_rule import LineageRule, is_cluster_selected_by_id, select_cluster_scope
+from quiesce_core.repository.archive.window import RecoveryBase, Timeline, compute_window, get_snapshot_position
 from quiesce_core.repository.removal import has_snapshot
 from quiesce_core.repository.repository import Repository
 from quiesce_core.snapshot.lineage import Lineage, build_id_selector, find_latest_snapshot, select_cluster_snapshots
@@ -54,6 +60,15 @@ class NamedPosition:
     position: ChangePosition
 
 
+@dataclass(frozen=True, slots=True)
+class NamedRestorePoint(NamedPosition):
+    """A restore point, with its time in Unix milliseconds, and the nearest snapshot from which it can be restored."""
+
+    time_ms: int
+    timeline: Timeline
+    base: RecoveryBase
+
+
 def accept_any_snapshot(_manifest: Manifest) -> bool:
     """The filter for a caller who may see all snapshots."""
     return True
@@ -67,7 +82,7 @@ def resolve_name(
     *,
     is_visible: SnapshotFilter = accept_any_snapshot,
     missing_ids: Collection[str] = (),
-) -> NamedSnapshot | NamedPosition:
+) -> NamedSnapshot | NamedRestorePoint:
     """Return the snapshot, or the position of the restore point, that a name stands for.
 
     A full id is returned as it is, without a request to the repository.
@@ -75,7 +90,7 @@ def resolve_name(
     Args:
         repository: the repository to search.
         name: an id, a short id, a label, a restore point, or `latest` for a cluster's newest snapshot of all databases.
-        source_cluster: restricts `latest` and labels to a cluster, by name, id or id prefix.
+        source_cluster: restricts `latest`, labels and restore points to a cluster, by name, id or id prefix.
         lineage: the calling cluster. Without `source_cluster`, `latest` refers to this cluster, or else to its
             nearest ancestor that has a snapshot.
         is_visible: short ids and labels match only the snapshots that it accepts, so that errors reveal no others.
@@ -86,6 +101,7 @@ def resolve_name(
         AmbiguousId, AmbiguousLabel: a short id or a label matches several snapshots.
         SeveralClusters: `latest` is ambiguous, because there are several histories, or a successor has no snapshot.
         DamagedObject: a damaged manifest may be newer than `latest`, or may have the label.
+        The errors of `find_restore_point`, other than UnknownTarget.
     """
     if name == LATEST:
         return NamedSnapshot(_find_latest(repository, source_cluster, lineage).snapshot_id)
@@ -100,7 +116,82 @@ def resolve_name(
         # Earlier versions accepted any label. One that looks like a time, for example, does not name its snapshot.
         raise UnknownSnapshot(snapshot_id=name, repository=repository.location)
     # Restore points come before labels, so that a later label cannot hide one.
-    return NamedSnapshot(_find_labelled_snapshot(repository, name, source_cluster, is_visible))
+    expired_error = None
+    try:
+        return find_restore_point(repository, name, source_cluster, lineage)
+    except UnknownTarget:
+        pass
+    except OutsideRecoveryWindow as error:
+        # The name is free again, so a label may have taken it.
+        expired_error = error
+    try:
+        return NamedSnapshot(_find_labelled_snapshot(repository, name, source_cluster, is_visible))
+    except UnknownSnapshot as error:
+        raise expired_error or error from None
+
+
+def find_restore_point(
+    repository: Repository, name: str, source_cluster: str = "", lineage: Lineage | None = None
+) -> NamedRestorePoint:
+    """Like `resolve_name`, for a name that must be a restore point. It searches the same timelines as for a time.
+
+    Raises:
+        UnknownTarget: these timelines have no such restore point.
+        OutsideRecoveryWindow: the archive still contains the name, but its position cannot be restored.
+        SeveralClusters: the repository has several histories, and the arguments do not select one.
+        AmbiguousRestorePoint: the history contains the name twice.
+    """
+
+    def list_archived(timeline: Timeline) -> list[ArchivedRestorePoint]:
+        return [point for span in timeline.coverage.spans for point in span.restore_points if point.name == name]
+
+    # These checks come first, because a label must also work in a repository with several histories.
+    unknown_error = UnknownTarget(name=name, repository=repository.location)
+    if not list_archived_timelines(repository):
+        raise unknown_error
+    window = compute_window(repository)
+    if not any(timeline.snapshots and list_archived(timeline) for timeline in window.timelines.values()):
+        raise unknown_error
+
+    scope = select_cluster_scope(window, source_cluster, None if source_cluster else lineage)
+    archived = [(timeline, point) for timeline in scope.searched for point in list_archived(timeline)]
+    if not archived:
+        raise unknown_error
+    matches = [
+        NamedRestorePoint(timeline.id, point.position, point.time_ms, timeline, base)
+        for timeline, point in archived
+        if (base := timeline.find_base(point.position)) is not None
+    ]
+    if not matches:
+        _, point = archived[0]
+        detail = f"its log position, {point.position} of {format_time(point.time_ms)}, is outside the recovery window"
+        raise OutsideRecoveryWindow(repository=repository.location, target=f"restore point `{name}`", detail=detail)
+    if scope.is_own and matches[0].timeline is scope.timelines[0]:
+        # An ancestor that kept running may have used the name too.
+        matches = [match for match in matches if match.timeline is scope.timelines[0]]
+    if len(matches) > 1:
+        raise AmbiguousRestorePoint(name=name, matches="; ".join(map(_describe_restore_point, matches)))
+    return matches[0]
+
+
+def _describe_restore_point(named: NamedRestorePoint) -> str:
+    snapshot_id = named.base.snapshot.snapshot_id
+    return f"position {named.position} of {format_time(named.time_ms)}, after snapshot {snapshot_id}"
+
+
+def list_restore_points(
+    repository: Repository, source_cluster: str = "", lineage: Lineage | None = None
+) -> list[RestorePoint]:
+    """Return the restore points that `find_restore_point` finds, oldest first. Raises SeveralClusters."""
+    window = compute_window(repository)
+    if not window.manifests:
+        return []
+    timelines = select_cluster_scope(window, source_cluster, None if source_cluster else lineage).searched
+    return [
+        timeline.describe_restore_point(point)
+        for timeline in reversed(timelines)
+        for point in timeline.list_restore_points()
+    ]
 
 
 def find_snapshot_id(
@@ -122,7 +213,7 @@ def find_snapshot_id(
     if isinstance(named, NamedPosition):
         raise NotASnapshot(name=name, position=named.position)
     if source_cluster:
-        _read_cluster_manifest(repository, named.snapshot_id, source_cluster)
+        read_cluster_manifest(repository, named.snapshot_id, source_cluster)
     return named.snapshot_id
 
 
@@ -145,7 +236,7 @@ def find_position(
     named = resolve_name(repository, name, source_cluster, lineage)
     if isinstance(named, NamedPosition):
         return named
-    manifest = _read_cluster_manifest(repository, named.snapshot_id, source_cluster)
+    manifest = read_cluster_manifest(repository, named.snapshot_id, source_cluster)
     return NamedPosition(manifest.timeline_id, get_snapshot_position(manifest))
 
 
@@ -179,7 +270,8 @@ def _find_name_problem(name: str) -> str:
     return ""
 
 
-def _read_cluster_manifest(repository: Repository, snapshot_id: str, source_cluster: str) -> Manifest:
+def read_cluster_manifest(repository: Repository, snapshot_id: str, source_cluster: str) -> Manifest:
+    """Return the manifest with a full id. Raises UnknownSnapshot unless it belongs to `source_cluster`, if set."""
     manifest = repository.read_manifest(snapshot_id)
     if not select_cluster_snapshots([manifest], source_cluster):
         raise UnknownSnapshot(snapshot_id=f"{snapshot_id} of cluster {source_cluster}", repository=repository.location)

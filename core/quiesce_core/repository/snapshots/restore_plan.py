@@ -6,6 +6,7 @@ decision is made once for all nodes, because the replicas must be identical. Pla
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 
@@ -19,6 +20,7 @@ from quiesce.errors import (
     SeveralClusters,
     StagingSharesAuthority,
     UnknownSnapshot,
+    UnknownTarget,
 )
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_time
@@ -28,7 +30,7 @@ from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import get_snapshot_position
 from quiesce_core.repository.repository import Repository
-from quiesce_core.repository.snapshots.names import NamedSnapshot, resolve_name
+from quiesce_core.repository.snapshots.names import NamedSnapshot, find_restore_point, is_valid_name, resolve_name
 from quiesce_core.repository.snapshots.targets import find_point, resolve_target
 from quiesce_core.snapshot.manifest import LATEST, Manifest, PolicyDocument, encode_manifest
 
@@ -96,6 +98,7 @@ def plan_restore(
         StagingSharesAuthority: certificates of the snapshot's cluster would be valid in a staging cluster.
         The errors of `resolve_target`.
     """
+    request = _move_restore_point_to_target(repository, request)
     if earlier is not None:
         request = _pin_to_earlier_point(repository, request, earlier)
     target = request.at if request.HasField("at") else None
@@ -146,6 +149,20 @@ def encode_description(manifest: Manifest) -> bytes:
         manifest, packs=[], policies=policies, repositories=[], unrelated_clusters=[], abandoned_snapshots=[]
     )
     return encode_manifest(description)
+
+
+def _move_restore_point_to_target(repository: Repository, request: RestoreSnapshotRequest) -> RestoreSnapshotRequest:
+    """Rewrite `restore NAME` as `restore latest --at NAME` if the name is a restore point."""
+    if request.HasField("at") or not is_valid_name(request.snapshot_id):
+        return request
+    try:
+        find_restore_point(repository, request.snapshot_id, request.source_cluster)
+    except (UnknownTarget, OutsideRecoveryWindow):
+        return request
+    moved = copy.deepcopy(request)
+    moved.snapshot_id = LATEST
+    moved.at.name = request.snapshot_id
+    return moved
 
 
 def _pin_to_earlier_point(

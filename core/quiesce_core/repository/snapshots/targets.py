@@ -1,4 +1,4 @@
-"""Resolves what a user asks to restore (`latest`, a time, a position, a statement or `end`) to a recovery point.
+"""Resolves what a user asks to restore (a name, a time, a position, a statement or `end`) to a recovery point.
 
 The result is a base snapshot and a log position; the snapshot's records are not read. A command resolves its target
 once, and passes the result to every node and every retry (docs/decisions/0125-a-target-becomes-one-position.md).
@@ -27,7 +27,13 @@ from quiesce.text import DAY_MS, clock_ms, format_exact_time, format_time
 from quiesce.v1.changes_pb2 import ChangeLogStatus
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.repository.archive.archive import Archive, format_restore_command
-from quiesce_core.repository.archive.lineage_rule import MAX_IDLE_S, LineageRule, is_cluster_selected_by_id
+from quiesce_core.repository.archive.lineage_rule import (
+    MAX_IDLE_S,
+    LineageRule,
+    SearchScope,
+    is_cluster_selected_by_id,
+    select_cluster_scope,
+)
 from quiesce_core.repository.archive.search import StatementFilter, find_statements, list_statements, scan_changes
 from quiesce_core.repository.archive.window import (
     Period,
@@ -38,31 +44,25 @@ from quiesce_core.repository.archive.window import (
     get_snapshot_position,
 )
 from quiesce_core.repository.repository import Repository
-from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot, find_snapshot, find_snapshot_id
+from quiesce_core.repository.snapshots.names import (
+    NamedRestorePoint,
+    NamedSnapshot,
+    SnapshotFilter,
+    accept_any_snapshot,
+    find_restore_point,
+    find_snapshot,
+    find_snapshot_id,
+    read_cluster_manifest,
+    resolve_name,
+)
 from quiesce_core.snapshot.lineage import (
     Lineage,
     build_id_selector,
     format_selector,
-    is_timeline_of,
 )
 from quiesce_core.snapshot.manifest import LATEST, Manifest, Takeover, build_snapshot_id, may_be_newer
 
 _MAX_NAMED_STATEMENTS = 5
-
-
-class _SearchScope(NamedTuple):
-    """The timelines in which a target is looked up, newest first, and the lineage that they follow, if any."""
-
-    rule: LineageRule
-    timelines: list[Timeline]
-    lineage: Lineage | None
-    # The former primaries of a cluster that was selected by id. They are searched only if `timelines` has no match.
-    predecessors: Sequence[Timeline] = ()
-
-    @property
-    def is_own(self) -> bool:
-        """Whether the newest timeline belongs to the calling cluster itself, and not to an ancestor."""
-        return self.lineage is not None and is_timeline_of(self.timelines[0].id, self.lineage.cluster_id)
 
 
 class _Boundary(NamedTuple):
@@ -84,10 +84,15 @@ def find_point(
 ) -> tuple[Manifest, ResolvedTarget | None]:
     """Return the base snapshot of a recovery point, and the resolved target (None if there is no `target`).
 
-    `resolve_name` and `resolve_target` describe the options and the errors.
+    If `snapshot_id` is the name of a restore point, that is the target. `resolve_name` and `resolve_target` describe
+    the options and the errors.
     """
     if target is None:
-        return find_snapshot(repository, snapshot_id, source_cluster, lineage, is_visible=is_visible), None
+        named = resolve_name(repository, snapshot_id, source_cluster, lineage, is_visible=is_visible)
+        if isinstance(named, NamedSnapshot):
+            return read_cluster_manifest(repository, named.snapshot_id, source_cluster), None
+        point = _resolve_restore_point(named, options.get("database", ""))
+        return repository.read_manifest(point.snapshot_id), point
     if snapshot_id != LATEST:
         snapshot_id = find_snapshot_id(repository, snapshot_id, source_cluster, is_visible=is_visible)
     point = resolve_target(
@@ -111,7 +116,7 @@ def resolve_target(
 
     Args:
         repository: contains the snapshots and the archives.
-        target: a time, a position, the moment before a statement, or the end of the archive.
+        target: a time, a position, a restore point, the moment before a statement, or the end of the archive.
         snapshot_id: the base snapshot. `latest` selects the newest intact snapshot before the target.
         source_cluster: a cluster name or id. An id also gives access to what the cluster wrote after it was replaced.
         lineage: the calling cluster and its ancestors, which are searched if there is no `source_cluster`.
@@ -123,19 +128,22 @@ def resolve_target(
 
     Raises:
         OutsideRecoveryWindow: the target cannot be restored. The error suggests the nearest points that can.
+        UnknownTarget: there is no restore point with the target's name.
         SeveralClusters: the repository contains several timelines, and the arguments do not select one.
         UnknownSnapshot, DamagedObject, RepositoryUnusable: there is no snapshot, or something cannot be read.
         InvalidRequest: the target is empty.
     """
     kind = target.WhichOneof("kind")
     if kind is None or (kind == "end" and not target.end):
-        raise InvalidRequest(detail="the target must specify a time, a position, a statement or `end`")
+        raise InvalidRequest(detail="the target must specify a time, a position, a restore point, a statement or `end`")
     if source_cluster:
         lineage = None
+    if kind == "name":
+        return _resolve_named_target(repository, target, snapshot_id, source_cluster, lineage, database)
 
     # Step 1: decide which timelines to search.
     if snapshot_id == LATEST:
-        scope = _select_cluster_scope(repository, source_cluster, lineage)
+        scope = select_cluster_scope(compute_window(repository), source_cluster, lineage)
     else:
         snapshot = _find_complete_snapshot(repository, snapshot_id, source_cluster)
         if kind == "position":
@@ -166,18 +174,30 @@ def resolve_target(
     return point
 
 
-def _select_cluster_scope(repository: Repository, source_cluster: str, lineage: Lineage | None) -> _SearchScope:
-    """Return the timelines of `lineage` that have snapshots, or else the timelines that `source_cluster` selects."""
-    rule = LineageRule(compute_window(repository))
-    if lineage:
-        timelines = [timeline for timeline in rule.list_history(lineage) if timeline.snapshots]
-        if timelines:
-            return _SearchScope(rule, timelines, lineage)
-    timelines = rule.select_timelines(source_cluster)
-    predecessors = []
-    if is_cluster_selected_by_id(rule.window.manifests, source_cluster):
-        predecessors = rule.list_predecessors(Lineage.from_manifest(timelines[0].snapshots[-1]))
-    return _SearchScope(rule, timelines, lineage=None, predecessors=predecessors)
+def _resolve_named_target(
+    repository: Repository,
+    target: RecoveryTarget,
+    snapshot_id: str,
+    source_cluster: str,
+    lineage: Lineage | None,
+    database: str,
+) -> ResolvedTarget:
+    """Resolve the name of a restore point, on top of the snapshot `snapshot_id` unless that is `latest`."""
+    base = None if snapshot_id == LATEST else _find_complete_snapshot(repository, snapshot_id, source_cluster)
+    if base is not None:
+        source_cluster = build_id_selector(base.cluster_id)
+    named = find_restore_point(repository, target.name, source_cluster, lineage)
+    if base is None:
+        return _resolve_restore_point(named, database)
+    if base.timeline_id != named.timeline_id:
+        raise _build_window_error(repository, target, f"snapshot {base.snapshot_id} belongs to another timeline")
+    return _describe_point(named.timeline.archive, base, named.position, named.time_ms)
+
+
+def _resolve_restore_point(named: NamedRestorePoint, database: str) -> ResolvedTarget:
+    point = _describe_point_with_fallback(named.timeline, named.base, named.position, named.time_ms)
+    point.warnings.extend(_describe_cut_statements(named.timeline, point, database))
+    return point
 
 
 def _find_complete_snapshot(repository: Repository, snapshot_id: str, source_cluster: str) -> Manifest:
@@ -190,13 +210,13 @@ def _find_complete_snapshot(repository: Repository, snapshot_id: str, source_clu
 
 def _select_snapshot_scope(
     repository: Repository, snapshot: Manifest, source_cluster: str, lineage: Lineage | None
-) -> _SearchScope:
+) -> SearchScope:
     """Return a scope that consists of one snapshot and the changes after it."""
     timeline = _open_snapshot_timeline(repository, snapshot, source_cluster, lineage)
     window = RecoveryWindow(
         repository, [snapshot], damaged_ids=set(), damaged_manifests={}, timelines={timeline.id: timeline}
     )
-    return _SearchScope(LineageRule(window), [timeline], lineage)
+    return SearchScope(LineageRule(window), [timeline], lineage)
 
 
 def _open_snapshot_timeline(
@@ -256,7 +276,7 @@ def _check_ancestor_overlap(
         raise _build_window_error(rule.window.repository, target, detail)
 
 
-def _resolve_in_history(scope: _SearchScope, target: RecoveryTarget, database: str) -> ResolvedTarget:
+def _resolve_in_history(scope: SearchScope, target: RecoveryTarget, database: str) -> ResolvedTarget:
     """Resolve a time, position or statement in the timelines of `scope`, and fail unless exactly one matches.
 
     When a cluster searches its own history for a time or a position, the newest matching timeline wins.
@@ -267,8 +287,7 @@ def _resolve_in_history(scope: _SearchScope, target: RecoveryTarget, database: s
     # the id of the statement that the user means.
     first_match_wins = scope.is_own and kind != "before_statement"
     matches: dict[Timeline, ResolvedTarget] = {}
-    searched = [*scope.timelines, *scope.predecessors]
-    for timeline in searched:
+    for timeline in scope.searched:
         if matches and timeline in scope.predecessors:
             break
         candidate = _resolve_in_timeline(timeline, target, database)
@@ -282,7 +301,7 @@ def _resolve_in_history(scope: _SearchScope, target: RecoveryTarget, database: s
             where = f" in database `{database}`" if database else ""
             detail = f"the archive contains no statement with this id{where}. New statements appear after a few seconds"
         else:
-            detail = _describe_nearest(searched, target)
+            detail = _describe_nearest(scope.searched, target)
         raise _build_window_error(window.repository, target, detail)
 
     timeline, point = next(iter(matches.items()))

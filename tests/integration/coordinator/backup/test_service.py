@@ -56,7 +56,7 @@ class Coordinator:
         self.jobs = self.leading.jobs
         places = {name: str(Path(repository).with_name(name)) for name in ("mount", "other")}
         self.leading.snapshots.configured = {"default": repository, **places}
-        self.service = BackupsService(self.jobs, self.leading.backups)
+        self.service = BackupsService(self.jobs, self.leading.backups, check_label=lambda _: None)
         self.snapshots: AsyncSnapshots
 
 

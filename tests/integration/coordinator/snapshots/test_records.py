@@ -42,6 +42,7 @@ from quiesce.v1.users_pb2 import User
 from quiesce_coordinator.api import snapshot_records as records
 from quiesce_coordinator.api.snapshot_records import SnapshotRecordsService
 from quiesce_coordinator.repositories.access import Repositories
+from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import remove_snapshot
@@ -110,7 +111,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
     service = SnapshotRecordsService(
         repositories=Repositories(InProcessCluster().async_client, configured, list_authority_fingerprints=list),
         fetch_members=fetch_members,
-        statements=StatementSearch(cast("Any", None), cast("Any", None), cast("Any", None)),
+        statements=StatementSearch(cast("Any", None), cast("Any", None), cast("Any", None), ArchiverLink()),
         admission=AdmissionController("here"),
     )
     server = RpcServer("127.0.0.1:0", lambda: None, lambda: None)

@@ -17,6 +17,7 @@ from quiesce.text import DAY_MS, clock_ms
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log
 from quiesce_coordinator.policies.policies import BackupPolicy, RunKind
 from quiesce_coordinator.repositories.access import Repositories
+from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.upkeep import supervisor
 from quiesce_coordinator.upkeep.archive_state import ArchiveProgress, ArchiverReport, ArchiverTask, ArchiveStateStore
 from quiesce_coordinator.upkeep.queue import WorkQueue
@@ -40,7 +41,7 @@ async def test_archiver_follows_its_policy(tmp_path: Path, monkeypatch: pytest.M
     async def run_child(_program: object, task: ArchiverTask, **_: object) -> AsyncIterator[object]:
         alive.append(task)
         try:
-            yield read_reports()
+            yield Mock(__aiter__=lambda _: read_reports())
         finally:
             alive.remove(task)
 
@@ -61,7 +62,7 @@ async def test_archiver_follows_its_policy(tmp_path: Path, monkeypatch: pytest.M
     )
     queue = WorkQueue(context)
     policies = context.policies
-    archive = supervisor.ArchiveSupervisor(context, queue, Mock(), Mock(), settings)
+    archive = supervisor.ArchiveSupervisor(context, queue, Mock(), Mock(), ArchiverLink(), settings)
     running = asyncio.create_task(queue.run([archive.plan]))
     async with archive.admit_policy(spec):
         assert (await fetch_change_log(client)).enabled

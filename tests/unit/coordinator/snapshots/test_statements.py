@@ -15,6 +15,7 @@ from quiesce.records.changes import ChangePosition
 from quiesce.v1.history_pb2 import GetHistoryRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.repository import Repository
 from quiesce_core.snapshot.lineage import Lineage
@@ -32,7 +33,7 @@ class World:
         self.site = site
         self.requests_until_flush = -1
         world: Any = self
-        self.search = StatementSearch(site.cluster.async_client, world, self.is_archive_paused)
+        self.search = StatementSearch(site.cluster.async_client, world, self.is_archive_paused, ArchiverLink())
         self.timeline_id = "c1"
 
     async def fetch_timeline_id(self, *_: object) -> str:

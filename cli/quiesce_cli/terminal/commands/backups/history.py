@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import heapq
 from typing import Any
 
 import click
@@ -10,7 +11,7 @@ import click
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.records.recovery_target import parse_time_ms
 from quiesce.text import clock_ms, format_time, parse_duration_ms
-from quiesce.v1.history_pb2 import RecordVersion, StatementSummary
+from quiesce.v1.history_pb2 import GetHistoryResponse, RecordVersion, StatementSummary
 from quiesce_cli.json_forms import format_enum
 from quiesce_cli.terminal.completion import complete_databases
 from quiesce_cli.terminal.options import COUNT, ParsedValue, add_source_cluster_option
@@ -64,6 +65,7 @@ def show_history(output: Output, /, source: Source, **options: Any) -> None:
 
     This command requires continuous backup. To revert a statement, pass its id to `quiesce undo`. To access the data
     as it was before the statement, pass the id to the --before option of commands such as `quiesce recover`.
+    Restore points are listed between the statements.
     """
     filters = {name: value for name, value in options.items() if value is not None}
     history = open_route(source).read_history(**filters)
@@ -74,10 +76,25 @@ def show_history(output: Output, /, source: Source, **options: Any) -> None:
         output.print_message(f"There are earlier {kind}. To see them, raise --limit or use a filter such as --until.")
     history.versions.reverse()
     history.statements.reverse()
+    history.restore_points.reverse()
     if "record" in filters:
         output.print_rows(history.versions, _VERSION_COLUMNS, history)
     else:
-        output.print_rows(history.statements, _STATEMENT_COLUMNS, history)
+        output.print_rows(_list_statement_rows(history), _STATEMENT_COLUMNS, history)
+
+
+def _list_statement_rows(history: GetHistoryResponse) -> list[StatementSummary]:
+    """Return the statements, with a row without an id for each restore point between them. Both are oldest first."""
+    point_rows = [
+        StatementSummary(
+            user=point.user, first=point.position, first_ms=point.time_ms, description=f"restore point {point.name}"
+        )
+        for point in history.restore_points
+    ]
+    rows = heapq.merge(
+        history.statements, point_rows, key=lambda row: (row.first_ms, ChangePosition.from_message(row.first))
+    )
+    return list(rows)
 
 
 def _describe_version(version: RecordVersion) -> str:
@@ -89,7 +106,7 @@ def _describe_version(version: RecordVersion) -> str:
 
 
 _STATEMENT_COLUMNS: list[Column[StatementSummary]] = [
-    Column("statement", "id", format_statement_id),
+    Column("statement", lambda statement: statement.id or None, format_statement_id),
     Column("time", "first_ms", format_time),
     Column("position", "first", ChangePosition.from_message, wide=True),
     Column("user"),

@@ -130,7 +130,7 @@ def run_recovery(
         def start_recovery(plan: Job) -> Iterator[JobProgress]:
             # Use the exact point that the user confirmed: `latest` or a time may resolve differently by now.
             request = plan.recovery.request
-            target = RecoveryTarget(position=request.point.position) if source.target else None
+            target = RecoveryTarget(position=request.point.position) if request.HasField("point") else None
             job = run(request.snapshot_id, at=target, **options)
             return stream_protos(job.watch())
 
@@ -168,7 +168,7 @@ def confirm_and_run(
     report = plan.recovery.report
     # True for an undo, or for a recovery of selected classes or records. False if a whole database is recovered.
     is_record_level = report.HasField("part")
-    if plan.recovery.request.HasField("at"):
+    if plan.recovery.request.HasField("point") and not plan.recovery.request.HasField("undo"):
         print_point(output, plan.recovery.request.point)
     if report.records and is_record_level and not preview.count:
         output.print_message(_READ_RIGHT_NOTICE)
