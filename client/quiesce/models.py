@@ -365,8 +365,9 @@ class CreateBackupRequest(Model[backup_job_pb2.CreateBackupRequest], message=bac
         policy: ``str``. The policy whose repository, databases, copies and retention apply to the snapshot. The request
             must not specify another repository or other databases. The snapshot never displaces one that the schedule
             has taken. Without a policy, the snapshot is kept until it is deleted, and is not copied.
-        label: ``str``. Up to 100 printable characters that identify the snapshot in lists, such as `before-migration`.
-            A label does not protect the snapshot from retention: use Snapshots.Pin for that.
+        label: ``str``. Up to 100 printable characters that requests accept instead of the snapshot id, such as `before-
+            migration`. It must not look like an id, a time, a log position, a snapshot file, `latest` or `end`. A label
+            does not protect the snapshot from retention: use Snapshots.Pin for that.
         fail_if_busy: ``bool``. If another backup is running or queued, fail with BACKUP_RUNNING instead of waiting for
             it.
         repository: ``str``. A repository name from the coordinator's `repositories` setting, such as `default`. Paths

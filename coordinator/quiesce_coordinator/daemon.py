@@ -284,7 +284,9 @@ class RunningCoordinator:
         jobs = self._jobs
         policies = PoliciesService(context, self._queue, self._scheduler, self._archive.admit_policy)
         self._snapshots = SnapshotsService(context, self._queue, self._pruner, self._checks, self._stall_s)
-        records = SnapshotRecordsService(context.repositories, self._client.admin.members, self._statements, admission)
+        records = SnapshotRecordsService(
+            context.repositories, self._client.admin.members, self._statements, context.policies, admission
+        )
         spool = Spool(
             config.spool_directory,
             admission,

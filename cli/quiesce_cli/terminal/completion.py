@@ -7,6 +7,7 @@ second, the callback silently returns no completions.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Iterable
 
 import click
@@ -59,19 +60,31 @@ async def complete_nodes(ctx: click.Context) -> Iterable[object]:
 
 @_make_completer
 async def complete_snapshots(ctx: click.Context) -> Iterable[object]:
-    """Complete a snapshot id, newest first."""
+    """Complete a snapshot id, newest first, or a label."""
     # Imported here, because the other functions do not need it.
     from quiesce_core.base.paths import is_repository_name
     from quiesce_core.repository import RetryLimit, open_repository
+    from quiesce_core.repository.snapshots.names import is_valid_name
     from quiesce_core.snapshot.manifest import LATEST
 
     repository = ctx.params.get("repository") or ""
+    labels = set()
     if repository and not is_repository_name(repository):
-        snapshot_ids = open_repository(repository, retry_limit=RetryLimit.CALL).list_snapshot_ids()
-        return [LATEST, *sorted(snapshot_ids, reverse=True)]
-    addresses = resolve_addresses(ctx, "coordinator")
-    async with AsyncCoordinator(addresses, **find_credentials(addresses, ctx)) as coordinator:
-        return [LATEST, *sorted((summary.id for summary in await coordinator.snapshots.list(repository)), reverse=True)]
+        opened = open_repository(repository, retry_limit=RetryLimit.CALL)
+        snapshot_ids = opened.list_snapshot_ids()
+        # Labels are in the manifests. Read as many of the newest as time allows.
+        deadline_s = time.monotonic() + _TIMEOUT_S
+        for manifest in opened.iter_manifests_newest_first(on_damage=lambda _: None):
+            labels.add(manifest.label)
+            if time.monotonic() > deadline_s:
+                break
+    else:
+        addresses = resolve_addresses(ctx, "coordinator")
+        async with AsyncCoordinator(addresses, **find_credentials(addresses, ctx)) as coordinator:
+            summaries = await coordinator.snapshots.list(repository)
+        snapshot_ids = {summary.id for summary in summaries}
+        labels = {summary.label for summary in summaries}
+    return [LATEST, *sorted(filter(is_valid_name, labels)), *sorted(snapshot_ids, reverse=True)]
 
 
 @_make_completer

@@ -298,12 +298,12 @@ class BackupReader:
         return {"answer": build_retention_headline(dict(zip(names, plans, strict=True))), "decisions": decisions}
 
     async def read_snapshot_details(self, snapshot_id: str, repository: str) -> dict[str, Any]:
-        """Return the databases in a snapshot, and the nodes whose replicas matched its content."""
+        """Return the full id of a snapshot, its databases, and the nodes whose replicas matched its content."""
         snapshot = await self.coordinator.snapshots.get(snapshot_id, repository=repository)
         manifest = decode_manifest(snapshot.proto.manifest)
         content_ids = manifest.replica_content_ids or {}
         nodes = [node for node, content_id in content_ids.items() if content_id == manifest.content_id]
-        return {"databases": manifest.databases, "nodes": nodes}
+        return {"id": manifest.snapshot_id, "databases": manifest.databases, "nodes": nodes}
 
     async def _list_due_times(self, policy: Policy, now_ms: int) -> list[int]:
         """Return a policy's scheduled run times in Unix milliseconds, from the start of the calendar onwards.

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from quiesce.client.coordinator.snapshot_records import AsyncServedDatabase, AsyncSnapshotRecords, ServedDatabase
 from quiesce.client.sql.statements import ClientDatabase, StatementThread
-from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, RepositoryMissing, UnknownDatabase
+from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, RepositoryMissing
 from quiesce.limits import HTTP_STATEMENT_S, STATUS_DIFFERENCES, STATUS_REQUEST_S, STATUS_SNAPSHOTS
 from quiesce.records import RID, RawRecord
 from quiesce.records.changes import ChangePosition
@@ -33,7 +33,7 @@ from quiesce_cli.web.headlines import Headline, Urgency
 from quiesce_cli.web.requests import WebRequest
 from quiesce_cli.web.statements import StatementExecution, SubmittedStatement
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
-from quiesce_core.recovery.diff import ClassCounts, DatabaseDiff, RecordDifference, field_to_json
+from quiesce_core.recovery.diff import ClassCounts, DatabaseDiff, RecordDifference, field_to_json, open_current_state
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST
 
@@ -109,6 +109,7 @@ async def list_readable_snapshots(records: AsyncSnapshotRecords) -> dict[str, An
         for snapshot in listings[name] or ():
             by_id[snapshot.id] = {
                 "id": snapshot.id,
+                "label": snapshot.label,
                 "repository": name,
                 "time_ms": snapshot.log_position.time_ms,
                 "databases": list(snapshot.databases),
@@ -141,7 +142,12 @@ class SnapshotExecution(StatementExecution):
 
 
 async def compare_with_now(
-    request: WebRequest, path: SnapshotPath, database: AsyncServedDatabase, lineage: Lineage | None, class_name: str
+    request: WebRequest,
+    records: AsyncSnapshotRecords,
+    path: SnapshotPath,
+    database: AsyncServedDatabase,
+    lineage: Lineage | None,
+    class_name: str,
 ) -> dict[str, Any]:
     """Compare a `database` from a snapshot with the live one, and return the differences with recovery commands.
 
@@ -159,10 +165,12 @@ async def compare_with_now(
     def compare(thread: StatementThread) -> dict[str, Any]:
         """Diff the snapshot against the live database, if it still exists, and return JSON for the status page."""
         with contextlib.ExitStack() as stack:
-            live_view = None
-            with contextlib.suppress(UnknownDatabase):
-                live_database = ClientDatabase(request.session.client.raw, thread, path.database)
-                live_view = stack.enter_context(live_database.open_view())
+            live_database = ClientDatabase(request.session.client.raw, thread, path.database)
+            current = open_current_state(
+                lambda: ServedDatabase(thread.run(records.open_current(path.database, database.snapshot)), thread),
+                lambda: stack.enter_context(live_database.open_view()),
+            )
+            live_view = current.view
             snapshot_view = PointView(ServedDatabase(database, thread))
             diff = DatabaseDiff(snapshot_view, live_view, [class_name] if class_name else [])
 
@@ -173,8 +181,8 @@ async def compare_with_now(
             )
             if class_name:
                 # The diff includes subclasses, but the page lists each class separately.
-                records = (record for record in diff.iter_records() if record.class_name == class_name)
-                return _describe_records(path, records, can_recover_part=can_recover_part)
+                differences = (record for record in diff.iter_records() if record.class_name == class_name)
+                return _describe_records(path, differences, can_recover_part=can_recover_part)
             if live_view is not None:
                 # The diff counts the differences as they are iterated.
                 for _ in diff.iter_records():
@@ -183,7 +191,8 @@ async def compare_with_now(
         if live_view is None:
             answer = Headline(Urgency.WARN, (f"Database `{path.database}` does not currently exist in the cluster.",))
             return {"answer": answer, "classes": [], "schema": [], "commands": _build_commands(path, exists=False)}
-        return _describe_diff(path, Schema(database.definition), diff, can_recover_part=can_recover_part)
+        description = _describe_diff(path, Schema(database.definition), diff, can_recover_part=can_recover_part)
+        return description | {"method": current.describe_method()}
 
     try:
         return await request.run_in_thread(compare)

@@ -289,7 +289,8 @@ class StatusPage:
             raise InvalidRequest(detail="specify the snapshot to compare as DATABASE@SNAPSHOT@REPOSITORY")
         opened = await self._open_snapshot(request, path)
         lineage = await self._fetch_lineage(request)
-        return await compare_with_now(request, path, opened, lineage, request.get_path_argument(2))
+        records = self._get_snapshot_client(request)
+        return await compare_with_now(request, records, path, opened, lineage, request.get_path_argument(2))
 
     async def _open_snapshot(self, request: WebRequest, path: SnapshotPath) -> AsyncServedDatabase:
         return await self._get_snapshot_client(request).open(

@@ -14,6 +14,12 @@ class OutsideRecoveryWindow(QuiesceError, status=Status.NOT_FOUND):
     )
 
 
+class ArchiveNotCurrent(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """The archive cannot stand in for the live database in a comparison with an earlier state."""
+
+    template = "The archive cannot be used for the comparison, because {detail}."
+
+
 class LaterChangesExist(QuiesceError, status=Status.FAILED_PRECONDITION):
     template = (
         "Nothing was restored, because the repository contains changes up to {time} that are newer than the latest "

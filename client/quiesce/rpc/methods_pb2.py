@@ -162,6 +162,7 @@ class SnapshotRecords:
     ListRepositories = RpcMethod("quiesce.v1.SnapshotRecords.ListRepositories", snapshot_records_pb2.ListRepositoryNamesRequest, snapshot_records_pb2.ListRepositoryNamesResponse)
     List = RpcMethod("quiesce.v1.SnapshotRecords.List", snapshot_records_pb2.ListReadableSnapshotsRequest, snapshot_records_pb2.ListReadableSnapshotsResponse)
     Open = RpcMethod("quiesce.v1.SnapshotRecords.Open", snapshot_records_pb2.OpenSnapshotDatabaseRequest, snapshot_records_pb2.OpenSnapshotDatabaseResponse)
+    FindArchiveEnd = RpcMethod("quiesce.v1.SnapshotRecords.FindArchiveEnd", snapshot_records_pb2.FindArchiveEndRequest, snapshot_records_pb2.FindArchiveEndResponse)
     ListPages = RpcMethod("quiesce.v1.SnapshotRecords.ListPages", snapshot_records_pb2.ListSnapshotPagesRequest, snapshot_records_pb2.ListSnapshotPagesResponse)
     ReadPages = RpcMethod("quiesce.v1.SnapshotRecords.ReadPages", snapshot_records_pb2.ReadSnapshotPagesRequest, snapshot_records_pb2.SnapshotRecordList)
     Get = RpcMethod("quiesce.v1.SnapshotRecords.Get", snapshot_records_pb2.GetSnapshotRecordsRequest, snapshot_records_pb2.SnapshotRecordList)

@@ -228,8 +228,9 @@ class CreateBackupRequest(_message.Message):
     Without a policy, the snapshot is kept until it is deleted, and is not copied.
     """
     label: _builtins.str
-    """Up to 100 printable characters that identify the snapshot in lists, such as `before-migration`. A label does not
-    protect the snapshot from retention: use Snapshots.Pin for that.
+    """Up to 100 printable characters that requests accept instead of the snapshot id, such as `before-migration`. It must
+    not look like an id, a time, a log position, a snapshot file, `latest` or `end`. A label does not protect the
+    snapshot from retention: use Snapshots.Pin for that.
     """
     fail_if_busy: _builtins.bool
     """If another backup is running or queued, fail with BACKUP_RUNNING instead of waiting for it."""

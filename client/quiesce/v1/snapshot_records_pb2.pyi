@@ -249,6 +249,59 @@ class OpenSnapshotDatabaseResponse(_message.Message):
 Global___OpenSnapshotDatabaseResponse: _TypeAlias = OpenSnapshotDatabaseResponse  # noqa: Y015
 
 @_typing.final
+class FindArchiveEndRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATABASE_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    SINCE_INDEX_FIELD_NUMBER: _builtins.int
+    database: _builtins.str
+    """The database that the caller is going to open."""
+    cluster_id: _builtins.str
+    """The cluster and the log index of the earlier state, as in `ReadableSnapshot`."""
+    since_index: _builtins.int
+    def __init__(
+        self,
+        *,
+        database: _builtins.str = ...,
+        cluster_id: _builtins.str = ...,
+        since_index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "database", b"database", "since_index", b"since_index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindArchiveEndRequest: _TypeAlias = FindArchiveEndRequest  # noqa: Y015
+
+@_typing.final
+class FindArchiveEndResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    POINT_FIELD_NUMBER: _builtins.int
+    repository: _builtins.str
+    """The name of the repository that continuous backup writes to."""
+    @_builtins.property
+    def point(self) -> _recovery_target_pb2.ResolvedTarget:
+        """Pass its snapshot id and its position to Open."""
+
+    def __init__(
+        self,
+        *,
+        repository: _builtins.str = ...,
+        point: _recovery_target_pb2.ResolvedTarget | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["point", b"point"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["point", b"point", "repository", b"repository"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindArchiveEndResponse: _TypeAlias = FindArchiveEndResponse  # noqa: Y015
+
+@_typing.final
 class SnapshotPage(_message.Message):
     """The records at 1,024 consecutive positions in a record cluster."""
 

@@ -62,6 +62,11 @@ class SnapshotRecordsStub(object):
                 request_serializer=quiesce_dot_v1_dot_snapshot__records__pb2.OpenSnapshotDatabaseRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_snapshot__records__pb2.OpenSnapshotDatabaseResponse.FromString,
                 _registered_method=True)
+        self.FindArchiveEnd = channel.unary_stream(
+                '/quiesce.v1.SnapshotRecords/FindArchiveEnd',
+                request_serializer=quiesce_dot_v1_dot_snapshot__records__pb2.FindArchiveEndRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_snapshot__records__pb2.FindArchiveEndResponse.FromString,
+                _registered_method=True)
         self.ListPages = channel.unary_unary(
                 '/quiesce.v1.SnapshotRecords/ListPages',
                 request_serializer=quiesce_dot_v1_dot_snapshot__records__pb2.ListSnapshotPagesRequest.SerializeToString,
@@ -125,6 +130,16 @@ class SnapshotRecordsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FindArchiveEnd(self, request, context):
+        """Waits until all acknowledged writes are archived, and returns the end of the archive. Opening that point gives the
+        current state of a database as pages, of which a comparison with an earlier state reads only those that differ.
+        Fails with ARCHIVE_NOT_CURRENT unless continuous backup covers the time since the earlier state. The stream
+        contains keepalives and one result.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListPages(self, request, context):
         """Returns the pages that contain records, in record id order.
         """
@@ -183,6 +198,11 @@ def add_SnapshotRecordsServicer_to_server(servicer, server):
                     servicer.Open,
                     request_deserializer=quiesce_dot_v1_dot_snapshot__records__pb2.OpenSnapshotDatabaseRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_snapshot__records__pb2.OpenSnapshotDatabaseResponse.SerializeToString,
+            ),
+            'FindArchiveEnd': grpc.unary_stream_rpc_method_handler(
+                    servicer.FindArchiveEnd,
+                    request_deserializer=quiesce_dot_v1_dot_snapshot__records__pb2.FindArchiveEndRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_snapshot__records__pb2.FindArchiveEndResponse.SerializeToString,
             ),
             'ListPages': grpc.unary_unary_rpc_method_handler(
                     servicer.ListPages,
@@ -303,6 +323,33 @@ class SnapshotRecords(object):
             '/quiesce.v1.SnapshotRecords/Open',
             quiesce_dot_v1_dot_snapshot__records__pb2.OpenSnapshotDatabaseRequest.SerializeToString,
             quiesce_dot_v1_dot_snapshot__records__pb2.OpenSnapshotDatabaseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FindArchiveEnd(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/quiesce.v1.SnapshotRecords/FindArchiveEnd',
+            quiesce_dot_v1_dot_snapshot__records__pb2.FindArchiveEndRequest.SerializeToString,
+            quiesce_dot_v1_dot_snapshot__records__pb2.FindArchiveEndResponse.FromString,
             options,
             channel_credentials,
             insecure,

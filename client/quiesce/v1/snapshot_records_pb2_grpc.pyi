@@ -52,6 +52,12 @@ class SnapshotRecordsStub:
     """Returns this cluster's snapshots that contain a database that the caller may read, newest first."""
     Open: _grpc.UnaryUnaryMultiCallable[_snapshot_records_pb2.OpenSnapshotDatabaseRequest, _snapshot_records_pb2.OpenSnapshotDatabaseResponse]
     """Finds a snapshot, and returns the definition of one of its databases."""
+    FindArchiveEnd: _grpc.UnaryStreamMultiCallable[_snapshot_records_pb2.FindArchiveEndRequest, _snapshot_records_pb2.FindArchiveEndResponse]
+    """Waits until all acknowledged writes are archived, and returns the end of the archive. Opening that point gives the
+    current state of a database as pages, of which a comparison with an earlier state reads only those that differ.
+    Fails with ARCHIVE_NOT_CURRENT unless continuous backup covers the time since the earlier state. The stream
+    contains keepalives and one result.
+    """
     ListPages: _grpc.UnaryUnaryMultiCallable[_snapshot_records_pb2.ListSnapshotPagesRequest, _snapshot_records_pb2.ListSnapshotPagesResponse]
     """Returns the pages that contain records, in record id order."""
     ReadPages: _grpc.UnaryUnaryMultiCallable[_snapshot_records_pb2.ReadSnapshotPagesRequest, _snapshot_records_pb2.SnapshotRecordList]
@@ -96,6 +102,12 @@ class SnapshotRecordsAsyncStub(SnapshotRecordsStub):
     """Returns this cluster's snapshots that contain a database that the caller may read, newest first."""
     Open: _aio.UnaryUnaryMultiCallable[_snapshot_records_pb2.OpenSnapshotDatabaseRequest, _snapshot_records_pb2.OpenSnapshotDatabaseResponse]  # type: ignore[assignment]
     """Finds a snapshot, and returns the definition of one of its databases."""
+    FindArchiveEnd: _aio.UnaryStreamMultiCallable[_snapshot_records_pb2.FindArchiveEndRequest, _snapshot_records_pb2.FindArchiveEndResponse]  # type: ignore[assignment]
+    """Waits until all acknowledged writes are archived, and returns the end of the archive. Opening that point gives the
+    current state of a database as pages, of which a comparison with an earlier state reads only those that differ.
+    Fails with ARCHIVE_NOT_CURRENT unless continuous backup covers the time since the earlier state. The stream
+    contains keepalives and one result.
+    """
     ListPages: _aio.UnaryUnaryMultiCallable[_snapshot_records_pb2.ListSnapshotPagesRequest, _snapshot_records_pb2.ListSnapshotPagesResponse]  # type: ignore[assignment]
     """Returns the pages that contain records, in record id order."""
     ReadPages: _aio.UnaryUnaryMultiCallable[_snapshot_records_pb2.ReadSnapshotPagesRequest, _snapshot_records_pb2.SnapshotRecordList]  # type: ignore[assignment]
@@ -155,6 +167,18 @@ class SnapshotRecordsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_records_pb2.OpenSnapshotDatabaseResponse, _abc.Awaitable[_snapshot_records_pb2.OpenSnapshotDatabaseResponse]]:
         """Finds a snapshot, and returns the definition of one of its databases."""
+
+    @_abc_1.abstractmethod
+    def FindArchiveEnd(
+        self,
+        request: _snapshot_records_pb2.FindArchiveEndRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_snapshot_records_pb2.FindArchiveEndResponse], _abc.AsyncIterator[_snapshot_records_pb2.FindArchiveEndResponse]]:
+        """Waits until all acknowledged writes are archived, and returns the end of the archive. Opening that point gives the
+        current state of a database as pages, of which a comparison with an earlier state reads only those that differ.
+        Fails with ARCHIVE_NOT_CURRENT unless continuous backup covers the time since the earlier state. The stream
+        contains keepalives and one result.
+        """
 
     @_abc_1.abstractmethod
     def ListPages(

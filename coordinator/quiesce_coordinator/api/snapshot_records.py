@@ -23,11 +23,13 @@ from google.protobuf.message import Message
 
 from quiesce import models
 from quiesce.errors import (
+    ArchiveNotCurrent,
     DamagedObject,
     InvalidRequest,
     NotAllowed,
     QuiesceError,
     ReadTooLarge,
+    RepositoryUnreachable,
     RepositoryUnusable,
     SnapshotDeleted,
     UnknownSnapshot,
@@ -45,6 +47,8 @@ from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_RESTORE
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.snapshot_records_pb2_grpc import SnapshotRecordsServicer
 from quiesce_coordinator.api.read_slots import ReadSlots, SharedLoads
+from quiesce_coordinator.policies.policies import find_continuous_policy
+from quiesce_coordinator.policies.store import PolicyStore
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle, require_snapshot_id
 from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.repository import Repository
@@ -107,6 +111,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         repositories: opens the repositories.
         fetch_members: fetches the cluster's members, name and ancestors.
         statements: searches the archive.
+        policies: tell which repository continuous backup writes to.
         admission: used to create one pool of read slots per repository.
     """
 
@@ -115,11 +120,13 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         repositories: Repositories,
         fetch_members: Callable[[], Awaitable[models.MemberList]],
         statements: StatementSearch,
+        policies: PolicyStore,
         admission: AdmissionController,
     ) -> None:
         self._repositories = repositories
         self._fetch_members = fetch_members
         self._statements = statements
+        self._policies = policies
         # Safe to cache, because the service never outlives its cluster.
         self._lineage: Lineage | None = None
         self._slots = ReadSlots(admission)
@@ -182,6 +189,25 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
         until = None if point is None else ChangePosition.from_message(point.position)
         return await self._read(request, build_response, until)
+
+    async def FindArchiveEnd(
+        self, request: messages.FindArchiveEndRequest, context: Context
+    ) -> AsyncIterator[messages.FindArchiveEndResponse]:
+        """Yield the recovery point that contains all acknowledged writes, in the repository of continuous backup."""
+        if request.cluster_id != (await self._fetch_lineage()).cluster_id:
+            raise ArchiveNotCurrent(detail="the earlier state belongs to another cluster")
+        policy = find_continuous_policy(await self._policies.load_policies())
+        if policy is None or policy.paused:
+            raise ArchiveNotCurrent(detail=f"continuous backup is {'paused' if policy else 'off'}")
+
+        repository = self._repositories.get(policy.spec.repository, Lane.READERS)
+        find_end = partial(self._statements.find_archive_end, repository, ChangePosition(request.since_index))
+        try:
+            point = await self._run_for_caller(repository, find_end, has_deadline=False)
+        except RepositoryUnreachable:
+            # The client would wait for the outage to end, although it can read the live database instead.
+            raise ArchiveNotCurrent(detail=f"repository {repository.name} is unreachable") from None
+        yield messages.FindArchiveEndResponse(repository=repository.name, point=point)
 
     async def ListPages(
         self, request: messages.ListSnapshotPagesRequest, context: Context

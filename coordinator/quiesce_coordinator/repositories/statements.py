@@ -16,6 +16,7 @@ from typing import TypeVar
 from quiesce.errors import (
     ArchiveBehind,
     ArchiveDiverged,
+    ArchiveNotCurrent,
     ChangeLogOff,
     NoArchive,
     OutsideRecoveryWindow,
@@ -40,10 +41,12 @@ from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo_selection import resolve_undo
+from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.history import ClusterHistory, open_history
+from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot
-from quiesce_core.repository.snapshots.targets import find_point
+from quiesce_core.repository.snapshots.targets import find_point, resolve_position
 from quiesce_core.repository.storage.abandonment import ReadAbandoned
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.daemon_client import DaemonClient
@@ -130,6 +133,29 @@ class StatementSearch:
                     change_log = await self._wait_for_archive(repository, timeline_id, target.time_ms)
                     return await resolve(live_log=(timeline_id, change_log))
             raise
+
+    async def find_archive_end(self, repository: RepositoryHandle, since: ChangePosition) -> ResolvedTarget:
+        """Wait for the archive to catch up, and return its end, which must be reachable from `since` without a gap.
+
+        Raises:
+            ArchiveNotCurrent: the archive has a gap, or no usable snapshot.
+            ArchiveBehind, ArchiveDiverged: the archive does not contain the cluster's latest changes.
+        """
+        timeline_id = await self._lineage_checker.check_archive(repository)
+        last = ChangePosition.from_message((await self._wait_for_archive(repository, timeline_id)).last)
+
+        def find_end(opened: Repository) -> ResolvedTarget:
+            timeline = compute_window(opened).get_timeline(timeline_id)
+            # The newest base snapshot leaves the fewest changes to replay.
+            base = next((base for base in reversed(timeline.bases) if base.span), None)
+            point = None
+            if base and base.span and base.span.after <= since and last <= base.end:
+                point = resolve_position(timeline, base.end)
+            if point is None:
+                raise ArchiveNotCurrent(detail="the recovery window has a gap in between, or begins later")
+            return point
+
+        return await repository.in_lane(Lane.SEARCHES).run(find_end)
 
     async def _wait_for_log_time(self, time_ms: int) -> None:
         """Wait until no new change can get the timestamp `time_ms`. An idle log's time advances every two seconds."""

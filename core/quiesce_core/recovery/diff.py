@@ -3,23 +3,29 @@
 It serves `quiesce snapshots diff` and the web server. Records are matched by id. Versions are ignored, so that a
 recovered record equals its original. Both sides are streamed in id order, so memory use does not depend on the
 number of records.
+
+Two recovery points are compared only in the pages that differ. `open_current_state` therefore prefers the end of the
+archive to the live database, which can only be read as a whole.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from itertools import chain
 from operator import attrgetter
 from typing import Any, Literal, NamedTuple, get_args
 
-from quiesce.errors import UnknownClass
+from quiesce.client.coordinator.snapshot_records import ServedDatabase
+from quiesce.errors import QuiesceError, UnknownClass, UnknownDatabase
 from quiesce.records import RID, RawRecord, RecordKind
+from quiesce.records.recovery_target import format_point
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.point_queries import PointView
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import Database
+from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.records.differences import Difference, diff_schemas, pair_records
 from quiesce_core.recovery.fields import compare_fields, diff_bodies
 
@@ -67,6 +73,46 @@ class RecordDifference(NamedTuple):
             return [Difference("record", rid, "value", *sizes)]
         before, after = (side.body if side else b"{}" for side in sides)
         return [field for field in diff_bodies(before, after, rid) if all(sides) or field.path != "@class"]
+
+
+@dataclass(frozen=True, slots=True)
+class CurrentState:
+    """The current state of a database, and how it is read."""
+
+    # None if the cluster has no such database.
+    view: DatabaseView | None
+    # The end of the archive, or None if `view` reads the live database.
+    point: ResolvedTarget | None = None
+    # Why the archive is not used. Empty if it is used, or if the caller did not want it.
+    obstacle: str = ""
+
+    def describe_method(self) -> str:
+        """Return a sentence that tells the user what is compared."""
+        if self.point is not None:
+            return f"Comparing only what changed, up to the end of the archive at {format_point(self.point)}."
+        return f"Comparing all records with the live database. {self.obstacle}".rstrip()
+
+
+def open_current_state(
+    open_archived: Callable[[], ServedDatabase] | None, open_live: Callable[[], DatabaseView]
+) -> CurrentState:
+    """Open the current state of a database through the archive if possible, and otherwise on the nodes.
+
+    Both contain every write that was acknowledged before this call. Pass None to leave the archive out.
+    """
+    obstacle = ""
+    if open_archived is not None:
+        try:
+            archived = open_archived()
+            # This merges the archived changes and verifies the result, while it is still possible to fall back.
+            archived.list_pages()
+            return CurrentState(PointView(archived), archived.point.proto if archived.point else None)
+        except QuiesceError as error:
+            obstacle = error.message()
+    try:
+        return CurrentState(open_live(), obstacle=obstacle)
+    except UnknownDatabase:
+        return CurrentState(None)
 
 
 class DatabaseDiff:

@@ -13,10 +13,12 @@ from typing import Any
 
 import click
 import pytest
+from click.shell_completion import ShellComplete
 from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.descriptor import MethodDescriptor
 
 from dev.harness.cluster import Cluster, free_ports
+from dev.harness.waiting import until
 from quiesce.client.connections import ConnectionPool
 from quiesce.errors import AmbiguousId, AmbiguousLabel, InvalidRequest, ServiceNotOffered
 from quiesce.rpc import methods_pb2
@@ -352,6 +354,18 @@ def test_damaged_snapshot_can_be_deleted_by_its_short_id(site: Site, capsys: Cap
     assert code == 0, text
     assert f"Snapshot {full_id} deleted" in text
     assert not manifest_file.exists()
+
+
+@pytest.mark.parametrize("route", ["directly", "through-coordinator"])
+def test_tab_completes_a_label(route: str, site: Site) -> None:
+    repository = ["--repository", str(site.cluster.repository)] if route == "directly" else []
+    completer = ShellComplete(cli, {}, "quiesce", "_QUIESCE_COMPLETE")
+
+    def complete() -> list[str]:
+        return [item.value for item in completer.get_completions(["snapshots", "show", *repository], "bef")]
+
+    # Completion gives up after half a second.
+    until(lambda: complete() == [_SHARED_LABEL], 60, "the label is offered")
 
 
 def test_short_id_that_is_also_a_file_is_refused(site: Site, capsys: Capture) -> None:

@@ -322,3 +322,26 @@ def test_cross_site_form_cannot_start_a_backup_without_authentication(
             page.get_by_role("button", name="Win").click()
         assert answer.value.status == HTTPStatus.FORBIDDEN
         assert len(list_backups(cluster)) == 1
+
+
+def test_label_names_a_snapshot_in_the_address_of_a_view(cluster: Cluster, address: str, page: Page) -> None:
+    with cluster.client() as client, cluster.backups() as backups:
+        client.users.create("analyst", password=PASSWORD, roles=["monitor", "reader"])
+        snapshot_id = backups.create(label="ada@release/1.2").wait().snapshot_id
+        for _ in range(2):
+            backups.create(label="shared").wait()
+        client.database(DATABASE).command("DELETE FROM Person WHERE number = 0")
+    log_in(page, "analyst")
+
+    page.goto(f"http://{address}/#/snapshots/ada%40release%2F1.2")
+    expect(page.locator("a[aria-expanded=true] ~ code.id")).to_have_text(snapshot_id)
+    page.goto(f"http://{address}/#/snapshots/shared")
+    expect(page.get_by_role("alert")).to_contain_text("2 snapshots have it")
+
+    page.goto(f"http://{address}/#/data/{DATABASE}%40ada%40release%2F1.2%40default")
+    changes = page.get_by_role("region", name="Changes")
+    expect(changes).to_contain_text("1 record removed")
+    expect(changes).to_contain_text("Comparing all records with the live database.")
+    # The label could become ambiguous before the user runs the command.
+    expect(changes).to_contain_text(f"quiesce recover {snapshot_id} ")
+    expect(page.get_by_label("As of")).to_contain_text("(ada@release/1.2)")

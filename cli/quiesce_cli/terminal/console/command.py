@@ -36,7 +36,7 @@ from quiesce_core.base.imports import freeze_imports
     type=NAME_OR_FILE,
     shell_complete=complete_snapshots,
     metavar="ID|FILE",
-    help="Query a snapshot (id, file or `latest`) instead of the live cluster. Requires --database.",
+    help="Query a snapshot (id, label, file or `latest`) instead of the live cluster. Requires --database.",
 )
 @add_point_options
 @add_yes_option

@@ -3,7 +3,8 @@
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { CopyableCommand, Message, StatusIcon, TableHead, fetchJson, formatNumber } from "./common.js";
 
-// A comparison reads all records on both sides, so larger databases are compared only on request.
+// Without continuous backup, a comparison reads all records on both sides.
+// Larger databases are therefore compared only on request.
 const MAX_AUTOMATIC_RECORDS = 100_000;
 
 /** Request a comparison once, without polling. Return `{ data, error }`. */
@@ -49,10 +50,11 @@ function Comparison({ source }) {
   const { data, error } = useComparison(source);
   const [chosenName, setChosenName] = useState();
   if (!data) return html`<${Pending} error=${error} />`;
-  const { answer, classes, schema, commands } = data;
+  const { answer, classes, schema, commands, method } = data;
   return html`
     <p class="facts verdict"><${StatusIcon} status=${answer.level} /> <${Message} text=${answer.parts[0]} /></p>
     ${answer.notes.map(([note]) => html`<p class="facts">${note}</p>`)}
+    ${method && html`<p class="hint"><${Message} text=${method} /></p>`}
     ${classes.length > 0 && html`<div class="scroll"><table class="wide">
       <${TableHead} names=${["Class", ">Then", ">Now", ">Removed", ">Changed", ">Added"]} />
       <tbody>${classes.map((counts) => html`<tr key=${counts.name}>

@@ -99,9 +99,8 @@ export function useSources(requested = "", absent = []) {
   /** Return the database names to offer for a suffix. */
   function listNames(wantedSuffix) {
     if (!wantedSuffix) return liveNames;
-    // Only the archived changes record which databases existed at a given time, so offer all known names.
-    if (wantedSuffix.startsWith(TIME_PREFIX)) return knownNames;
-    return snapshots.find((snapshot) => snapshot.suffix === wantedSuffix)?.databases ?? [];
+    // Only the coordinator knows which databases a time or a label stands for, so offer all known names.
+    return snapshots.find((snapshot) => snapshot.suffix === wantedSuffix)?.databases ?? knownNames;
   }
 
   let name = requested;
@@ -126,7 +125,7 @@ export function useSources(requested = "", absent = []) {
 function SourceMenus({ sources: { listing, snapshots, database, suffix, names, choose }, onChoose }) {
   const isListed = !suffix || snapshots.some((snapshot) => snapshot.suffix === suffix);
   function chooseTime(unixMs) {
-    const repository = suffix.split("@")[2] ?? snapshots[0]?.repository ?? "default";
+    const repository = suffix.split("@").at(-1) || (snapshots[0]?.repository ?? "default");
     onChoose(unixMs ? `${database}${TIME_PREFIX}${new Date(unixMs).toISOString()}@${repository}` : choose(database, ""));
   }
   const unreadable = listing.data?.unreadable ?? [];
@@ -140,9 +139,10 @@ function SourceMenus({ sources: { listing, snapshots, database, suffix, names, c
       onChange=${(event) => onChoose(choose(database, event.target.value))}>
       <option value="" selected=${!suffix}>now</option>
       ${!isListed && html`<option value=${suffix} selected>${suffix.startsWith(TIME_PREFIX)
-        ? "this time" : `snapshot ${suffix.split("@")[1]}`}</option>`}
+        ? "this time" : `snapshot ${suffix.slice(1, suffix.lastIndexOf("@"))}`}</option>`}
       ${snapshots.map((snapshot) => html`<option key=${snapshot.id} value=${snapshot.suffix}
-        selected=${snapshot.suffix === suffix}>snapshot of ${formatDayAndTime(snapshot.time_ms, true)}</option>`)}
+        selected=${snapshot.suffix === suffix}>snapshot of ${formatDayAndTime(snapshot.time_ms, true)}${
+          snapshot.label && ` (${snapshot.label})`}</option>`)}
     </select></label>
     <${TimeField} label="Time" unixMs=${parseSuffixTime(suffix)} onChoose=${chooseTime} />`}
     ${warning && html`<small>${warning}</small>`}`;

@@ -116,15 +116,21 @@ function describeRetention(snapshot, decision) {
 /** A table of the snapshots and their retention. The snapshot in the route is expanded to show its content. */
 export function SnapshotsView({ route, backups }) {
   const plan = usePolling("retention", 120);
+  // The route may contain a label or a short id, which only the coordinator can resolve.
+  const [name] = route;
+  const isUnlisted = name && backups.data?.snapshots.every((snapshot) => snapshot.id !== name);
+  const named = usePolling(isUnlisted ? `snapshot/${encodeURIComponent(name)}` : null, 0);
+  const expandedId = named.data?.id ?? name;
   return html`
     <${Headline} question="What is in a snapshot, and what will be deleted next?" resource=${plan} />
+    ${named.error && html`<p role="alert"><${Message} text=${named.error.message} /></p>`}
     ${backups.data && html`<div class="scroll"><table class="wide">
       <${TableHead} names=${[
         "Taken", "Databases", ">Records", ">Size", "Repositories", "Protection", "Test restore",
         "After the next backup",
       ]} />
       <tbody>${backups.data.snapshots.map((snapshot) => {
-        const expanded = route[0] === snapshot.id;
+        const expanded = expandedId === snapshot.id;
         const { status, reason } = describeRetention(snapshot, plan.data?.decisions[snapshot.id]);
         return html`<tr key=${snapshot.id}>
           <th scope="row"><a href=${expanded ? "#/snapshots" : `#/snapshots/${snapshot.id}`} aria-expanded=${expanded}>

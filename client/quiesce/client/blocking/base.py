@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager
 from datetime import datetime
 from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeVar
 
+from quiesce import models
 from quiesce.client.coordinator.jobs import AsyncJobHandle
 from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords, ServedDatabase
 from quiesce.client.database import AsyncDatabase
@@ -192,3 +193,7 @@ class SnapshotRecordsBase(Blocking[AsyncSnapshotRecords]):
             snapshot_id, database, repository=repository, source_cluster=source_cluster, at=at
         )
         return ServedDatabase(self._thread.run(opening), self._thread)
+
+    def open_current(self, database: str, since: models.ReadableSnapshot) -> ServedDatabase:
+        """Return a database as of the end of the archive. See AsyncSnapshotRecords.open_current."""
+        return ServedDatabase(self._thread.run(self._async_client.open_current(database, since)), self._thread)

@@ -260,7 +260,7 @@ class Backups(base.Blocking[AsyncBackups]):
         Keyword Args:
             policy: the policy whose repository, copies and retention apply to the snapshot. Without one, the snapshot
                 is kept until you delete it, and is not copied.
-            label: a name for the snapshot in lists, such as `"before-migration"`. It does not protect the snapshot
+            label: a name to use instead of the id, such as `"before-migration"`. It does not protect the snapshot
                 from retention; `snapshots.pin` does.
             request_id: an idempotency key. A call that repeats it returns the job of the first call, even if that
                 call came from an earlier run of your program (default: a new key).
@@ -344,7 +344,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """Return one snapshot with its manifest.
 
         Args:
-            snapshot_id: the snapshot id, or `latest` for the newest snapshot that contains all databases of a cluster.
+            snapshot_id: the snapshot id, a label, or `latest` for a cluster's newest snapshot of all databases.
             repository: the repository (default: the main repository).
             source_cluster: the name, id or id prefix of the snapshot's cluster (default: any cluster).
             at: return the base snapshot for restoring to this point in time, and the resolved position in `point`.
@@ -358,6 +358,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         Raises:
             UnknownSnapshot, OutsideRecoveryWindow: the snapshot does not exist, or `at` is outside the recovery window.
             SeveralClusters: `latest` is ambiguous, because the repository contains snapshots of several lineages.
+            AmbiguousLabel: several snapshots have the label.
 
         Example:
             >>> coordinator.snapshots.get("latest").records
@@ -405,7 +406,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """Read and check every object of a snapshot, and return the totals.
 
         Args:
-            snapshot_id: the snapshot id, a short id, or `latest`.
+            snapshot_id: the snapshot id, a short id, a label, or `latest`.
             repository: the repository name (default: the main repository).
             on_progress: called with each progress update. It runs in the client's event loop, and must not block.
 
@@ -443,7 +444,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         recovery point as those nodes, even if `latest`, `"end"` or `"10 minutes ago"` would now select a later one.
 
         Args:
-            snapshot_id: the snapshot id, a short id, or `latest`.
+            snapshot_id: the snapshot id, a short id, a label, or `latest`.
             members: the addresses of the new nodes, by node id.
             repository: the repository name (default: the main repository).
             exclude_databases: the databases to leave out.
@@ -592,7 +593,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """Explain why retention keeps a snapshot, or will remove it.
 
         Args:
-            snapshot_id: the snapshot id, a short id, or `latest`.
+            snapshot_id: the snapshot id, a short id, a label, or `latest`.
             repository: the repository name (default: the main repository).
 
         Returns:
@@ -611,7 +612,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """Delete a snapshot.
 
         Args:
-            snapshot_id: the snapshot id or a short id.
+            snapshot_id: the snapshot id, a short id, or a label.
             repository: the repository name (default: the main repository).
             force: delete the snapshot even if it is the last one of its cluster or policy.
 
@@ -635,7 +636,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """Protect a snapshot from removal until it is unpinned, and return its id.
 
         Args:
-            snapshot_id: the snapshot id, a short id, or `latest`.
+            snapshot_id: the snapshot id, a short id, a label, or `latest`.
             reason: why the snapshot must be kept. Snapshot lists show this in the `pinned` field.
             by: who is requesting the pin.
             repository: the repository name (default: the main repository).
@@ -657,7 +658,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """Remove all pins that `pin` added to a snapshot. Requires the `purge` right.
 
         Args:
-            snapshot_id: the snapshot id or a short id.
+            snapshot_id: the snapshot id, a short id, or a label.
             repository: the repository name (default: the main repository).
 
         Returns:
@@ -766,8 +767,8 @@ class SnapshotRecords(base.SnapshotRecordsBase):
         """Return a database as it was in a snapshot. It can be used until this client is closed.
 
         Args:
-            snapshot_id: the snapshot id, or `latest` for the newest snapshot that contains all databases. `latest` is
-                resolved once, so later backups do not affect the result.
+            snapshot_id: the snapshot id, a label, or `latest` for the newest snapshot that contains all databases. It
+                is resolved once, so later backups do not affect the result.
             database: the name of the database in the snapshot.
             repository: the name of the repository in the coordinator's configuration.
             source_cluster: the name or id of the snapshot's cluster. With `latest`, it defaults to this cluster.
@@ -789,6 +790,31 @@ class SnapshotRecords(base.SnapshotRecordsBase):
             ['Ada', 'Grace']
         """
         return super().open(snapshot_id, database, repository=repository, source_cluster=source_cluster, at=at)
+
+    def open_current(self, database: str, since: models.ReadableSnapshot) -> ServedDatabase:
+        """Wait until all acknowledged writes are archived, and return a database as of the end of the archive.
+
+        Use it to find what has changed since an earlier state. Unchanged pages have the same digest in both states,
+        so you need not read them. Requires continuous backup.
+
+        Args:
+            database: the current name of the database.
+            since: the `snapshot` attribute of the earlier state.
+
+        Returns:
+            A read-only database, as from `open`.
+
+        Raises:
+            ArchiveNotCurrent, ArchiveBehind: continuous backup does not cover the time since the earlier state.
+            UnknownDatabase: the database does not exist.
+
+        Example:
+            >>> earlier = coordinator.snapshot_records.open("latest", "shop")
+            >>> current = coordinator.snapshot_records.open_current("shop", earlier.snapshot)
+            >>> current.definition.name
+            'shop'
+        """
+        return super().open_current(database, since)
 
     def get_history(
         self,
@@ -1242,7 +1268,7 @@ class Drills(base.Blocking[AsyncDrills]):
         """Start a restore drill, and return as soon as the cluster has recorded the job.
 
         Args:
-            snapshot_id: the snapshot to restore (default: the newest).
+            snapshot_id: the id or label of the snapshot to restore (default: the newest).
             repository: the repository of the snapshot (default: the main repository).
             policy: restore the newest snapshot of this policy instead. The result is recorded with the policy.
             assertions: `(database, query)` pairs. Each query must evaluate to true on the restored data, and requires
@@ -1376,7 +1402,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
         a job: it has no id, and you can follow it only once, with either `watch` or `wait`.
 
         Args:
-            snapshot_id: the snapshot, or `latest`.
+            snapshot_id: the snapshot id, a label, or `latest`.
             database: the name of the database in the snapshot.
             repository: the repository of the snapshot (default: the main repository).
             source_cluster: the name or id of the cluster that `latest` refers to (default: this cluster, if the

@@ -70,7 +70,7 @@ class AsyncBackups(AsyncJobClient):
         Keyword Args:
             policy: the policy whose repository, copies and retention apply to the snapshot. Without one, the snapshot
                 is kept until you delete it, and is not copied.
-            label: a name for the snapshot in lists, such as `"before-migration"`. It does not protect the snapshot
+            label: a name to use instead of the id, such as `"before-migration"`. It does not protect the snapshot
                 from retention; `snapshots.pin` does.
             request_id: an idempotency key. A call that repeats it returns the job of the first call, even if that
                 call came from an earlier run of your program (default: a new key).
@@ -142,7 +142,7 @@ class AsyncDrills(AsyncJobClient):
         """Start a restore drill, and return as soon as the cluster has recorded the job.
 
         Args:
-            snapshot_id: the snapshot to restore (default: the newest).
+            snapshot_id: the id or label of the snapshot to restore (default: the newest).
             repository: the repository of the snapshot (default: the main repository).
             policy: restore the newest snapshot of this policy instead. The result is recorded with the policy.
             assertions: `(database, query)` pairs. Each query must evaluate to true on the restored data, and requires

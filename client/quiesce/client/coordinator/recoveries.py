@@ -60,7 +60,7 @@ class AsyncRecoveries(AsyncJobClient):
         a job: it has no id, and you can follow it only once, with either `watch` or `wait`.
 
         Args:
-            snapshot_id: the snapshot, or `latest`.
+            snapshot_id: the snapshot id, a label, or `latest`.
             database: the name of the database in the snapshot.
             repository: the repository of the snapshot (default: the main repository).
             source_cluster: the name or id of the cluster that `latest` refers to (default: this cluster, if the

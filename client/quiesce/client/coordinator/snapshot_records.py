@@ -27,12 +27,12 @@ from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import ResponseT, RpcCall
 from quiesce.v1 import records_pb2
 from quiesce.v1 import snapshot_records_pb2 as messages
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 if TYPE_CHECKING:
     from quiesce.client.sql.statements import CoroutineRunner
     from quiesce.sql.syntax import Select
     from quiesce.v1.databases_pb2 import Database
-    from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 # The number of pages per call starts small and doubles, so that a query that stops early fetches little data.
 _FIRST_PAGES = 4
@@ -90,8 +90,8 @@ class AsyncSnapshotRecords(ServiceClient):
         """Return a database as it was in a snapshot. It can be used until this client is closed.
 
         Args:
-            snapshot_id: the snapshot id, or `latest` for the newest snapshot that contains all databases. `latest` is
-                resolved once, so later backups do not affect the result.
+            snapshot_id: the snapshot id, a label, or `latest` for the newest snapshot that contains all databases. It
+                is resolved once, so later backups do not affect the result.
             database: the name of the database in the snapshot.
             repository: the name of the repository in the coordinator's configuration.
             source_cluster: the name or id of the snapshot's cluster. With `latest`, it defaults to this cluster.
@@ -121,6 +121,38 @@ class AsyncSnapshotRecords(ServiceClient):
             at=to_target(at),
         )
         return AsyncServedDatabase(self, repository, await self._call(call))
+
+    async def open_current(self, database: str, since: models.ReadableSnapshot) -> AsyncServedDatabase:
+        """Wait until all acknowledged writes are archived, and return a database as of the end of the archive.
+
+        Use it to find what has changed since an earlier state. Unchanged pages have the same digest in both states,
+        so you need not read them. Requires continuous backup.
+
+        Args:
+            database: the current name of the database.
+            since: the `snapshot` attribute of the earlier state.
+
+        Returns:
+            A read-only database, as from `open`.
+
+        Raises:
+            ArchiveNotCurrent, ArchiveBehind: continuous backup does not cover the time since the earlier state.
+            UnknownDatabase: the database does not exist.
+
+        Example:
+            >>> earlier = coordinator.snapshot_records.open("latest", "shop")
+            >>> current = coordinator.snapshot_records.open_current("shop", earlier.snapshot)
+            >>> current.definition.name
+            'shop'
+        """
+        call = rpc.SnapshotRecords.FindArchiveEnd(
+            database=arguments.check_database_name(database),
+            cluster_id=since.cluster_id,
+            since_index=since.proto.log_position.index,
+        )
+        end = await self._stream_result(call)
+        target = RecoveryTarget(position=end.point.position)
+        return await self.open(end.point.snapshot_id, database, repository=end.repository, at=target)
 
     async def get_history(
         self,

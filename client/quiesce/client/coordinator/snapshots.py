@@ -56,7 +56,7 @@ class AsyncSnapshots(ServiceClient):
         """Return one snapshot with its manifest.
 
         Args:
-            snapshot_id: the snapshot id, or `latest` for the newest snapshot that contains all databases of a cluster.
+            snapshot_id: the snapshot id, a label, or `latest` for a cluster's newest snapshot of all databases.
             repository: the repository (default: the main repository).
             source_cluster: the name, id or id prefix of the snapshot's cluster (default: any cluster).
             at: return the base snapshot for restoring to this point in time, and the resolved position in `point`.
@@ -70,6 +70,7 @@ class AsyncSnapshots(ServiceClient):
         Raises:
             UnknownSnapshot, OutsideRecoveryWindow: the snapshot does not exist, or `at` is outside the recovery window.
             SeveralClusters: `latest` is ambiguous, because the repository contains snapshots of several lineages.
+            AmbiguousLabel: several snapshots have the label.
 
         Example:
             >>> coordinator.snapshots.get("latest").records
@@ -126,7 +127,7 @@ class AsyncSnapshots(ServiceClient):
         """Read and check every object of a snapshot, and return the totals.
 
         Args:
-            snapshot_id: the snapshot id, a short id, or `latest`.
+            snapshot_id: the snapshot id, a short id, a label, or `latest`.
             repository: the repository name (default: the main repository).
             on_progress: called with each progress update. It runs in the client's event loop, and must not block.
 
@@ -165,7 +166,7 @@ class AsyncSnapshots(ServiceClient):
         recovery point as those nodes, even if `latest`, `"end"` or `"10 minutes ago"` would now select a later one.
 
         Args:
-            snapshot_id: the snapshot id, a short id, or `latest`.
+            snapshot_id: the snapshot id, a short id, a label, or `latest`.
             members: the addresses of the new nodes, by node id.
             repository: the repository name (default: the main repository).
             exclude_databases: the databases to leave out.
@@ -325,7 +326,7 @@ class AsyncSnapshots(ServiceClient):
         """Explain why retention keeps a snapshot, or will remove it.
 
         Args:
-            snapshot_id: the snapshot id, a short id, or `latest`.
+            snapshot_id: the snapshot id, a short id, a label, or `latest`.
             repository: the repository name (default: the main repository).
 
         Returns:
@@ -345,7 +346,7 @@ class AsyncSnapshots(ServiceClient):
         """Delete a snapshot.
 
         Args:
-            snapshot_id: the snapshot id or a short id.
+            snapshot_id: the snapshot id, a short id, or a label.
             repository: the repository name (default: the main repository).
             force: delete the snapshot even if it is the last one of its cluster or policy.
 
@@ -370,7 +371,7 @@ class AsyncSnapshots(ServiceClient):
         """Protect a snapshot from removal until it is unpinned, and return its id.
 
         Args:
-            snapshot_id: the snapshot id, a short id, or `latest`.
+            snapshot_id: the snapshot id, a short id, a label, or `latest`.
             reason: why the snapshot must be kept. Snapshot lists show this in the `pinned` field.
             by: who is requesting the pin.
             repository: the repository name (default: the main repository).
@@ -393,7 +394,7 @@ class AsyncSnapshots(ServiceClient):
         """Remove all pins that `pin` added to a snapshot. Requires the `purge` right.
 
         Args:
-            snapshot_id: the snapshot id or a short id.
+            snapshot_id: the snapshot id, a short id, or a label.
             repository: the repository name (default: the main repository).
 
         Returns:

@@ -19,6 +19,7 @@ from quiesce import models
 from quiesce.client import AsyncCoordinator, Coordinator
 from quiesce.client.coordinator.snapshot_records import ServedDatabase
 from quiesce.errors import (
+    AmbiguousLabel,
     DamagedObject,
     DatabaseNotInSnapshot,
     InvalidRequest,
@@ -29,6 +30,7 @@ from quiesce.errors import (
     SnapshotReadTimeout,
     TooManyChanges,
     UnknownRepository,
+    UnknownSnapshot,
 )
 from quiesce.limits import OPEN_SNAPSHOT_DATABASES, SNAPSHOT_READS
 from quiesce.records.changes import ChangePosition
@@ -112,6 +114,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
         repositories=Repositories(InProcessCluster().async_client, configured, list_authority_fingerprints=list),
         fetch_members=fetch_members,
         statements=StatementSearch(cast("Any", None), cast("Any", None), cast("Any", None), ArchiverLink()),
+        policies=cast("Any", None),
         admission=AdmissionController("here"),
     )
     server = RpcServer("127.0.0.1:0", lambda: None, lambda: None)
@@ -408,3 +411,29 @@ async def test_caller_that_leaves_does_not_fail_a_shared_load(site: Site, monkey
     await asyncio.wait([leaving])
     opening.set()
     assert (await staying).records
+
+
+async def test_label_reveals_no_snapshot_that_the_reader_cannot_list(site: Site) -> None:
+    own = site.repository.read_manifest("s1")
+    secret_database = replace(own.databases[0], name="secret")
+    for snapshot_id, label, fields in (
+        ("visible", "shared", {}),
+        ("of-secret", "shared", {"databases": [secret_database]}),
+        ("of-other", "shared", {"cluster_id": "c2", "cluster_name": "c2"}),
+        ("hidden", "private", {"databases": [secret_database]}),
+    ):
+        site.repository.publish_manifest(replace(own, snapshot_id=snapshot_id, label=label, **fields))
+
+    async def open_by(name: str) -> str:
+        request = messages.OpenSnapshotDatabaseRequest(snapshot_id=name, database="world")
+        return (await site.service.Open(request, NO_CONTEXT)).snapshot.id
+
+    log_in(ROLE_READER, databases=("world",))
+    assert await open_by("shared") == "visible"
+    assert await site.get("shared") == await site.get("visible")
+    with pytest.raises(UnknownSnapshot, match="no snapshot private "):
+        await open_by("private")
+
+    log_in(ROLE_READER, ROLE_OPERATOR)
+    with pytest.raises(AmbiguousLabel, match="3 snapshots"):
+        await open_by("shared")

@@ -100,7 +100,7 @@ class _BackupCommand(MutatingCommand):
     shell_complete=complete_policies,
     help="Use this policy's settings, copies and retention. Without it, the snapshot is kept until you delete it.",
 )
-@click.option("--label", metavar="LABEL", help="Name to show for the snapshot in lists, such as before-migration.")
+@click.option("--label", metavar="LABEL", help="Name that you can use instead of the id, such as before-migration.")
 @add_backup_options
 @click.option(
     "--node",

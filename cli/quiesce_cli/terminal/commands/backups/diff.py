@@ -7,12 +7,16 @@ from typing import Any
 
 import click
 
+from quiesce import models
 from quiesce.client import Client
-from quiesce.errors import DatabasesDiffer, UnknownDatabase
-from quiesce.sql.database_access import DatabaseView
+from quiesce.client.coordinator.snapshot_records import ServedDatabase
+from quiesce.errors import ArchiveNotCurrent, DatabasesDiffer
 from quiesce.sql.point_queries import PointView
 from quiesce.text import escape_to_single_line, format_amount
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_cli.json_forms import to_json_form
+from quiesce_cli.option_names import translate_arguments
+from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.options import (
@@ -24,10 +28,17 @@ from quiesce_cli.terminal.options import (
 )
 from quiesce_cli.terminal.output import Column, Output, pass_output, truncate_cell
 from quiesce_cli.terminal.source.options import add_point_options, add_source_options
-from quiesce_cli.terminal.source.point import Source, print_point
+from quiesce_cli.terminal.source.point import OpenedPoint, Source, print_point
 from quiesce_cli.terminal.source.routes import open_point
 from quiesce_core.records.differences import Difference
-from quiesce_core.recovery.diff import ChangeKind, DatabaseDiff, RecordDifference, classify_difference, field_to_json
+from quiesce_core.recovery.diff import (
+    ChangeKind,
+    DatabaseDiff,
+    RecordDifference,
+    classify_difference,
+    field_to_json,
+    open_current_state,
+)
 
 _SIGNS: dict[ChangeKind, str] = {"added": "+", "removed": "-", "changed": "~"}
 _MAX_VALUE_WIDTH = 80
@@ -42,6 +53,7 @@ _MAX_VALUE_WIDTH = 80
 @names_option("--class", "classes", help="Compare only this class and its subclasses. Can be repeated.")
 @click.option("--records", is_flag=True, help="List each record that differs.")
 @click.option("--fields", is_flag=True, help="List each record that differs, including the field values.")
+@click.option("--full", is_flag=True, help="Compare every record of the live database, instead of using the archive.")
 @add_point_options
 @add_source_options
 @cluster_option
@@ -55,6 +67,7 @@ def run_diff(
     classes: tuple[str, ...],
     records: bool,
     fields: bool,
+    full: bool,
     source: Source,
     cluster: str | None,
 ) -> None:
@@ -62,8 +75,12 @@ def run_diff(
 
     $ quiesce snapshots diff latest --database shop
 
-    SNAPSHOT is a snapshot id, `latest`, or a snapshot file. It is compared with the snapshot OTHER, or with the live
-    database if you omit OTHER. Records are matched by id, and differences in the version number alone are ignored.
+    SNAPSHOT is a snapshot id, a label, `latest`, or a snapshot file. It is compared with the snapshot OTHER, or with
+    the live database if you omit OTHER. Records are matched by id, and differences in the version number alone are
+    ignored.
+
+    If continuous backup covers the time since SNAPSHOT, the comparison with the live database waits for the archive,
+    and reads only what changed. Otherwise, it reads all records.
 
     To compare a point in time with the live database, use --at or --before. Add SNAPSHOT to compare that snapshot
     with the point in time instead.
@@ -74,6 +91,8 @@ def run_diff(
     sides += (source.select(None, target) for target in targets)
     if not 1 <= len(sides) <= 2:
         raise click.UsageError("Specify one or two recovery points to compare, using SNAPSHOT, --at or --before.")
+    if full and len(sides) == 2:
+        raise click.UsageError("--full applies only to a comparison with the live database.")
 
     with ExitStack() as stack:
         before = stack.enter_context(open_point(sides[0], database))
@@ -86,6 +105,7 @@ def run_diff(
             diff = DatabaseDiff(PointView(before.database), PointView(after.database), classes)
             after_text = str(after)
             after_json = after.identify()
+            method = ""
         else:
             # Compare with the live database. Option parsing skips the default for --cluster if --repository is an
             # address, because reading a repository directly needs no cluster. Look the default up now.
@@ -93,12 +113,24 @@ def run_diff(
             client = stack.enter_context(
                 Client(cluster, timeout=get_long_timeout_s(), follow_primary=False, **find_credentials(cluster))
             )
-            live_view = _open_live_view(stack, client, database)
-            diff = DatabaseDiff(PointView(before.database), live_view, classes)
+            current = open_current_state(
+                None if full else lambda: _open_archived_state(client, before),
+                lambda: stack.enter_context(client.raw.open_view(database)),
+            )
+            diff = DatabaseDiff(PointView(before.database), current.view, classes)
             after_text = "now"
-            after_json = {"snapshot": None, "cluster_id": client.cluster_id or "", "exists": live_view is not None}
+            after_json = {
+                "snapshot": None,
+                "cluster_id": client.cluster_id or "",
+                "exists": current.view is not None,
+                "method": "archive" if current.point else "full",
+                "point": to_json_form(current.point) if current.point else None,
+            }
+            method = translate_arguments(current.describe_method()) if current.view else ""
 
         output.print_message(f"Database `{database}`, from {before} to {after_text}.")
+        if method:
+            output.print_message(method)
         is_live_database_missing = not after_json.get("exists", True)
         if is_live_database_missing:
             output.print_message(f"Database `{database}` does not currently exist in the cluster.")
@@ -117,11 +149,16 @@ def run_diff(
         raise DatabasesDiffer(database=database, count=diff.total)
 
 
-def _open_live_view(stack: ExitStack, client: Client, database: str) -> DatabaseView | None:
-    try:
-        return stack.enter_context(client.raw.open_view(database))
-    except UnknownDatabase:
-        return None
+def _open_archived_state(client: Client, before: OpenedPoint) -> ServedDatabase:
+    """Open the current state of the database through the coordinator, which knows where the archive is."""
+    database = before.database.definition.name
+    # This call also reveals the id of the cluster, which the options could combine with another cluster's coordinator.
+    client.raw.get_definition(database)
+    if client.cluster_id != before.snapshot.cluster_id:
+        raise ArchiveNotCurrent(detail="the earlier state belongs to another cluster")
+    addresses = before.source.coordinator or resolve_addresses(click.get_current_context(), "coordinator")
+    since = models.ReadableSnapshot.from_proto(before.snapshot)
+    return connect_coordinator(addresses).snapshot_records.open_current(database, since)
 
 
 def _print_record(output: Output, difference: RecordDifference, *, with_fields: bool) -> None:

@@ -90,8 +90,8 @@ def recover_snapshot(
 
     $ quiesce recover latest --database shop --as shop_yesterday
 
-    SNAPSHOT is a snapshot id, `latest`, or a snapshot file. A recovered database becomes visible only when it is
-    complete. If you recover selected records, they keep their original ids, and no records are deleted.
+    SNAPSHOT is a snapshot id, a label, `latest`, or a snapshot file. A recovered database becomes visible only when it
+    is complete. If you recover selected records, they keep their original ids, and no records are deleted.
 
     The recovery runs as a background job, so Ctrl-C does not cancel it.
     """

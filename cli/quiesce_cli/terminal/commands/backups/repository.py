@@ -165,7 +165,7 @@ def init_repository(
     "snapshot_id",
     default="",
     metavar="ID",
-    help="Copy only this snapshot (an id or `latest`), without the archived changes.",
+    help="Copy only this snapshot (an id, a label or `latest`), without the archived changes.",
 )
 @click.option("--rate-limit", type=RATE, default="0", help="Maximum bytes transferred per second, for example 5M.")
 @click.option(

@@ -81,7 +81,7 @@ _read_data_option = click.option(
     "snapshot_id",
     shell_complete=complete_snapshots,
     metavar="ID",
-    help="Check only this snapshot (an id or `latest`), reading all of its records.",
+    help="Check only this snapshot (an id, a label or `latest`), reading all of its records.",
 )
 @click.option(
     "--locks",

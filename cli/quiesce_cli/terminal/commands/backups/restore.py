@@ -233,8 +233,8 @@ def restore_snapshot(
 
     $ quiesce restore --at end
 
-    SNAPSHOT is a snapshot id, or `latest` for the newest snapshot that includes all databases. To restore to a point
-    in time, use --at or --before.
+    SNAPSHOT is a snapshot id, a label, or `latest` for the newest snapshot that includes all databases. To restore to a
+    point in time, use --at or --before.
 
     By default, the data is restored into empty nodes that are running and waiting for a restore. If the original hosts
     are lost, prepare new ones with `quiesce init --from-kit` first.
@@ -254,7 +254,7 @@ def restore_snapshot(
         )
     if data and members:
         raise click.UsageError("--data and --member cannot be used together.")
-    # With --repository, SNAPSHOT is always an id and never a file name.
+    # With --repository, SNAPSHOT is never a file name.
     file = None if source.repository else source.file
     if file and (bucket_time is not None or source.source_cluster):
         raise click.UsageError("--bucket-time and --source-cluster do not apply to a snapshot file.")

@@ -70,7 +70,7 @@ Report = TypeVar("Report")
     "--snapshot",
     type=NAME_OR_FILE,
     metavar="ID",
-    help="Export from this snapshot (an id or `latest`) instead of the live data.",
+    help="Export from this snapshot (an id, a label or `latest`) instead of the live data.",
 )
 @add_point_options
 @add_source_options
