@@ -155,7 +155,8 @@ async def compare_with_now(
     comparison times out, return a command to run it in a shell instead. Commands are only suggested, never run.
 
     `path` identifies the snapshot and database in the request URL. `lineage` identifies the live cluster and its
-    ancestors, and is used to check that the snapshot belongs to this cluster's history.
+    ancestors, and is used to check that the snapshot belongs to this cluster's history. `records` opens the end of the
+    archive, which replaces the live database if continuous backup covers the time between.
     """
     # This allows the comparison to be cancelled if the client disconnects.
     request.read_only = True

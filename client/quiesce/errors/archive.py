@@ -17,7 +17,7 @@ class OutsideRecoveryWindow(QuiesceError, status=Status.NOT_FOUND):
 class ArchiveNotCurrent(QuiesceError, status=Status.FAILED_PRECONDITION):
     """The archive cannot stand in for the live database in a comparison with an earlier state."""
 
-    template = "The archive cannot be used for the comparison, because {detail}."
+    template = "The archive cannot be used, because {detail}. Compare with the live database instead."
 
 
 class LaterChangesExist(QuiesceError, status=Status.FAILED_PRECONDITION):

@@ -17,7 +17,7 @@ from operator import attrgetter
 from typing import Any, Literal, NamedTuple, get_args
 
 from quiesce.client.coordinator.snapshot_records import ServedDatabase
-from quiesce.errors import QuiesceError, UnknownClass, UnknownDatabase
+from quiesce.errors import ArchiveNotCurrent, QuiesceError, UnknownClass, UnknownDatabase
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.recovery_target import format_point
 from quiesce.records.schema import Schema
@@ -83,14 +83,15 @@ class CurrentState:
     view: DatabaseView | None
     # The end of the archive, or None if `view` reads the live database.
     point: ResolvedTarget | None = None
-    # Why the archive is not used. Empty if it is used, or if the caller did not want it.
+    # Why the archive is not used, as a clause. Empty if it is used, or if the caller did not want it.
     obstacle: str = ""
 
     def describe_method(self) -> str:
         """Return a sentence that tells the user what is compared."""
         if self.point is not None:
             return f"Comparing only what changed, up to the end of the archive at {format_point(self.point)}."
-        return f"Comparing all records with the live database. {self.obstacle}".rstrip()
+        cause = f", because {self.obstacle.rstrip('.')}" if self.obstacle else ""
+        return f"Comparing all records with the live database{cause}."
 
 
 def open_current_state(
@@ -108,7 +109,8 @@ def open_current_state(
             archived.list_pages()
             return CurrentState(PointView(archived), archived.point.proto if archived.point else None)
         except QuiesceError as error:
-            obstacle = error.message()
+            is_expected = isinstance(error, ArchiveNotCurrent)
+            obstacle = error.fields["detail"] if is_expected else f"the archive is unavailable: {error.message()}"
     try:
         return CurrentState(open_live(), obstacle=obstacle)
     except UnknownDatabase:

@@ -341,7 +341,7 @@ def test_label_names_a_snapshot_in_the_address_of_a_view(cluster: Cluster, addre
     page.goto(f"http://{address}/#/data/{DATABASE}%40ada%40release%2F1.2%40default")
     changes = page.get_by_role("region", name="Changes")
     expect(changes).to_contain_text("1 record removed")
-    expect(changes).to_contain_text("Comparing all records with the live database.")
+    expect(changes).to_contain_text("Comparing all records with the live database, because continuous backup is off.")
     # The label could become ambiguous before the user runs the command.
     expect(changes).to_contain_text(f"quiesce recover {snapshot_id} ")
     expect(page.get_by_label("As of")).to_contain_text("(ada@release/1.2)")
