@@ -55,6 +55,10 @@ def looks_like_target(text: str) -> bool:
     text = text.strip()
     if text == END or _is_relative_time(text) or _TIME_PREFIX.match(text):
         return True
+    with contextlib.suppress(ValueError):
+        # `--since` takes a duration such as `2h` for a time that long ago.
+        parse_duration_ms(text)
+        return True
     return bool(_POSITION.fullmatch(text) or _parse_timestamp(text))
 
 

@@ -85,11 +85,13 @@ def test_diff_uses_the_archive_only_if_it_covers_the_time_between(cluster: Clust
     assert full.outcome == ("full", 1, 1, 0)
     assert archived.summary | {"after": None} == full.summary | {"after": None}
 
+    run(cluster, "restore-points", "create", "marked")
     # The end of the archive now has a newer base snapshot.
     run(cluster, "backup")
     execute(cluster, "UPDATE Person SET name = 'Changed' WHERE number = 2000")
     for earlier_state in (("before",), (str(file),), ("before", "--repository", str(copy))):
         assert compare(cluster, *earlier_state).outcome == ("archive", 1, 1, 1)
+    assert compare(cluster, "marked").outcome == ("archive", 0, 0, 1)
 
     run(cluster, "policies", "update", CONTINUOUS_POLICY, "--pause", "--yes")
     execute(cluster, "DELETE FROM Person WHERE number = 2")

@@ -20,7 +20,7 @@ from quiesce_core.repository.storage.storage import format_manifest_name
 RESERVED_LABELS = [
     *("20261218T183000Z-3fa9c1", "20261218T18", "3fa9c1", "cafe", "2026"),
     *("2026-12-18", "2026-12-18 10:15:30", "10:15", "10:15 CET", "now", "10 minutes ago", "@1700000000"),
-    *("7", "1234.5", "latest", "Latest", "end", "./shop", "/backups/shop", "shop.snapshot"),
+    *("2h", "7", "1234.5", "latest", "Latest", "end", "./shop", "/backups/shop", "shop.snapshot"),
 ]
 
 
