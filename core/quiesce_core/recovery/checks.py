@@ -194,9 +194,9 @@ class DraftChecker:
             class_name = validate_strictly_and_read_class(after.body, "")
         except InvalidDocument:
             return "it has an invalid reserved key, such as @fieldTypes, which only older versions accepted"
-        keeps_class = before is not None and class_name == validate_and_read_class(before.body, "")
         cluster_class_name = "" if plan is None else plan.name
-        if not keeps_class and to_lower_case(class_name or "") != to_lower_case(cluster_class_name):
+        matches_cluster = to_lower_case(class_name or "") == to_lower_case(cluster_class_name)
+        if not matches_cluster and (before is None or class_name != validate_and_read_class(before.body, "")):
             return "its @class does not match the class of its record cluster, which is only allowed in an import"
         return ""
 

@@ -1,7 +1,7 @@
 """Compares and copies the top-level fields of stored records. This module does no I/O.
 
-Diff, recover and undo all use `compare_fields`, so they agree on whether a field differs. When some fields of a record
-are replaced, the other fields are preserved byte for byte.
+Diff, recover and undo all use `list_different_fields`, so they agree on whether a field differs. When some fields of a
+record are replaced, the other fields are preserved byte for byte.
 """
 
 from __future__ import annotations
@@ -53,17 +53,49 @@ class FieldDifference(NamedTuple):
     after: bytes
 
 
-def read_fields(record: RawRecord | None) -> Mapping[str, StoredField]:
+class StoredFields(msgspec.Struct, frozen=True, gc=False):
+    """The fields of a record, with values that are not decoded. The dicts are cached, so never modify them."""
+
+    values: dict[str, msgspec.Raw]
+    # The `@fieldTypes` entries, as in `StoredField`.
+    types: dict[str, tuple[str, ...]]
+
+    def get(self, name: str) -> StoredField | None:
+        """Return one field, or None if it is missing."""
+        value = self.values.get(name)
+        return None if value is None else StoredField(bytes(value), self.types.get(name, ()))
+
+    def encode_with(self, replacements: Mapping[str, StoredField | None]) -> bytes:
+        """Return the body of a document with these fields, after replacing or adding some. None removes a field."""
+        values: dict[str, msgspec.Raw | str] = {**self.values}
+        types = self.types.copy()
+        for name, field in replacements.items():
+            types.pop(name, None)
+            if field is None:
+                values.pop(name, None)
+            else:
+                values[name] = msgspec.Raw(field.value)
+                if field.types:
+                    types[name] = field.types
+        if types and (entries := [name + entry for name in values for entry in types.get(name, ())]):
+            values[_FIELD_TYPES] = ",".join(entries)
+        return msgspec.json.encode(values)
+
+
+_NO_FIELDS = StoredFields({}, {})
+
+
+def read_fields(record: RawRecord | None) -> StoredFields:
     """Return the fields of a record. A missing record has none, and a blob has one."""
     if record is None:
-        return {}
+        return _NO_FIELDS
     if record.kind is RecordKind.BLOB:
-        return {_BLOB_FIELD: StoredField(msgspec.json.encode(record.body), ("=b",))}
+        return StoredFields({_BLOB_FIELD: msgspec.Raw(msgspec.json.encode(record.body))}, {_BLOB_FIELD: ("=b",)})
     return split_body(record.body)
 
 
 @lru_cache(_CACHED_BODIES)
-def split_body(body: bytes) -> Mapping[str, StoredField]:
+def split_body(body: bytes) -> StoredFields:
     """Split a document body into its fields, each with its `@fieldTypes` entries."""
     values = _decode_raw_fields(body)
     field_types = msgspec.json.decode(values.pop(_FIELD_TYPES)) if _FIELD_TYPES in values else None
@@ -75,24 +107,17 @@ def split_body(body: bytes) -> Mapping[str, StoredField]:
             # Split at the last `=`, because names may contain `=` in exports of OrientDB 1.7 and earlier.
             name = entry.rpartition("=")[0]
         types[name] = (*types.get(name, ()), entry[len(name) :])
-    return {
-        name: StoredField(bytes(value), types.get(name, ()))
-        for name, value in values.items()
-        if name not in _IGNORED_KEYS
-    }
-
-
-def join_fields(fields: Mapping[str, StoredField]) -> bytes:
-    """Return the body of a document with these fields."""
-    values: dict[str, object] = {name: msgspec.Raw(field.value) for name, field in fields.items()}
-    if entries := [name + entry for name, field in fields.items() for entry in field.types]:
-        values[_FIELD_TYPES] = ",".join(entries)
-    return msgspec.json.encode(values)
+    for name in _IGNORED_KEYS:
+        if name in values:
+            del values[name]
+    return StoredFields(values, types)
 
 
 def copy_fields(record: RawRecord, source: RawRecord, names: Collection[str]) -> RawRecord:
     """Return `record` with the named fields copied from `source`. Fields missing from `source` are removed."""
-    source_fields = read_fields(source) if names else {}
+    if not names:
+        return record
+    source_fields = read_fields(source)
     return replace_fields(record, {name: source_fields.get(name) for name in names})
 
 
@@ -100,29 +125,41 @@ def replace_fields(record: RawRecord, values: Mapping[str, StoredField | None]) 
     """Return `record` with the given field values, or the same object if there are none. None removes a field."""
     if not values:
         return record
-    fields = {name: field for name, field in {**read_fields(record), **values}.items() if field is not None}
+    body = read_fields(record).encode_with(values)
     if record.kind is RecordKind.BLOB:
-        body = msgspec.json.decode(fields[_BLOB_FIELD].value, type=bytes)
-    else:
-        body = join_fields(fields)
+        body = msgspec.json.decode(_decode_raw_fields(body)[_BLOB_FIELD], type=bytes)
     return RawRecord(record.rid, record.version, record.kind, body)
 
 
-def compare_fields(
-    before: RawRecord | None, after: RawRecord | None, names: Collection[str] | None = None
-) -> Iterator[FieldDifference]:
-    """Yield the fields whose value or type differs, optionally only among `names`. Pass None for a missing record."""
+def list_different_fields(
+    before: RawRecord | None, after: RawRecord | None, names: Iterable[str] | None = None
+) -> list[str]:
+    """Return the fields whose value or type differs, optionally only among `names`. Pass None for a missing record."""
     if before is not None and after is not None and before.body == after.body:
-        return
-    old_fields = read_fields(before)
-    new_fields = read_fields(after)
-    if names is None:
-        names = {**new_fields, **old_fields}
-    for name in names:
-        old = old_fields.get(name)
-        new = new_fields.get(name)
-        if old != new and (old is None or new is None or _differ_in_value(old, new)):
-            yield FieldDifference(name, _format_value(old, new), _format_value(new, old))
+        return []
+    old = read_fields(before)
+    new = read_fields(after)
+    has_same_types = old.types == new.types
+    different_names = []
+    for name in new.values | old.values if names is None else names:
+        if old.values.get(name) != new.values.get(name) or not has_same_types:
+            old_field = old.get(name)
+            new_field = new.get(name)
+            if old_field != new_field and (
+                old_field is None or new_field is None or _differ_in_value(old_field, new_field)
+            ):
+                different_names.append(name)
+    return different_names
+
+
+def compare_fields(
+    before: RawRecord | None, after: RawRecord | None, names: Iterable[str] | None = None
+) -> Iterator[FieldDifference]:
+    """Yield the fields of `list_different_fields` with their values, for display."""
+    for name in list_different_fields(before, after, names):
+        old = read_fields(before).get(name)
+        new = read_fields(after).get(name)
+        yield FieldDifference(name, _format_value(old, new), _format_value(new, old))
 
 
 def _format_value(field: StoredField | None, other: StoredField | None) -> bytes:
@@ -182,7 +219,7 @@ def _differ_in_value(old: StoredField, new: StoredField) -> bool:
             new_value = msgspec.json.decode(new.value)
             if type(old_value) is type(new_value) and old_value != new_value:
                 return True
-    return any(diff_bodies(join_fields({"value": old}), join_fields({"value": new})))
+    return any(diff_bodies(_NO_FIELDS.encode_with({"value": old}), _NO_FIELDS.encode_with({"value": new})))
 
 
 def _normalise_body(body: bytes) -> bytes:

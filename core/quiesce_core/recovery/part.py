@@ -292,8 +292,10 @@ class PartRecovery:
 
     def _list_differences(self, current: RawRecord, task: RecordTask) -> list[FieldDifference]:
         if task.reversal is None:
-            return self.rules.graph.list_differences(current, task.record)
-        return list(compare_fields(current, task.record, task.reversal.field_writers))
+            names = self.rules.graph.list_differences(current, task.record)
+        else:
+            names = list(task.reversal.field_writers)
+        return list(compare_fields(current, task.record, names))
 
     def _describe_record(self, rid: RID, action: RecordAction.ValueType, detail: str = "") -> PlannedRecord:
         owner = self._old.owners.get(rid.cluster) or self._live.schema.owners.get(rid.cluster)

@@ -49,7 +49,7 @@ from quiesce.v1.recovery_job_pb2 import (
     OnConflict,
     RecordAction,
 )
-from quiesce_core.recovery.fields import compare_fields, copy_fields
+from quiesce_core.recovery.fields import copy_fields, list_different_fields
 from quiesce_core.recovery.vertices import OPPOSITE_DIRECTIONS, GraphSchema, MutableVertex, is_record_id
 
 
@@ -150,6 +150,8 @@ class WritePlan:
     notes: list[PlanNote] = field(default_factory=list)
     # The tasks that caused the changes. All other tasks need no write.
     effective_tasks: list[PartTask] = field(default_factory=list)
+    # Whether each task changes only its own record and expects no other, so that the changes can be written separately.
+    is_separable: bool = True
 
 
 class LaterWrites(NamedTuple):
@@ -215,9 +217,9 @@ def _iterate_task_ids(task: PartTask, live: Mapping[RID, RawRecord], rules: Plan
         yield task.vertex
     else:
         rid = task.record.rid
-        later_states = (task.reversal.latest, task.reversal.with_later_values) if task.reversal else ()
-        for state in (task.record, *later_states):
-            if state is not None:
+        if graph.is_edge(rid):
+            later_states = (task.reversal.latest, task.reversal.with_later_values) if task.reversal else ()
+            for state in filter(None, (task.record, *later_states)):
                 yield from graph.find_ends(state).values()
     yield rid
 
@@ -302,6 +304,8 @@ class _WritePlanner:
 
         subject = task.target if isinstance(task, LinkTask) else task.record.rid
         for rid, action in self._task_actions:
+            if rid != subject or isinstance(task, LinkTask):
+                self._plan.is_separable = False
             if detail := self._rules.obstacles.get((rid, action)):
                 cause = "" if rid == subject else f"{rid} cannot be changed: "
                 return PlanNote(subject, self._rules.conflict_action, cause + detail)
@@ -332,8 +336,7 @@ class _WritePlanner:
         elif self._rules.on_conflict == ON_CONFLICT_OVERWRITE:
             self._store_record(current, old, RECORD_ACTION_OVERWRITE)
         else:
-            names = _format_names(field.name for field in differences)
-            self._add_conflict(old.rid, f"it differs in {names}")
+            self._add_conflict(old.rid, f"it differs in {_format_names(differences)}")
 
     def _undo_record(self, task: RecordTask, reversal: Reversal) -> None:
         """Undo the statements in one record: delete it, put it back, or revert its fields."""
@@ -366,17 +369,14 @@ class _WritePlanner:
         # Maps each field to revert to the id of a later statement that also changed it, or to 0.
         writers = reversal.field_writers
         # Never replace a field that is now one of the vertex's edge lists (bags), because that would detach its edges.
-        has_edge_writes = any(name.startswith(EDGE_FIELD_PREFIXES) for name in writers)
-        vertex = self._get_vertex(current.rid) if has_edge_writes else None
-        names = [name for name in writers if vertex is None or name not in vertex.bags]
-
-        def list_different(left: RawRecord, right: RawRecord) -> list[str]:
-            return [difference.name for difference in compare_fields(left, right, names)]
+        names = [
+            name for name in writers if not (name.startswith(EDGE_FIELD_PREFIXES) and self._has_bag(current.rid, name))
+        ]
 
         # The target is the old record plus all later writes. `reversal` covers only the archived ones, so any
         # difference between `current` and the last archived version (`latest`) is a later write too.
         target = old if reversal.with_later_values is None else reversal.with_later_values
-        unarchived_names = list_different(current, reversal.latest)
+        unarchived_names = list_different_fields(current, reversal.latest, names)
         target = copy_fields(target, current, unarchived_names)
 
         # A later write conflicts even if it assigned the old value again. For example, a balance is back at its old
@@ -390,12 +390,16 @@ class _WritePlanner:
 
         # Skip the fields whose old value the nodes would reject, for example because of a unique index.
         reverted_names = []
-        for name in list_different(current, target):
+        for name in list_different_fields(current, target, names):
             if obstacle := self._rules.obstacles.get((current.rid, name)):
                 self._add_conflict(current.rid, obstacle)
             else:
                 reverted_names.append(name)
         return copy_fields(current, target, reverted_names)
+
+    def _has_bag(self, rid: RID, name: str) -> bool:
+        vertex = self._get_vertex(rid)
+        return vertex is not None and name in vertex.bags
 
     def _may_delete(self, current: RawRecord | None, reversal: Reversal) -> bool:
         """Return whether a record that the undone statements created may be deleted, and report any conflict.
@@ -442,21 +446,24 @@ class _WritePlanner:
     def _store_record(self, current: RawRecord | None, old: RawRecord, action: RecordAction.ValueType) -> None:
         """Replace `current` with `old`. A vertex keeps its current bags, and an edge moves back to its old ends."""
         graph = self._graph
-        if problem := self._find_end_problem(old):
+        ends = graph.find_ends(old)
+        if problem := self._find_end_problem(old.rid, ends):
             self._omit_edge(old.rid, problem)
             return
-        if current is not None:
-            self._detach_edge(current, graph.find_ends(old))
-        if graph.is_vertex(old):
+        is_new_or_moved = current is None or graph.find_ends(current) != ends
+        if current is not None and is_new_or_moved:
+            self._detach_edge(current, ends)
+        if graph.is_vertex(old) and (self._vertices.get(old.rid) or graph.may_differ_in_bags(current, old)):
             vertex = MutableVertex(old, graph)
             vertex.replace_bags(self._get_vertex(old.rid))
             self._vertices[old.rid] = vertex
         self._records[old.rid] = old
         self._add_action(old.rid, action)
-        self._attach_edge(old)
+        if ends:
+            self._attach_edge(old)
         # Require unchanged ends only for a new or moved edge. Other edges must not fail when clients write to an end.
-        if current is None or graph.find_ends(current) != graph.find_ends(old):
-            self._expected.update(graph.find_ends(old).values())
+        if is_new_or_moved:
+            self._expected.update(ends.values())
 
     def _recover_link(self, link: LinkTask) -> None:
         """Add a link back to its bag, or report why the edge cannot be recovered."""
@@ -515,6 +522,8 @@ class _WritePlanner:
                 after = replace(after, body=vertex.encode(self._get_old_vertex(rid)))
             if before is not None or after is not None:
                 self._plan.changes.append(PlannedChange(rid, action, before, after))
+        if self._expected:
+            self._plan.is_separable = False
         self._plan.expected = [self._live[rid] for rid in sorted(self._expected - self._actions.keys())]
         return self._plan
 
@@ -534,12 +543,12 @@ class _WritePlanner:
         # completely, so there it is a conflict.
         self._add_note(rid, self._rules.conflict_action if self._rules.is_undo else RECORD_ACTION_OMIT, detail)
 
-    def _find_end_problem(self, edge: RawRecord) -> str:
+    def _find_end_problem(self, edge: RID, ends: Mapping[str, RID]) -> str:
         """Return why an edge cannot be attached to its ends, or an empty string if it can."""
-        for direction, end in self._graph.find_ends(edge).items():
+        for direction, end in ends.items():
             if end not in self._records:
                 return f"its end {end} is missing"
-            bag = self._choose_bag(edge.rid, direction, end)
+            bag = self._choose_bag(edge, direction, end)
             if (vertex := self._get_vertex(end)) is not None and not vertex.accepts_links(bag):
                 return f"field `{bag}` of its end {end} holds a value other than edges"
         return ""

@@ -31,7 +31,7 @@ import msgspec
 
 from quiesce.records import RID, RawRecord
 from quiesce.v1.changes_pb2 import ClusterChange, FieldLinks
-from quiesce_core.recovery.fields import StoredField, compare_fields, read_fields, replace_fields
+from quiesce_core.recovery.fields import StoredField, list_different_fields, read_fields, replace_fields
 from quiesce_core.recovery.planning import LinkTask, RecordTask, Reversal
 from quiesce_core.recovery.undo_ids import is_recovery, is_undo
 from quiesce_core.recovery.versions import RecordReplay, is_link_change
@@ -74,7 +74,7 @@ class ArchivedWrite(NamedTuple):
     dropped_by: VersionAuthor | None
 
 
-class _PendingRevert(msgspec.Struct, frozen=True, array_like=True):
+class _PendingRevert(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What is left to undo in one field. A value is None if the field is missing."""
 
     # The value before the first selected write.
@@ -84,7 +84,7 @@ class _PendingRevert(msgspec.Struct, frozen=True, array_like=True):
     writer_value: StoredField | None = None
 
 
-class _TracedChange(msgspec.Struct, frozen=True, array_like=True):
+class _TracedChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One change of a field, with the state before it, so that a later undo of the change can be recognised."""
 
     statement_id: int
@@ -93,7 +93,7 @@ class _TracedChange(msgspec.Struct, frozen=True, array_like=True):
     old_pending: _PendingRevert | None
 
 
-class _FieldTrace(msgspec.Struct, array_like=True):
+class _FieldTrace(msgspec.Struct, array_like=True, gc=False):
     """The history of one field. `pending` is None if there is nothing to undo in it."""
 
     pending: _PendingRevert | None = None
@@ -150,7 +150,7 @@ class _FieldTrace(msgspec.Struct, array_like=True):
         return undone[0] if undone[0] is self.changes[0] else None
 
 
-class _LinkTrace(msgspec.Struct, array_like=True):
+class _LinkTrace(msgspec.Struct, array_like=True, gc=False):
     """The history of one link in one bag, as a count, because parallel lightweight edges repeat the same link.
 
     The undo aims for `original + by_others` occurrences. For example, if a link occurred twice, a selected statement
@@ -193,7 +193,7 @@ class _LinkTrace(msgspec.Struct, array_like=True):
         return sign * max(min(revertible_selected, remaining), 0)
 
 
-class RecordTrace(msgspec.Struct, array_like=True):
+class RecordTrace(msgspec.Struct, array_like=True, gc=False):
     """What the selected statements did to a record, and what happened to it afterwards.
 
     Add all writes in log order, and then build the tasks. Tracing starts at the first selected write. Earlier writes
@@ -216,6 +216,12 @@ class RecordTrace(msgspec.Struct, array_like=True):
     # Excludes bags. These traces outlive a deletion of the record, because the record may come back.
     fields: dict[str, _FieldTrace] = msgspec.field(default_factory=dict)
     links: dict[BagLink, _LinkTrace] = msgspec.field(default_factory=dict)
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the oldest and the newest body, as an estimate of the trace's size."""
+        oldest = self.first or self.current
+        return 0 if oldest is None else len(oldest.body) + len((self.latest or oldest).body)
 
     def add_writes(self, writes: Iterable[ArchivedWrite], graph: GraphSchema, snapshot_id: str) -> None:
         """Trace the next archived writes of the record, in log order.
@@ -321,7 +327,7 @@ class RecordTrace(msgspec.Struct, array_like=True):
             self.latest = version
 
         # Edge changes by other statements matter only once a selected statement has changed some link.
-        if author.is_selected or self.links:
+        if (author.is_selected or self.links) and graph.may_differ_in_bags(previous, version):
             old_links = count_links(previous, graph)
             new_links = count_links(version, graph)
             changed_links = {link for link, _ in old_links.items() ^ new_links.items()}
@@ -358,13 +364,13 @@ class RecordTrace(msgspec.Struct, array_like=True):
         """Trace the fields that differ between two versions, as far as the selected statements affect them."""
         is_covered = self.existence.pending is not None
         if author.is_selected or is_covered:
-            differences = graph.list_differences(old, new)
+            names = graph.list_differences(old, new)
         else:
-            differences = list(compare_fields(old, new, self.fields)) if self.fields else []
-        if differences:
+            names = list_different_fields(old, new, self.fields) if self.fields else []
+        if names:
             old_fields = read_fields(old)
             new_fields = read_fields(new)
-            for name, _, _ in differences:
+            for name in names:
                 trace = self.fields.setdefault(name, _FieldTrace())
                 trace.add_change(old_fields.get(name), new_fields.get(name), author, is_covered=is_covered)
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator
 from itertools import groupby
+from operator import attrgetter
 from shlex import quote
 
 from quiesce.client import AsyncClient
@@ -303,13 +304,12 @@ class _StatementTracer:
                     writes.setdefault(rid, []).append(ArchivedWrite(columns, row, author, dropped_by))
 
     def _trace_writes(self, writes: dict[RID, list[ArchivedWrite]], sheet: Worksheet, graph: GraphSchema) -> None:
-        def extend_trace(rid: RID) -> tuple[RID, RecordTrace]:
-            self._report_reading()
-            trace = sheet.find_trace(rid) or RecordTrace(None)
-            trace.add_writes(writes[rid], graph, self._point.snapshot.snapshot_id)
-            return rid, trace
-
-        sheet.store_traces(map(extend_trace, writes))
+        stored_traces = ((rid, sheet.find_trace(rid) or RecordTrace(None)) for rid in writes)
+        for traces in batch_items(stored_traces, lambda item: item[1].size_bytes):
+            for rid, trace in traces:
+                self._report_reading()
+                trace.add_writes(writes[rid], graph, self._point.snapshot.snapshot_id)
+            sheet.store_traces(traces)
 
     def find_other_writes(self, own_ids: dict[RID, bool]) -> list[PlanNote]:
         """Return notes for up to UNDO_OTHER_RECORDS other records that were written since the first statement began."""
@@ -336,7 +336,9 @@ def _read_old_records(source: SnapshotDatabase, ids: list[RID]) -> Iterator[list
     """Yield the records among `ids` that exist at the recovery point, a few pages at a time."""
     pages = (
         (page, list(page_ids))
-        for page, page_ids in groupby(sorted(ids), lambda rid: (rid.cluster, rid.position // PAGE_POSITIONS))
+        for page, page_ids in groupby(
+            sorted(ids, key=attrgetter("parts")), lambda rid: (rid.cluster, rid.position // PAGE_POSITIONS)
+        )
     )
     for batch in batch_items(pages, lambda page: source.estimate_page_bytes(page[0])):
         batch_ids = (rid.parts for _, page_ids in batch for rid in page_ids)

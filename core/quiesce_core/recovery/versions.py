@@ -29,7 +29,7 @@ class RecordReplay:
 
     def apply_row(self, columns: ClusterChange, row: int) -> None:
         """Apply the next change of the record. Raises ChangesDoNotFit."""
-        rid = RID(columns.cluster, columns.positions[row])
+        rid = RID(columns.cluster, columns.positions[row]) if self._record is None else self._record.rid
         kind = columns.kinds[row]
         version = columns.versions[row]
         if kind != LINK_CHANGE_KIND:

@@ -14,12 +14,12 @@ from typing import Any
 
 from quiesce.records import RID, LinkBag, LinkList, LinkSet, RawRecord, RecordKind, encode_document
 from quiesce.records.schema import Schema
-from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
+from quiesce.records.types import EDGE_FIELD_PREFIXES, MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.sql.expressions.graph import can_hold_edges
 from quiesce.sql.reads.traversal import find_links
 from quiesce.unicode import to_lower_case
 from quiesce.v1.records_pb2 import VertexMerge
-from quiesce_core.recovery.fields import FieldDifference, compare_fields, join_fields, split_body
+from quiesce_core.recovery.fields import StoredField, list_different_fields, split_body
 
 OPPOSITE_DIRECTIONS = {"out": "in", "in": "out"}
 
@@ -64,14 +64,26 @@ class GraphSchema:
             return {}
         return {name: end for name in OPPOSITE_DIRECTIONS if isinstance(end := record.get(name), RID)}
 
-    def list_differences(self, before: RawRecord, after: RawRecord) -> list[FieldDifference]:
-        """Return the fields that differ between two versions of a record, ignoring bags."""
+    def may_differ_in_bags(self, before: RawRecord | None, after: RawRecord | None) -> bool:
+        """Return False if two versions of a record certainly list the same edges. This does not decode their bags."""
+        return self._read_edge_fields(before) != self._read_edge_fields(after)
+
+    def _read_edge_fields(self, record: RawRecord | None) -> dict[str, StoredField | None]:
+        if record is None or not self.is_vertex(record):
+            return {}
+        fields = split_body(record.body)
+        return {name: fields.get(name) for name in fields.values if name.startswith(EDGE_FIELD_PREFIXES)}
+
+    def list_differences(self, before: RawRecord, after: RawRecord) -> list[str]:
+        """Return the names of the fields that differ between two versions of a record, ignoring bags."""
+        names = list_different_fields(before, after)
+        if not self.is_vertex(before):
+            return names
 
         def is_bag_in_both(name: str) -> bool:
             return all(self.is_bag(name, record[name]) for record in (before, after) if name in record)
 
-        is_vertex = self.is_vertex(before)
-        return [field for field in compare_fields(before, after) if not (is_vertex and is_bag_in_both(field.name))]
+        return [name for name in names if not (name.startswith(EDGE_FIELD_PREFIXES) and is_bag_in_both(name))]
 
 
 def is_record_id(link: RID) -> bool:
@@ -137,7 +149,7 @@ class MutableVertex:
         bag_types = (*self.bag_types.items(), *stored.bag_types.items())
         typed_names = {name for name, bag_type in bag_types if bag_type in (RID, LinkBag, LinkList, LinkSet)}
         names = typed_names.intersection(self.bags)
-        return join_fields({name: field for name, field in split_body(self._body).items() if name not in names})
+        return split_body(self._body).encode_with(dict.fromkeys(names))
 
     def encode(self, model: MutableVertex | None) -> bytes:
         """Return the record body with the edited bags (edge lists).
@@ -209,5 +221,7 @@ def _build_bag(bag_type: type | None, links: list[RID]) -> object:
 
 
 def _replace_bags(body: bytes, bags: dict[str, object], removed_names: set[str]) -> bytes:
-    fields = {**split_body(body), **split_body(encode_document(bags))}
-    return join_fields({name: field for name, field in fields.items() if name not in removed_names})
+    encoded_bags = split_body(encode_document(bags))
+    return split_body(body).encode_with(
+        {name: None if name in removed_names else encoded_bags.get(name) for name in bags}
+    )

@@ -46,12 +46,13 @@ Item = TypeVar("Item")
 # Big-endian, so that packed record ids sort in id order.
 _ID = struct.Struct(">HQ")
 _IDS_PER_QUERY = 500
-_PAGE_BYTES = 4_096
+_PAGE_BYTES = 16_384
 # Notes are truncated to this length, because field names can be long, and the cluster stores notes with the job.
 _DETAIL_CHARACTERS = 300
 _TABLES = """
 PRAGMA journal_mode = OFF;
 PRAGMA temp_store = FILE;
+PRAGMA secure_delete = OFF;
 PRAGMA cache_size = -32768;
 -- Records that must be read from the recovery point. `depth` counts the links from the selection to them.
 CREATE TABLE requested (id BLOB PRIMARY KEY, depth, selected) WITHOUT ROWID;
@@ -132,8 +133,8 @@ class Worksheet:
 
     def store_traces(self, traces: Iterable[tuple[RID, RecordTrace]]) -> None:
         """Add traces, or replace them."""
-        rows = ((_pack_id(rid), _encode(trace)) for rid, trace in traces)
-        self._execute_many("INSERT INTO traces VALUES (?1, ?2) ON CONFLICT (id) DO UPDATE SET trace = ?2", rows)
+        rows = [(_pack_id(rid), _encode(trace)) for rid, trace in traces]
+        self._execute_many("INSERT OR REPLACE INTO traces VALUES (?, ?)", rows)
 
     def find_trace(self, rid: RID) -> RecordTrace | None:
         """Return the trace of a record."""
@@ -171,10 +172,10 @@ class Worksheet:
         """Add record tasks, each given as `(task, depth, stage)`. A record that already has a task keeps it."""
         self._execute_many(
             "INSERT OR IGNORE INTO record_tasks VALUES (?, ?, ?, ?, ?)",
-            (
+            [
                 (_pack_id(task.record.rid), int(task.selected), depth, int(stage), _encode(task))
                 for task, depth, stage in records
-            ),
+            ],
         )
 
     def add_link_tasks(self, links: Iterable[LinkTask]) -> None:
@@ -218,13 +219,22 @@ class Worksheet:
 
     def mark_needed(self, tasks: Sequence[PartTask], *, needed: bool) -> None:
         """Set whether the tasks need a write. It is safe to call this while iterating over the tasks."""
-        ids = ((_pack_id(task.record.rid),) for task in tasks if isinstance(task, RecordTask))
-        if needed:
-            self._execute_many("INSERT OR IGNORE INTO needed SELECT id, stage, 0 FROM record_tasks WHERE id = ?", ids)
-        else:
-            self._execute_many("DELETE FROM needed WHERE id = ?", ids)
+        self.mark_records_needed((task.record.rid for task in tasks if isinstance(task, RecordTask)), needed=needed)
         links = ((needed, *_pack_link(task)) for task in tasks if isinstance(task, LinkTask))
         self._execute_many("UPDATE links SET needed = ? WHERE (vertex, bag, target) = (?, ?, ?)", links)
+
+    def mark_records_needed(self, ids: Iterable[RID], *, needed: bool) -> None:
+        """Like `mark_needed`, for the tasks of these records."""
+        keys = [(_pack_id(rid),) for rid in ids]
+        if needed:
+            self._execute_many("INSERT OR IGNORE INTO needed SELECT id, stage, 0 FROM record_tasks WHERE id = ?", keys)
+        else:
+            self._execute_many("DELETE FROM needed WHERE id = ?", keys)
+
+    def clear_needed(self) -> None:
+        """Mark all tasks as needing no write."""
+        self._execute("DELETE FROM needed")
+        self._execute("UPDATE links SET needed = 0 WHERE needed")
 
     def count_needed(self) -> int:
         """Return the number of tasks that need a write."""
@@ -237,6 +247,10 @@ class Worksheet:
             "UPDATE needed SET turn = ? WHERE id = ?",
             ((turn, _pack_id(rid)) for turn, group in enumerate(groups, 1) for rid in group),
         )
+
+    def has_write_order(self) -> bool:
+        """Return whether `set_write_order` has scheduled any record that still needs a write."""
+        return bool(self._count("SELECT EXISTS (SELECT 1 FROM needed WHERE turn)"))
 
     def read_needed_tasks(self) -> Iterator[Sequence[Sequence[PartTask]]]:
         """Yield the tasks that need a write, in order, as batches of groups. Each group must go into one write."""
@@ -269,7 +283,7 @@ class Worksheet:
             "INSERT INTO changes VALUES (?, ?, ?, ?, ?) ON CONFLICT (id)"
             " DO UPDATE SET may_link = excluded.may_link, after = excluded.after,"
             " action = CASE excluded.action WHEN ? THEN action ELSE excluded.action END",
-            ((*_pack_change(change), RECORD_ACTION_RELINK) for change in plan.changes),
+            [(*_pack_change(change), RECORD_ACTION_RELINK) for change in plan.changes],
         )
         self.add_notes(plan.notes, is_draft=True)
 
@@ -286,11 +300,15 @@ class Worksheet:
         rows = ((_pack_id(rid), action, detail[:_DETAIL_CHARACTERS], is_draft) for rid, action, detail in notes)
         self._execute_many("INSERT OR IGNORE INTO notes VALUES (?, ?, ?, ?)", rows)
 
-    def clear_draft(self, *, keep_notes: bool = False) -> None:
-        """Discard the draft's changes, unique keys and notes. With `keep_notes`, its notes become permanent instead."""
+    def clear_draft(self) -> None:
+        """Discard the draft's changes, unique keys and notes."""
         self._execute("DELETE FROM changes")
         self._execute("DELETE FROM unique_keys")
-        self._execute("UPDATE notes SET is_draft = 0" if keep_notes else "DELETE FROM notes WHERE is_draft")
+        self._execute("DELETE FROM notes WHERE is_draft")
+
+    def keep_draft_notes(self) -> None:
+        """Make the draft's notes permanent."""
+        self._execute("UPDATE notes SET is_draft = 0")
 
     def get_action(self, rid: RID) -> RecordAction.ValueType:
         """Return the action for a record, which must be in the draft."""

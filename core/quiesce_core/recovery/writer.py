@@ -2,9 +2,12 @@
 
 Both passes run the same planner on the same tasks, so a dry run predicts the real run.
 
-Writes use optimistic concurrency control: each write is planned from freshly read records, and expects their versions.
-If another client modified one of them first, the write is planned again, with fewer tasks unless the recovery is
-atomic. If the nodes reject a write for a reason that the draft did not foresee, the remaining tasks need a new draft.
+Writes use optimistic concurrency control: each write expects the versions from which it was planned. If another client
+modified one of its records first, the write is planned again, with fewer tasks unless the recovery is atomic. If the
+nodes reject a write for a reason that the draft did not foresee, the remaining tasks need a new draft.
+
+If the drafted changes do not depend on each other, as in the undo of an UPDATE, they are written as they are until a
+write fails. All other writes are planned from freshly read records.
 
 A popular vertex may gain edges faster than a write can be planned. A vertex that changed between two attempts is
 therefore marked as *busy*. The nodes then merge the planned difference into it without checking its version. See
@@ -18,6 +21,7 @@ import contextlib
 import random
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from itertools import chain
+from operator import attrgetter
 
 from quiesce.client import AsyncClient
 from quiesce.client.watch import RawWatchEvent
@@ -64,6 +68,7 @@ _PAUSE_PER_FAILURE_S = 0.01
 _MAX_PAUSE_S = 0.2
 # An upper bound for the size of an operation or a stored record, excluding its body.
 _OVERHEAD_BYTES = 128
+_WRITE_IN_STEPS = "write in several steps"
 
 
 class DraftOutdatedError(Exception):
@@ -108,7 +113,7 @@ class LiveDatabase:
 
     async def read_records(self, ids: Iterable[RID]) -> AsyncGenerator[dict[RID, RawRecord]]:
         """Yield the records among `ids` that exist, in batches that each fit in one response."""
-        chunks = list(batch_items(sorted(ids), max_count=GET_IDS))
+        chunks = list(batch_items(sorted(ids, key=attrgetter("parts")), max_count=GET_IDS))
         while chunks:
             chunk = chunks.pop()
             try:
@@ -156,6 +161,8 @@ class PartWriter:
         self._attempt = attempt
         self._version_jump = version_jump
         self.has_begun = False
+        # See `WritePlan.is_separable`.
+        self._is_draft_separable = True
         # The versions of the vertices in the last write, if that write failed.
         self._attempted_versions: dict[RID, int] = {}
         self._busy_vertices: set[RID] = set()
@@ -163,9 +170,13 @@ class PartWriter:
     async def draft_changes(self) -> None:
         """Rebuild the draft, and mark the tasks that need a write. Once writing has begun, draft only the remainder."""
         self._sheet.clear_draft()
-        batches = self._sheet.read_tasks()
+        self._is_draft_separable = True
+        batches: Iterable[Sequence[PartTask]]
         if self.has_begun:
             batches = (list(chain.from_iterable(groups)) for groups in self._sheet.read_needed_tasks())
+        else:
+            self._sheet.clear_needed()
+            batches = self._sheet.read_tasks()
         done = 0
         total = self._sheet.count_record_tasks()
         for tasks in batches:
@@ -182,8 +193,8 @@ class PartWriter:
                 raise
         else:
             self._sheet.add_to_draft(plan)
+            self._is_draft_separable &= plan.is_separable
             if not self.has_begun:
-                self._sheet.mark_needed(tasks, needed=False)
                 self._sheet.mark_needed(plan.effective_tasks, needed=True)
             return
         await self._draft_tasks(tasks[: len(tasks) // 2])
@@ -191,7 +202,8 @@ class PartWriter:
 
     async def fits_one_write(self, schema: CompiledSchema) -> bool:
         """Return whether all drafted changes fit in one write. `schema` must include the classes to be recreated."""
-        if self._sheet.count_needed() > MAX_ATOMIC_TASKS:
+        change_count = self._sheet.count_changes(written=False).total()
+        if change_count > BATCH_OPERATIONS or self._sheet.count_needed() > MAX_ATOMIC_TASKS:
             return False
         tasks: list[PartTask] = []
         size_bytes = 0
@@ -218,12 +230,15 @@ class PartWriter:
             AtomicWriteContended, RecoveryContended: a step with only one group lost `max_attempts` races.
             DraftOutdatedError: a new conflict arose.
         """
-        # The draft was only a trial run. Each step is planned again from the current records when it is written.
-        self._sheet.clear_draft(keep_notes=True)
+        self._sheet.keep_draft_notes()
         self.has_begun = True
-        batches: Iterable[TaskGroups] = self._sheet.read_needed_tasks()
-        done = 0
         total = self._sheet.count_needed()
+        if self._is_draft_separable and not (atomic or self._sheet.has_write_order()):
+            await self._write_draft(total)
+        self._sheet.clear_draft()
+
+        done = total - self._sheet.count_needed()
+        batches: Iterable[TaskGroups] = self._sheet.read_needed_tasks()
         if atomic and total:
             single_group = [task for groups in batches for group in groups for task in group]
             batches = [[single_group]]
@@ -232,7 +247,7 @@ class PartWriter:
         failures = 0
         for groups in map(list, batches):
             while step := groups[:max_groups]:
-                self._attempt.report_progress("write" if atomic else "write in several steps", done, total)
+                self._attempt.report_progress("write" if atomic else _WRITE_IN_STEPS, done, total)
                 try:
                     await self._write_tasks(list(chain.from_iterable(step)), atomic=atomic)
                 except BatchTooLarge:
@@ -257,6 +272,25 @@ class PartWriter:
                     done += sum(map(len, step))
                     max_groups = min(max_groups + max_groups // 4 + 1, RECOVERY_STEP_RECORDS)
                     failures = 0
+
+    async def _write_draft(self, total: int) -> None:
+        """Write the changes of a separable draft in steps, and mark their tasks as done. `total` counts these tasks.
+
+        This stops at the first step that is too large or outdated. If clients write to these records, most of the
+        other steps would fail too, and a failed write costs more than reading and planning again.
+        """
+        done = 0
+        for changes in self._sheet.read_changes():
+            self._attempt.report_progress(_WRITE_IN_STEPS, done, total)
+            await self._attempt.check_ownership()
+            plan = WritePlan(changes)
+            try:
+                await self._apply_plan(plan, self._attempt.version_floor)
+            except (BatchTooLarge, StaleVersion, UnknownRecord):
+                return
+            self._sheet.add_written(plan)
+            self._sheet.mark_records_needed((change.rid for change in changes), needed=False)
+            done += len(changes)
 
     async def _write_tasks(self, tasks: list[PartTask], *, atomic: bool) -> None:
         """Plan one write from the live records, apply it, and mark its tasks as done."""

@@ -743,7 +743,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="an undo loses a write of the last seconds",
         kill="pytest tests/integration/core/recovery/test_undo.py -k unarchived_writes",
         where="quiesce_core.recovery.planning:_WritePlanner._revert_fields",
-        changes={"list_different(current, reversal.latest)": "[]"},
+        changes={"list_different_fields(current, reversal.latest, names)": "[]"},
     ),
     # P21: A standby is exact.
     Mutant(
