@@ -56,11 +56,16 @@ def test_commands_and_page_read_a_time_between_snapshots(site: Production, page:
     site.run("users", "create", "clerk", "--role", "reader", "--database", "orders", "--no-password")
     clerk_token = site.run("users", "tokens", "create", "clerk").strip()
     refused(site.try_run("console", "--at", "end", *query, QUIESCE_TOKEN=clerk_token), NotAllowed)
+    # A reader of one database needs no further right to compare it through the archive.
+    diff = site.try_run("snapshots", "diff", "--at", good_time, "--database", "orders", QUIESCE_TOKEN=clerk_token)
+    refused(diff, DatabasesDiffer)
+    assert "Comparing only what changed" in diff.output + diff.error
 
     create_user(site, "ada", "--role", "admin")
     log_in(page)
     page.goto(f"{page.url.partition('#')[0]}#/data/{DATABASE}%40at%3A{good_time}%40default")
     expect(page.locator("main")).to_contain_text("0 records removed, 20 changed")
+    expect(page.locator("main")).to_contain_text("Comparing only what changed")
     expect(page.locator("main")).to_contain_text("quiesce recover --at ")
     page.get_by_label("Time", exact=True).fill("2020-01-01 10:00:01")
     page.keyboard.press("Enter")
