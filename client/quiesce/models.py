@@ -539,8 +539,8 @@ class GetHistoryResponse(Model[history_pb2.GetHistoryResponse], message=history_
         more: ``bool``. Whether older results exist. To fetch them, repeat the request with `until`.
         warnings: ``list[str]``. Human-readable warnings about periods that are missing from the archive.
         restore_points: ``list[RestorePoint]``. The restore points of the requested period, newest first, and at most
-            `limit` of them. If `more` is set, the period begins with the oldest statement of this response. Empty if
-            the request specifies a record.
+            `limit` of them. If `more` is set, the period begins with the oldest statement of this response. The
+            versions of a record come without them.
     """
 
     statements: list[StatementSummary]

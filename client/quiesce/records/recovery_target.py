@@ -59,6 +59,10 @@ def looks_like_target(text: str) -> bool:
         # `--since` takes a duration such as `2h` for a time that long ago.
         parse_duration_ms(text)
         return True
+    with contextlib.suppress(ValueError):
+        # `--since` accepts a duration, such as `2h`.
+        parse_duration_ms(text)
+        return True
     return bool(_POSITION.fullmatch(text) or _parse_timestamp(text))
 
 

@@ -408,10 +408,8 @@ def _build_unrestorable_error(log_end: _LogEnd, window: _Window, position: Chang
 def _add_retention(point: RestorePoint, log_end: _LogEnd) -> RestorePoint:
     policy = log_end.policy
     point.repository = log_end.archive.location
-    point.retention = (
-        f"kept as long as the recovery window covers it, which policy {policy.name} sets to "
-        f"{format_exact_duration(policy.continuous_ms)}"
-    )
+    window_length = format_exact_duration(policy.continuous_ms)
+    point.retention = f"kept as long as the recovery window covers it ({window_length} in policy {policy.name})"
     if policy.copy_to:
         point.retention += f". It may not have been copied to {', '.join(policy.copy_to)} yet"
     return point

@@ -6,16 +6,18 @@ No running cluster is needed. Normally the coordinator calls `read_history` on b
 
 from __future__ import annotations
 
+import copy
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice, product
 from typing import NamedTuple
 
-from quiesce.errors import DatabaseNotInHistory, InvalidRequest, NoArchive, SeveralClusters
+from quiesce.errors import DatabaseNotInHistory, InvalidRequest, NoArchive, SeveralClusters, UnknownTarget
 from quiesce.limits import HISTORY_ENTRIES, HISTORY_NAMES
 from quiesce.records import RID, RawRecord, RecordKind
-from quiesce.records.changes import format_statement_ids
+from quiesce.records.changes import ChangePosition, format_statement_ids
 from quiesce.text import format_time
+from quiesce.v1 import changes_pb2
 from quiesce.v1.changes_pb2 import Change, ClusterChange
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, RecordVersion, StatementSummary
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
@@ -32,8 +34,9 @@ from quiesce_core.repository.archive.search import (
 )
 from quiesce_core.repository.archive.window import Timeline, compute_window
 from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.snapshots.names import find_restore_point
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from quiesce_core.snapshot.lineage import Lineage, format_selector, select_cluster_snapshots
+from quiesce_core.snapshot.lineage import Lineage, build_id_selector, format_selector, select_cluster_snapshots
 from quiesce_core.snapshot.manifest import Manifest
 
 _DEFAULT_LIMIT = 20
@@ -97,11 +100,15 @@ def read_history(history: ClusterHistory, request: GetHistoryRequest) -> GetHist
         InvalidRequest: the options are invalid or contradict each other.
         NoArchive: the repository contains no archived changes of the cluster.
         DatabaseNotInHistory: the database appears in no snapshot and in no statement.
+        UnknownTarget, OutsideRecoveryWindow: `since_restore_point` does not exist, or no longer does.
         DamagedObject: a file is damaged, and no repository check has detected that yet.
     """
     _check_request(request)
     if not any(timeline.coverage.unbroken_spans for timeline in history.timelines):
         raise NoArchive(repository=history.repository.location)
+
+    if request.since_restore_point:
+        return _read_since_restore_point(history, request)
 
     response = GetHistoryResponse(warnings=describe_gaps(history, request))
     if history.ends_at_promotion:
@@ -116,6 +123,35 @@ def read_history(history: ClusterHistory, request: GetHistoryRequest) -> GetHist
         _add_statements(response, history, request, limit)
         _add_restore_points(response, history, request, limit)
     return response
+
+
+def _read_since_restore_point(history: ClusterHistory, request: GetHistoryRequest) -> GetHistoryResponse:
+    """Read the history from the time of a restore point, and drop what precedes the point within that millisecond."""
+    name = request.since_restore_point
+    snapshots = [snapshot for timeline in history.timelines for snapshot in timeline.snapshots]
+    if not snapshots:
+        raise UnknownTarget(name=name, repository=history.repository.location)
+    named = find_restore_point(history.repository, name, build_id_selector(snapshots[-1].cluster_id))
+    point = next(point for point in named.timeline.list_restore_points() if point.name == name)
+
+    def is_later(time_ms: int, position: changes_pb2.ChangePosition) -> bool:
+        return (time_ms, ChangePosition.from_message(position)) > (point.time_ms, point.position)
+
+    time_request = copy.deepcopy(request)
+    time_request.ClearField("since_restore_point")
+    time_request.since_ms = point.time_ms
+    response = read_history(history, time_request)
+    statements = [statement for statement in response.statements if is_later(statement.last_ms, statement.last)]
+    versions = [version for version in response.versions if is_later(version.time_ms, version.position)]
+    later_points = [other for other in response.restore_points if is_later(other.time_ms, other.position)]
+    has_dropped_entries = len(statements) < len(response.statements) or len(versions) < len(response.versions)
+    return GetHistoryResponse(
+        statements=statements,
+        versions=versions,
+        restore_points=[*later_points, named.timeline.describe_restore_point(point)],
+        more=response.more and not has_dropped_entries,
+        warnings=response.warnings,
+    )
 
 
 def _add_restore_points(
@@ -172,6 +208,8 @@ def _check_request(request: GetHistoryRequest) -> None:
         raise InvalidRequest(detail="the database name is missing")
     if request.limit > HISTORY_ENTRIES:
         raise InvalidRequest(detail=f"the limit must be at most {HISTORY_ENTRIES:,}, but is {request.limit:,}")
+    if request.since_ms and request.since_restore_point:
+        raise InvalidRequest(detail="`since_ms` and `since_restore_point` cannot be used together")
     if 0 < request.until_ms < request.since_ms:
         raise InvalidRequest(detail="`since=` is later than `until=`")
     if request.HasField("record") and (request.class_name or request.min_records):

@@ -101,7 +101,8 @@ def read_numbers(site: Production, target: str) -> set[int]:
     bucket = ("--repository", site.repository, "--key-file", str(site.kit), "--database", DATABASE)
     query = f"SELECT number FROM Person WHERE number >= {_FIRST_NUMBER}"
     output = site.run("console", "--at", target, *bucket, "-c", query, "--output", "json")
-    return {json.loads(line)["number"] for line in output.splitlines()}
+    lines = map(json.loads, output.splitlines())
+    return {line["fields"]["number"] for line in lines if line["type"] == "row"}
 
 
 @pytest.mark.promise("P29", fault="all daemons are killed at random moments")

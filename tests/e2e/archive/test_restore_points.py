@@ -19,7 +19,6 @@ from dev.harness.waiting import until
 from quiesce import errors
 from quiesce.client import Coordinator
 from quiesce.limits import RESTORE_POINTS_PER_MINUTE
-from quiesce.records.changes import ChangePosition
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.support.e2e.shop import Shop, open_shop
 
@@ -48,6 +47,12 @@ def test_name_works_wherever_a_time_does(shop: Shop) -> None:
 
     history = shop.run("history", "--database", "shop")
     assert history.rindex("tag_a") < history.index("restore point marked") < history.index("tag_b")
+    for source in ((), ("--repository", shop.address)):
+        later_history = shop.run("history", "--database", "shop", "--since", "marked", *source)
+        assert "tag_b" in later_history
+        assert "tag_a" not in later_history
+        refused(shop.try_run("snapshots", "save", "marked", "file.snapshot", *source), errors.NotASnapshot)
+    refused(shop.try_run("snapshots", "show", "marked"), errors.NotASnapshot)
     assert "marked" in shop.run("restore-points", "list")
     until(lambda: read_report(shop.cluster).archive.restore_points, 30, "the status shows the restore point")
     assert shop.read_tags("--at", "marked") == shop.read_tags("--snapshot", "marked") == "a"
@@ -76,7 +81,7 @@ def test_each_name_has_one_owner(shop: Shop) -> None:
         assert sum(isinstance(call.exception(), errors.NameInUse) for call in calls) == 7
         with pytest.raises(errors.RequestIdReused):
             points.create("other", request_id=f"call-{winner}")
-        for invalid_name in ("", "end", "latest", "1234.5", "10:15", "x" * 101):
+        for invalid_name in ("", "end", "latest", "1234.5", "10:15", "2h", "x" * 101):
             with pytest.raises(errors.InvalidRequest):
                 points.create(invalid_name)
 
@@ -107,6 +112,11 @@ def test_each_name_has_one_owner(shop: Shop) -> None:
                     call.result()
         points.create()
 
+        for manifest in shop.cluster.repository.rglob("*.manifest"):
+            manifest.unlink()
+        with pytest.raises(errors.PositionNotRestorable, match="no base snapshot"):
+            points.create("without-base")
+
 
 def test_waiting_applications_cause_no_extra_files(shop: Shop) -> None:
     with connect(shop) as coordinator, shop.cluster.client() as client, ThreadPoolExecutor(40) as threads:
@@ -124,7 +134,7 @@ def test_waiting_applications_cause_no_extra_files(shop: Shop) -> None:
     assert len(times_s) <= 2 + times_s[-1] - times_s[0]
 
 
-@pytest.mark.promise("P29", fault="the repository is unreachable, loses a change file, or has no base snapshot")
+@pytest.mark.promise("P29", fault="the repository is unreachable, or loses a change file")
 def test_call_fails_unless_the_position_can_be_restored(shop: Shop) -> None:
     with connect(shop) as coordinator, connect(shop, timeout_s=3) as impatient:
         points = coordinator.restore_points
@@ -145,15 +155,17 @@ def test_call_fails_unless_the_position_can_be_restored(shop: Shop) -> None:
         with pytest.raises(errors.NotArchivedInTime, match="does not exist"):
             impatient.restore_points.create("unreachable")
         unmounted.rename(shop.cluster.repository)
-        position = ChangePosition.from_message(points.create("unreachable").proto.position)
+        points.create("unreachable")
 
-        # Without this, the coordinator would repair the window with a new snapshot at once.
-        coordinator.backups.create(rate_limit=1)
+        # This slow backup also keeps the coordinator from repairing the gap with a new snapshot.
+        backup = coordinator.backups.create(rate_limit=1)
+        until(lambda: coordinator.backups.get(backup.id).step == "snapshot", 60, "the backup reads its checkpoint")
+        points.create("beside-backup")
         list_change_files(shop)[-2].unlink()
         for name in ("after-gap", None):
             with pytest.raises(errors.PositionNotRestorable, match="gap"):
                 points.create(name)
-        assert ChangePosition.from_message(read_report(shop.cluster).archive.restorable) <= position
+        assert coordinator.backups.get(backup.id).state == "running"
 
         coordinator.policies.update(CONTINUOUS_POLICY, paused=True)
         refused(shop.try_run("restore-points", "create", "paused"), errors.ContinuousBackupPaused, "--resume")

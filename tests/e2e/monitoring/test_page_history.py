@@ -48,6 +48,7 @@ def test_page_shows_the_history_and_cuts_nothing_off(tmp_path: Path) -> None:
         page.goto(f"http://{address}/#/history")
         use_history(page, shop, tmp_path)
         use_time_line(page, tmp_path)
+        use_restore_point(page, shop, tmp_path)
         for view in ("Nodes", "Backup cost", "Snapshots", "Repositories"):
             page.locator("nav").get_by_role("link", name=view).click()
             expect(page).to_have_title(re.compile(view))
@@ -62,6 +63,20 @@ def check_layout(page: Page, screenshot: Path) -> None:
         page.set_viewport_size({"width": width, "height": 520})
         page.screenshot(path=f"{screenshot}-{width}.png", full_page=True)
         assert not page.evaluate(_LIST_CUT_ELEMENTS)
+
+
+def use_restore_point(page: Page, shop: Shop, directory: Path) -> None:
+    shop.run("restore-points", "create", "before-cleanup")
+    shop.run("console", "--database", "shop", "-c", "DELETE VERTEX Person WHERE name = 'Bob'", "--yes")
+    link = page.get_by_role("link", name="before-cleanup")
+    page.locator("nav").get_by_role("link", name="Restore").click()
+    expect(link).to_be_visible()
+    check_layout(page, directory / "Restore points")
+    page.locator("nav").get_by_role("link", name="History").click()
+    page.get_by_label("Database").select_option("shop")
+    expect(link).to_have_attribute("href", re.compile("shop"))
+    link.click()
+    expect(page.locator("main")).to_contain_text("1 record removed")
 
 
 def use_history(page: Page, shop: Shop, directory: Path) -> None:

@@ -14,7 +14,7 @@ from dev.harness.cli import refused
 from dev.harness.cluster import Cluster
 from dev.harness.standby import open_standby, read_newest_status, wait_for_standby
 from quiesce import AsyncCoordinator
-from quiesce.errors import PromotionNotArchived, UndoConflict, UnknownStatement
+from quiesce.errors import NameInUse, PromotionNotArchived, ReadOnlyCluster, UndoConflict, UnknownStatement
 from quiesce.records.changes import format_statement_id
 from quiesce_cli.web.history import fetch_history
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
@@ -106,3 +106,29 @@ def test_history_and_undo_continue_across_two_promotions(primary: Cluster, stand
         assert not versions["warnings"]
         old_id = read_newest_status(primary).cluster_id
         assert list_ids(read_history(back, *direct, "--source-cluster", old_id)) == [wrong_name, wrong_city, lost]
+
+
+@pytest.mark.long
+def test_restore_point_seeds_a_standby_and_outlives_the_promotion(primary: Cluster, tmp_path: Path) -> None:
+    set_field(primary, "name = 'marked'")
+    Shop(primary).run("restore-points", "create", "seed")
+    set_field(primary, "name = 'later'")
+    with open_standby(tmp_path / "standby", str(primary.repository), "seed", size=1) as standby:
+        shop = Shop(standby)
+        for name in ("first", "second"):
+            Shop(primary).run("restore-points", "create", name)
+        set_field(primary, "name = 'latest'")
+        wait_for_standby(primary, standby)
+        for name_argument in (["on-standby"], []):
+            refused(shop.try_run("restore-points", "create", *name_argument), ReadOnlyCluster)
+
+        primary.kill()
+        shop.run("standby", "promote", "--force", "--yes")
+        shop.run("policies", "update", CONTINUOUS_POLICY, "--resume", "--wait")
+        refused(shop.try_run("restore-points", "create", "seed"), NameInUse)
+        shop.run("restore-points", "create", "promoted")
+        listed = run_json(standby, "restore-points", "list")["restore_points"]
+        assert [point["name"] for point in listed] == ["seed", "first", "second", "promoted"]
+        query = ("--database", DATABASE, "-c", "SELECT name FROM Person WHERE number = 0")
+        assert "marked" in shop.run("console", "--at", "seed", *query)
+        assert len(list_ids(read_history(standby, "--since", "seed"))) == 2

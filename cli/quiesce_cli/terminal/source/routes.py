@@ -216,7 +216,7 @@ class CoordinatorRoute:
         return self._client.retention.collect(repository=self._name, dry_run=dry_run, grace=grace_s).proto
 
     def read_history(
-        self, *, since_ms: int | None = None, until_ms: int | None = None, **filters: Any
+        self, *, since_restore_point: str = "", since_ms: int | None = None, until_ms: int | None = None, **filters: Any
     ) -> GetHistoryResponse:
         """Return statements or record versions, after waiting for all acknowledged writes to be archived."""
         if self._source_cluster:
@@ -224,5 +224,5 @@ class CoordinatorRoute:
                 "--source-cluster requires --repository with an address, because a coordinator only shows the history "
                 "of its own cluster."
             )
-        filters |= {"since": to_datetime(since_ms or 0), "until": to_datetime(until_ms or 0)}
+        filters |= {"since": since_restore_point or to_datetime(since_ms or 0), "until": to_datetime(until_ms or 0)}
         return self._client.snapshot_records.get_history(repository=self._name, **filters).proto

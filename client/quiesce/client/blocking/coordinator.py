@@ -821,7 +821,7 @@ class SnapshotRecords(base.SnapshotRecordsBase):
         database: str,
         *,
         record: RID | str | None = None,
-        since: datetime | None = None,
+        since: datetime | str | None = None,
         until: datetime | None = None,
         user: str = "",
         class_name: str = "",
@@ -834,7 +834,7 @@ class SnapshotRecords(base.SnapshotRecordsBase):
         Args:
             database: the name that the database had at the time.
             record: return the versions of this record instead of statements.
-            since: include only changes since this time.
+            since: include only changes since this time, or after the restore point with this name.
             until: include only changes up to this time.
             user: include only changes made by this user.
             class_name: include only statements that changed records of this class.

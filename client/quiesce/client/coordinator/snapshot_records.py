@@ -159,7 +159,7 @@ class AsyncSnapshotRecords(ServiceClient):
         database: str,
         *,
         record: RID | str | None = None,
-        since: datetime | None = None,
+        since: datetime | str | None = None,
         until: datetime | None = None,
         user: str = "",
         class_name: str = "",
@@ -172,7 +172,7 @@ class AsyncSnapshotRecords(ServiceClient):
         Args:
             database: the name that the database had at the time.
             record: return the versions of this record instead of statements.
-            since: include only changes since this time.
+            since: include only changes since this time, or after the restore point with this name.
             until: include only changes up to this time.
             user: include only changes made by this user.
             class_name: include only statements that changed records of this class.
@@ -196,7 +196,8 @@ class AsyncSnapshotRecords(ServiceClient):
         call = rpc.SnapshotRecords.GetHistory(
             database=arguments.check_database_name(database),
             record=None if record is None else arguments.check_record_id("record", record).to_proto(),
-            since_ms=to_time_ms("since", since),
+            since_ms=0 if isinstance(since, str) else to_time_ms("since", since),
+            since_restore_point=since if isinstance(since, str) else "",
             until_ms=to_time_ms("until", until),
             user=user,
             class_name=class_name,
@@ -205,7 +206,11 @@ class AsyncSnapshotRecords(ServiceClient):
             repository=repository,
             max_response_bytes=MESSAGE_BYTES,
         )
-        return models.GetHistoryResponse.from_proto(await self._stream_result(call))
+        history = await self._stream_result(call)
+        if call.request.since_restore_point and not history.restore_points:
+            # Version 0.6.0 ignores the field, and would return older statements too.
+            raise InvalidRequest(detail="this coordinator is too old to know restore points. Pass a time as `since=`")
+        return models.GetHistoryResponse.from_proto(history)
 
 
 class AsyncServedDatabase:

@@ -21,7 +21,7 @@ from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.maintenance.archive_upkeep import measure_archive_bytes
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_core.repository.repository import Repository
-from quiesce_core.repository.snapshots.targets import find_point
+from quiesce_core.repository.snapshots.targets import check_is_snapshot, find_point
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
@@ -188,6 +188,8 @@ def read_snapshot_details(
 ) -> snapshots_pb2.SnapshotDetails:
     """Build the response to a `GetSnapshotRequest` with these fields. Raises the same errors as `find_point`."""
     manifest, point = find_point(repository, snapshot_id, source_cluster, at)
+    if at is None:
+        check_is_snapshot(snapshot_id, point)
     return snapshots_pb2.SnapshotDetails(
         summary=summarise_snapshots(repository, [manifest])[0],
         manifest=repository.read_manifest_bytes(manifest.snapshot_id)[1],

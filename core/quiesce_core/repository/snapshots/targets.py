@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
+    NotASnapshot,
     OutsideRecoveryWindow,
     QuiesceError,
     UnknownSnapshot,
@@ -99,6 +100,12 @@ def find_point(
         repository, target, snapshot_id=snapshot_id, source_cluster=source_cluster, lineage=lineage, **options
     )
     return repository.read_manifest(point.snapshot_id), point
+
+
+def check_is_snapshot(name: str, point: ResolvedTarget | None) -> None:
+    """Raise NotASnapshot if `find_point` found a point without a target, because `name` is a restore point."""
+    if point is not None:
+        raise NotASnapshot(name=name, position=ChangePosition.from_message(point.position))
 
 
 def resolve_target(

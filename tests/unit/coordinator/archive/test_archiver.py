@@ -25,6 +25,7 @@ from quiesce.v1.changes_pb2 import Change
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log
 from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.policies.store import PolicyStore
+from quiesce_coordinator.repositories.archiver_link import ArchiverOrder
 from quiesce_coordinator.repositories.lineage import WindowMark
 from quiesce_coordinator.upkeep import archiver
 from quiesce_coordinator.upkeep.archive_state import ArchiverReport, ArchiverTask
@@ -33,6 +34,7 @@ from quiesce_coordinator.upkeep.window import WindowRequirement, WindowState, as
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
+from quiesce_core.repository.archive.archive_format import ArchivedRestorePoint
 from quiesce_core.repository.archive.coverage import compute_coverage, summarize_full_groups
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.storage import DirectoryStore
@@ -612,3 +614,27 @@ async def test_full_group_gets_its_summary(busy_cluster: LoggingCluster) -> None
             busy_cluster.write()
             await running.catch_up()
         await running.wait_for(lambda: list(busy_cluster.repository.objects.list_objects("summaries")))
+
+
+async def test_order_ends_the_pause_and_archives_each_change_once(
+    cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(archiver, "FLUSH_INTERVAL_S", 1e6)
+    points = []
+    async with archiving(cluster) as running:
+        cluster.write()
+        await running.catch_up()
+        # The last two restore points have the same position, so the last file has an empty span.
+        for number, writes in enumerate((3, 1, 0)):
+            cluster.write(writes)
+            position = ChangePosition(cluster.index)
+            points.append(ArchivedRestorePoint(f"point-{number}", position, cluster.time_ms, "ada", str(number)))
+            running.archiver.accept_order(ArchiverOrder(position, points[-1]))
+            await running.wait_for(lambda: compute_coverage(cluster.archive).spans[-1].restore_points == tuple(points))
+
+        # Let the regular stream deliver the changes that the orders have already read.
+        await asyncio.sleep(2)
+        cluster.write()
+        running.archiver.accept_order(ArchiverOrder(ChangePosition(cluster.index)))
+        await running.catch_up()
+    assert cluster.read_archived() == cluster.changes

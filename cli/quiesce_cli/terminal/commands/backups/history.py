@@ -20,6 +20,7 @@ from quiesce_cli.terminal.part_recovery import RECORD_ID, format_field_changes
 from quiesce_cli.terminal.source.options import add_source_options
 from quiesce_cli.terminal.source.point import Source
 from quiesce_cli.terminal.source.routes import open_route
+from quiesce_core.repository.snapshots.names import is_valid_name
 
 
 def _parse_past_time_ms(text: str) -> int:
@@ -27,6 +28,11 @@ def _parse_past_time_ms(text: str) -> int:
     with contextlib.suppress(ValueError):
         return max(clock_ms() - parse_duration_ms(text), 1)
     return parse_time_ms(text)
+
+
+def _parse_since(text: str) -> dict[str, int | str]:
+    """Parse a past time or the name of a restore point into the corresponding filter."""
+    return {"since_restore_point": text} if is_valid_name(text) else {"since_ms": _parse_past_time_ms(text)}
 
 
 PAST_TIME = ParsedValue("time", _parse_past_time_ms)
@@ -41,7 +47,9 @@ PAST_TIME = ParsedValue("time", _parse_past_time_ms)
     help="Database to show the history of.",
 )
 @click.option(
-    "--since", "since_ms", type=PAST_TIME, help='Only show changes since this time, for example 09:30 or "2 hours ago".'
+    "--since",
+    type=ParsedValue("time", _parse_since),
+    help='Only show changes since this restore point or time, for example 09:30 or "2 hours ago".',
 )
 @click.option("--until", "until_ms", type=PAST_TIME, help="Only show changes made up to this time.")
 @click.option("--user", metavar="NAME", help="Only show changes made by this user.")
@@ -58,7 +66,7 @@ PAST_TIME = ParsedValue("time", _parse_past_time_ms)
 @add_source_options
 @add_source_cluster_option
 @pass_output
-def show_history(output: Output, /, source: Source, **options: Any) -> None:
+def show_history(output: Output, /, source: Source, since: dict[str, int | str] | None, **options: Any) -> None:
     """List the statements that changed a database, in chronological order.
 
     $ quiesce history --database shop --since 09:45 --min-records 100
@@ -67,7 +75,7 @@ def show_history(output: Output, /, source: Source, **options: Any) -> None:
     as it was before the statement, pass the id to the --before option of commands such as `quiesce recover`.
     Restore points are listed between the statements.
     """
-    filters = {name: value for name, value in options.items() if value is not None}
+    filters = {name: value for name, value in options.items() if value is not None} | (since or {})
     history = open_route(source).read_history(**filters)
     for warning in history.warnings:
         output.print_message(f"Warning: {warning}")

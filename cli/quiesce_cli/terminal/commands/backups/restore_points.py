@@ -60,7 +60,7 @@ def create_restore_point(output: Output, name: str | None, request_id: str, coor
         "Log position": f"{position}, of {format_time(point.time_ms)}",
         "Repository": point.repository,
         "Retention": point.retention,
-        "To go back": f"quiesce undo --since {shlex.quote(point.name)} --database DATABASE",
+        "To go back": f"quiesce undo --since {shlex.quote(point.name)} --user USER --database DATABASE",
     }
     output.print_result(point, format_properties(lines))
 

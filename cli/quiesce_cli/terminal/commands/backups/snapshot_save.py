@@ -23,6 +23,7 @@ from quiesce_cli.terminal.source.options import add_source_options
 from quiesce_cli.terminal.source.point import Source
 from quiesce_cli.terminal.source.routes import DirectRoute
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
+from quiesce_core.repository.snapshots.targets import check_is_snapshot
 from quiesce_core.snapshot.manifest import decode_manifest
 from quiesce_core.snapshot.pages import SegmentRow
 
@@ -160,7 +161,8 @@ def _open_in_repository(source: Source, names: Sequence[str]) -> Iterator[tuple[
     """Yield the databases, and whether their repository is encrypted."""
     from quiesce_core.repository.snapshots.snapshot_file import select_databases_to_save
 
-    with DirectRoute(source).open_pinned() as (point, _):
+    with DirectRoute(source).open_pinned() as (point, resolved):
+        check_is_snapshot(source.snapshot, resolved)
         if not point.manifest.databases:
             raise InvalidRequest(detail=f"snapshot {point.manifest.snapshot_id} contains no databases to save")
         names = names or [database.name for database in point.manifest.databases]
@@ -180,6 +182,7 @@ def _open_through_coordinator(source: Source, names: Sequence[str]) -> Iterator[
         )
     else:
         first = _open_readable_database(source)
+    check_is_snapshot(source.snapshot, first.point.proto if first.point else None)
     served = [
         first if name == first.definition.name else records.open(first.snapshot.id, name, repository=source.repository)
         for name in dict.fromkeys(names or first.snapshot.databases)

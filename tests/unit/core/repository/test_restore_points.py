@@ -1,0 +1,126 @@
+"""Restore points in summaries, copies and pruned archives, and in the histories of several clusters."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from dev.harness.archives import START_MS, make_change, publish_empty_snapshot
+from quiesce.errors import AmbiguousRestorePoint, OutsideRecoveryWindow, SeveralClusters, UnknownTarget
+from quiesce.records.changes import ChangePosition
+from quiesce.records.recovery_target import parse_target
+from quiesce.text import clock_ms
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.archive import archive_format
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.archive_format import ArchivedRestorePoint, SummaryHeader
+from quiesce_core.repository.archive.coverage import summarize_full_groups
+from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
+from quiesce_core.repository.maintenance.archive_upkeep import copy_archive, prune_archive
+from quiesce_core.repository.snapshots.names import list_restore_points
+from quiesce_core.repository.snapshots.targets import find_point
+from quiesce_core.snapshot.lineage import Lineage
+from quiesce_core.snapshot.manifest import Ancestor, Takeover
+
+pytestmark = pytest.mark.usefixtures("no_power_is_lost", "small_groups")
+
+
+@pytest.fixture
+def repository(tmp_path: Path) -> Repository:
+    return open_repository(tmp_path / "repository", create=True)
+
+
+def write_points(repository: Repository, cluster_id: str, names_by_index: Mapping[int, str]) -> Archive:
+    """Archive the log entries 1 to 13, each in the file with that number. A group has four files."""
+    archive = Archive(repository, cluster_id, lambda: START_MS + 13_000)
+    end = archive.start(ChangePosition(0), START_MS)
+    for index in range(1, 14):
+        change = make_change(index)
+        position = ChangePosition(index)
+        name = names_by_index.get(index)
+        points = [ArchivedRestorePoint(name, position, change.time_ms, "ada", str(index))] if name else []
+        end = archive.append(end, [change], position, change.time_ms, points)
+    summarize_full_groups(archive)
+    return archive
+
+
+def find(
+    repository: Repository, name: str, source_cluster: str = "", lineage: Lineage | None = None
+) -> tuple[str, int]:
+    """Return the base snapshot and the log index of a restore point, which must not depend on how it is specified."""
+    _, point = find_point(repository, "latest", source_cluster, parse_target(name), lineage=lineage)
+    assert point is not None
+    assert find_point(repository, name, source_cluster, None, lineage=lineage)[1] == point
+    return point.snapshot_id, point.position.index
+
+
+def summarize_like_version_0_6(archive: Archive, group: int) -> None:
+    name = archive_format.format_summary_name(archive.timeline_id, group)
+    header, data = archive.read_object(name, group, SummaryHeader)
+    spans = msgspec.to_builtins(header.spans)
+    for span in spans:
+        del span["restore_points"]
+    fields = {key: getattr(header, key) for key in ("timeline_id", "number", "previous", "last", "group_bytes")}
+    content = archive_format.decode_frame(header, data, list)
+    _, data = archive_format.encode_object(SummaryHeader, content, spans=spans, changes_by_minute={}, **fields)
+    archive.repository.objects.replace(name, data)
+
+
+def test_name_survives_the_summaries_of_version_0_6(repository: Repository) -> None:
+    publish_empty_snapshot(repository, "a", 1)
+    archive = write_points(repository, "a", {5: "marked"})
+    for group in range(3):
+        summarize_like_version_0_6(archive, group)
+    assert find(repository, "marked") == ("a-1", 5)
+    # Only the group with the restore point needs a new summary.
+    assert [summarize_full_groups(archive) for _ in range(2)] == [1, 0]
+    assert find(repository, "marked") == ("a-1", 5)
+
+
+def test_name_is_copied_and_lasts_as_long_as_the_window(repository: Repository, tmp_path: Path) -> None:
+    archive = write_points(repository, "a", {2: "pruned", 5: "reused", 6: "expired", 9: "reused"})
+    prune_archive(archive, 1, clock_ms())
+    copy = open_repository(tmp_path / "copy", create=True)
+    copy_archive(archive, Archive(copy, "a"))
+    publish_empty_snapshot(copy, "a", 7)
+    assert [point.name for point in list_restore_points(copy)] == ["reused"]
+    assert find(copy, "reused") == ("a-7", 9)
+    with pytest.raises(OutsideRecoveryWindow, match="its log position, 6"):
+        find(copy, "expired")
+    with pytest.raises(UnknownTarget):
+        find(copy, "pruned")
+
+    # A repair brings an older snapshot back.
+    publish_empty_snapshot(copy, "a", 4)
+    with pytest.raises(AmbiguousRestorePoint, match=r"position 5 .* position 9 "):
+        find(copy, "reused")
+
+
+def test_later_label_does_not_hide_a_restore_point(repository: Repository) -> None:
+    publish_empty_snapshot(repository, "a", 3)
+    write_points(repository, "a", {2: "expired", 5: "marked"})
+    publish_empty_snapshot(repository, "a", 8, label="marked")
+    publish_empty_snapshot(repository, "a", 9, label="expired")
+    assert find(repository, "marked") == ("a-3", 5)
+    assert find_point(repository, "expired", "", None)[0].snapshot_id == "a-9"
+
+
+def test_name_is_searched_in_one_history(repository: Repository) -> None:
+    publish_empty_snapshot(repository, "old", 1, cluster_name="shop")
+    write_points(repository, "old", {3: "inherited", 9: "lost"})
+    takeover = Takeover("old", "old", 4, 0, START_MS + 4_500)
+    publish_empty_snapshot(repository, "new", 20, cluster_name="shop", ancestors=[Ancestor("old", 4, 4, takeover)])
+    PromotionMarkers(repository, "old").put(PromotionMarker("new", "signature", takeover))
+    assert find(repository, "inherited") == find(repository, "inherited", "new") == ("old-1", 3)
+    with pytest.raises(OutsideRecoveryWindow):
+        find(repository, "lost")
+    assert find(repository, "lost", "old") == ("old-1", 9)
+
+    publish_empty_snapshot(repository, "other", 1)
+    write_points(repository, "other", {7: "inherited"})
+    with pytest.raises(SeveralClusters):
+        find(repository, "inherited")
+    assert find(repository, "inherited", lineage=Lineage("other", "other")) == ("other-1", 7)
