@@ -330,7 +330,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         """
         repository = self._repositories.get(request.repository)
         now_ms = self._clock()
-        snapshot_id = await self._find_snapshot_id(repository, _refuse_latest(request.snapshot_id))
+        snapshot_id = await self._find_id_for_removal(repository, request.snapshot_id)
         remove = partial(remove_for_operator, snapshot_id=snapshot_id, now_ms=now_ms)
         try:
             existed = await repository.run(partial(remove, force=False))
@@ -358,6 +358,12 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         """Resolve a name. A short id may also refer to a snapshot that is reported as missing."""
         missing_ids = {summary.id for summary in self._monitor.list_missing(repository.location, ())}
         return await repository.find_snapshot_id(require_snapshot_id(name), source_cluster, missing_ids=missing_ids)
+
+    async def _find_id_for_removal(self, repository: RepositoryHandle, name: str) -> str:
+        """Resolve the name of a snapshot to delete or unpin. `latest` is unknown here, because it can change."""
+        if name == LATEST:
+            raise UnknownSnapshot(snapshot_id=name, repository=repository.location)
+        return await self._find_snapshot_id(repository, name)
 
     async def Pin(
         self, request: snapshots_pb2.PinSnapshotRequest, context: Context
@@ -387,7 +393,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     ) -> snapshots_pb2.UnpinSnapshotResponse:
         """Unpin a snapshot, and return the number of pins that were removed."""
         repository = self._repositories.get(request.repository)
-        snapshot_id = await self._find_snapshot_id(repository, _refuse_latest(request.snapshot_id))
+        snapshot_id = await self._find_id_for_removal(repository, request.snapshot_id)
         count = await repository.run(lambda opened: unpin_snapshot(opened, snapshot_id))
         await self._pruner.copy_pins(repository.location)
         return snapshots_pb2.UnpinSnapshotResponse(pins=count, snapshot_id=snapshot_id)
@@ -416,13 +422,6 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         await repository.accept(Protection(request.id, request.encrypted, request.lock_days))
         self._queue.request(WorkKind.COPY_SNAPSHOTS)
         return await repository.get_status(request.repository)
-
-
-def _refuse_latest(name: str) -> str:
-    """Return `name`, or raise InvalidRequest if it is `latest`, which must not remove a snapshot or its pins."""
-    if name == LATEST:
-        raise InvalidRequest(detail="`latest` can change at any time; specify the id or the label of a snapshot")
-    return name
 
 
 async def _survey_restore_nodes(request: snapshots_pb2.RestoreSnapshotRequest) -> NewMembers:

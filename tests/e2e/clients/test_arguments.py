@@ -20,7 +20,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from dev.harness.cluster import Cluster, free_ports
 from dev.harness.waiting import until
 from quiesce.client.connections import ConnectionPool
-from quiesce.errors import AmbiguousId, AmbiguousLabel, InvalidRequest, ServiceNotOffered
+from quiesce.errors import AmbiguousId, AmbiguousLabel, ServiceNotOffered, UnknownSnapshot
 from quiesce.rpc import methods_pb2
 from quiesce.rpc.method import RpcCall, RpcMethod
 from quiesce.v1.node_pb2 import Member
@@ -324,7 +324,7 @@ def test_api_deletes_the_snapshot_of_a_label_but_never_the_latest_one(site: Site
         full_id = backups.create(label="mistake").wait().snapshot_id
 
         for method in (snapshots.delete, snapshots.unpin):
-            with pytest.raises(InvalidRequest, match="`latest` can change"):
+            with pytest.raises(UnknownSnapshot):
                 method("latest")
         assert snapshots.delete("mistake") == full_id
 
