@@ -150,8 +150,12 @@ CHANGE_KEYS_BYTES = 64 * MEBIBYTE
 CHANGE_LOG_KEPT_S = 3_600
 # Client watches per node.
 WATCHES = 32
-# Statements per undo.
+# Statement ids that an undo lists in its request, its job and the log.
 UNDO_STATEMENTS = 10_000
+# Statements per undo if they are selected with `--since`. The search needs about 200 bytes of memory for each.
+UNDO_PERIOD_STATEMENTS = 1_000_000
+# Schema changes that are listed in the result of an undo. The cluster stores the list with the job.
+UNDO_LISTED_SCHEMA_CHANGES = 100
 # Records that an undo dry run lists because they were written later, although the statement did not touch them.
 UNDO_OTHER_RECORDS = 10_000
 # Statements or record versions per history response.
@@ -200,6 +204,7 @@ REQUEST_BYTES_BY_METHOD = {
     "/quiesce.v1.Databases/AlterSchema": DEFINITION_BYTES + MEBIBYTE,
     "/quiesce.internal.v1.DatabaseRecovery/SetKeyOwners": DEFINITION_BYTES,
     "/quiesce.internal.v1.DatabaseRecovery/PublishRecovered": DEFINITION_BYTES,
+    "/quiesce.internal.v1.DatabaseRecovery/ReplaceDefinition": DEFINITION_BYTES + MEBIBYTE,
     "/quiesce.v1.OrientDbFiles/Import": WINDOW_BYTES + MEBIBYTE,
     "/quiesce.v1.Recoveries/Upload": WINDOW_BYTES + MEBIBYTE,
     "/quiesce.v1.Query/Select": MEBIBYTE,

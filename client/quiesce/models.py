@@ -1006,9 +1006,11 @@ class PartChanges(Model[recovery_job_pb2.PartChanges], message=recovery_job_pb2.
 
     Attributes:
         records: ``list[PlannedRecord]``.
+        schema_changes: ``list[PlannedSchemaChange]``. Only for an undo. They are sent before all records.
     """
 
     records: list[PlannedRecord]
+    schema_changes: list[PlannedSchemaChange]
 
 
 class PartReport(Model[recovery_job_pb2.PartReport], message=recovery_job_pb2.PartReport):
@@ -1038,6 +1040,11 @@ class PartReport(Model[recovery_job_pb2.PartReport], message=recovery_job_pb2.Pa
             only in the dry run of an undo.
         skipped_records: ``list[PlannedRecord]``. The first 1,000 skipped or omitted records, with reasons but without
             fields. A dry run streams all of them.
+        schema_changes: ``int``. Set only for an undo: the numbers of schema changes that it makes, and that it skips
+            because of a conflict.
+        skipped_schema_changes: ``int``.
+        listed_schema_changes: ``list[PlannedSchemaChange]``. The first 100 of these changes, with the skipped ones
+            first. A dry run streams all of them.
     """
 
     selected: int
@@ -1055,6 +1062,9 @@ class PartReport(Model[recovery_job_pb2.PartReport], message=recovery_job_pb2.Pa
     written_since: int
     others_written_since: int
     skipped_records: list[PlannedRecord]
+    schema_changes: int
+    skipped_schema_changes: int
+    listed_schema_changes: list[PlannedSchemaChange]
 
 
 class PlannedRecord(Model[recovery_job_pb2.PlannedRecord], message=recovery_job_pb2.PlannedRecord):
@@ -1077,6 +1087,21 @@ class PlannedRecord(Model[recovery_job_pb2.PlannedRecord], message=recovery_job_
     detail: str
     fields: list[FieldChange]
     more_fields: int
+
+
+class PlannedSchemaChange(Model[recovery_job_pb2.PlannedSchemaChange], message=recovery_job_pb2.PlannedSchemaChange):
+    """What an undo does with one class, property, index, record cluster or setting of the database.
+
+    Attributes:
+        description: ``str``. A human-readable description, such as "drop property Item.price".
+        action: ``Literal['unspecified', 'put back', 'overwrite', 'relink', 'skip', 'omit', 'conflict', 'revert',
+            'delete', 'written since']``. REVERT, SKIP or CONFLICT.
+        detail: ``str``. A human-readable reason for SKIP or CONFLICT.
+    """
+
+    description: str
+    action: Literal['unspecified', 'put back', 'overwrite', 'relink', 'skip', 'omit', 'conflict', 'revert', 'delete', 'written since']
+    detail: str
 
 
 class Policy(Model[policies_pb2.Policy], message=policies_pb2.Policy):
@@ -1703,10 +1728,16 @@ class ResolvedUndo(Model[recovery_job_pb2.ResolvedUndo], message=recovery_job_pb
 
     Attributes:
         total: ``StatementSummary | None``. The combined summary of all statements, with the id of the oldest.
-        ids: ``list[str]``. The statements to undo, in the order of their last writes.
-        schema_ids: ``list[str]``. The selected schema changes. They cannot be undone, so the undo fails or skips them.
+        count: ``int``. The number of statements to undo.
+        ids: ``list[str]``. The statements to undo, in the order of their last writes. Empty if there are more than
+            10,000, which `period` alone identifies.
+        period: ``StatementPeriod | None``. Set unless the statements were selected by id.
+        schema_ids: ``list[str]``. The selected schema changes that the undo skips, because the cluster level is below
+            5.
         had_steps: ``bool``. Whether any of the statements consisted of several writes.
-        database_id: ``int``. The `Database.id` of the database that the statements changed.
+        database_id: ``int``. The `Database.id` of the database that the statements changed. It is 0 if `ids` is empty,
+            so that a coordinator of version 0.6.0 refuses such a job, instead of reporting that there was nothing to
+            undo.
         earlier_ranges: ``list[ArchiveRange]``. The history from the recovery point to the first selected write. Empty
             unless the statements ran between a promotion and the first snapshot after it.
         selected_ranges: ``list[ArchiveRange]``. The history from the first selected write to the last.
@@ -1716,7 +1747,9 @@ class ResolvedUndo(Model[recovery_job_pb2.ResolvedUndo], message=recovery_job_pb
     """
 
     total: StatementSummary | None
+    count: int
     ids: list[str]
+    period: StatementPeriod | None
     schema_ids: list[str]
     had_steps: bool
     database_id: int
@@ -2191,6 +2224,23 @@ class StateTransferStatus(Model[node_pb2.StateTransferStatus], message=node_pb2.
     installed: bool
 
 
+class StatementPeriod(Model[changes_pb2.StatementPeriod], message=changes_pb2.StatementPeriod):
+    """Identifies any number of statements without listing them: those that changed a database after one position, up to
+    and including another one. Undos do not count.
+
+    Attributes:
+        database_id: ``int``.
+        user: ``str | None``. If unset, the statements of all users.
+        after: ``TimelinePosition | None``.
+        until: ``TimelinePosition | None``.
+    """
+
+    database_id: int
+    user: str | None
+    after: TimelinePosition | None
+    until: TimelinePosition | None
+
+
 class StatementSummary(Model[history_pb2.StatementSummary], message=history_pb2.StatementSummary):
     """A summary of what a statement or transaction changed in one database. It contains no record values and no SQL
     text.
@@ -2263,6 +2313,18 @@ class StepProgress(Model[jobs_pb2.StepProgress], message=jobs_pb2.StepProgress):
     waiting_for: str
 
 
+class TimelinePosition(Model[changes_pb2.TimelinePosition], message=changes_pb2.TimelinePosition):
+    """A position in a history, which continues in another timeline after each promotion of a standby.
+
+    Attributes:
+        timeline_id: ``str``.
+        position: ``str | None``.
+    """
+
+    timeline_id: str
+    position: str | None
+
+
 class Token(Model[users_pb2.Token], message=users_pb2.Token):
     """The model of the message Token.
 
@@ -2293,15 +2355,20 @@ class TokenInfo(Model[users_pb2.TokenInfo], message=users_pb2.TokenInfo):
 
 
 class UndoSelection(Model[recovery_job_pb2.UndoSelection], message=recovery_job_pb2.UndoSelection):
-    """Selects statements or transactions from the history of one database in this cluster, by id or by time.
+    """Selects statements or transactions from the history of one database in this cluster: by id, since a time, or
+    since a name. Only a selection by id includes undos.
 
     Attributes:
         statement_ids: ``list[str]``. At most 10,000, in any order.
         user: ``str | None``. Only the statements of this user.
-        since: ``datetime | None``. If no ids are given, selects every statement that wrote between `since` and `until`.
-            `until` defaults to now. Statements are selected in full, and undos are never selected. Requires either
-            `user`, or both a database and `until`.
-        until: ``datetime | None``.
+        since: ``datetime | None``. Selects every statement that wrote at or after this time. Statements are selected in
+            full. Requires either `user`, or both a database and `until`.
+        since_name: ``str``. Selects every write after a restore point, or after a snapshot that is named by its label
+            or id. Requires `user` or a database.
+        until: ``datetime | None``. With `since` or `since_name`: only the statements that had begun by this time.
+            Defaults to now.
+        period: ``StatementPeriod | None``. To undo exactly the statements that a dry run has shown, repeat its request
+            with its `resolved.period`.
         resolved: ``ResolvedUndo | None``. The selected statements. The coordinator sets this field once per job.
             Ignored in requests.
     """
@@ -2309,7 +2376,9 @@ class UndoSelection(Model[recovery_job_pb2.UndoSelection], message=recovery_job_
     statement_ids: list[str]
     user: str | None
     since: datetime | None
+    since_name: str
     until: datetime | None
+    period: StatementPeriod | None
     resolved: ResolvedUndo | None
 
 

@@ -14,13 +14,15 @@ from collections.abc import Collection, Mapping
 from quiesce.errors import LevelTooLow, NodeBelowLevel
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.v1.node_pb2 import ClusterLevel
+from quiesce.v1.records_pb2 import WriteRequest
+from quiesce_core.recovery.undo_ids import UNDO_LEVEL
 
 # The highest level that this version supports. Raise it together with the first command, field or rule that needs it.
-LEVEL = 4
+LEVEL = 5
 # The level of a new or restored store. It does not follow `LEVEL`, because initial members may run different versions.
 FIRST_LEVEL = 4
 # The command types that require a level above `FIRST_LEVEL`.
-_COMMAND_LEVELS: dict[str, int] = {}
+_COMMAND_LEVELS = {"replace_definition": UNDO_LEVEL}
 
 
 def compute_next_level(
@@ -43,6 +45,11 @@ def compute_next_level(
 def get_required_level(command: Command) -> int:
     """Return the level that a node needs to apply a command."""
     return max(command.level, command.raise_level.level, _COMMAND_LEVELS.get(command.WhichOneof("command") or "", 0))
+
+
+def get_write_level(request: WriteRequest) -> int:
+    """Return the level that a node needs to apply a write, or 0 if every version can."""
+    return UNDO_LEVEL if request.HasField("undoes_period") else 0
 
 
 def set_and_check_level(command: Command, cluster_level: ClusterLevel) -> None:

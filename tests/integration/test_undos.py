@@ -6,6 +6,7 @@ import pytest
 
 from tests.robustness.undos.backends import InProcess
 from tests.robustness.undos.history import run_history
+from tests.robustness.undos.migrations import run_migration
 
 
 @pytest.mark.timeout(300)
@@ -24,3 +25,16 @@ def test_undo_that_overlaps_an_undo_of_several_statements(seed: int) -> None:
 
 def test_one_history_equals_the_model() -> None:
     run_history(InProcess(), seed=12, command_count=6)
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.extended
+@pytest.mark.promise("P20", fault="the undo of a migration is killed between its steps")
+def test_undone_migrations_equal_the_model() -> None:
+    counts = sum((run_migration(InProcess(), seed) for seed in range(30)), Counter[str]())
+    cases = ("alone", "undo of the undo", "beside an application", "conflict", "skip", "undo of all users", "kill")
+    assert all(counts[case] for case in cases), counts
+
+
+def test_one_migration_equals_the_model() -> None:
+    run_migration(InProcess(), seed=1)

@@ -21,8 +21,10 @@ from quiesce.v1.jobs_pb2 import Job
 from quiesce.v1.recovery_job_pb2 import (
     RECORD_ACTION_DELETE,
     RECORD_ACTION_PUT_BACK,
+    RECORD_ACTION_REVERT,
     PartReport,
     PlannedRecord,
+    PlannedSchemaChange,
     RecoverRequest,
     RecoverySelection,
 )
@@ -157,9 +159,17 @@ def format_planned_record(record: PlannedRecord) -> str:
     return escape_to_single_line(f"{action:9}  {RID.from_proto(record.id)} {record.class_name}  {', '.join(details)}")
 
 
+def format_planned_schema_change(change: PlannedSchemaChange) -> str:
+    """Describe what an undo does with one class, property or index in a single line."""
+    action = "schema" if change.action == RECORD_ACTION_REVERT else format_enum(change, "action")
+    detail = f": {change.detail}" if change.detail else ""
+    return escape_to_single_line(f"{action:9}  {change.description}{detail}")
+
+
 def changes_anything(part: PartReport) -> bool:
-    """Return whether a partial recovery writes any records or creates any classes."""
-    return any((part.put_back, part.overwritten, part.relinked, part.reverted, part.deleted, part.created_class_count))
+    """Return whether a partial recovery writes any records or changes the schema."""
+    record_counts = (part.put_back, part.overwritten, part.relinked, part.reverted, part.deleted)
+    return any((*record_counts, part.created_class_count, part.schema_changes))
 
 
 def format_source(request: RecoverRequest) -> str:
@@ -181,21 +191,25 @@ def describe_part(job: Job, *, lists_skipped: bool = False) -> str:
     is_undo = request.HasField("undo")
 
     lines = _describe_undo(job) if is_undo else _describe_selection(job)
-    if report.records and not request.dry_run:
+    has_changes = bool(report.records or part.schema_changes)
+    if has_changes and not request.dry_run:
         manner = "in one atomic write" if part.atomic else "in steps, not atomically"
         lines.insert(1, f"The changes were applied {manner}.")
-    elif report.records and not part.atomic:
+    elif has_changes and not part.atomic:
         # In a plan, the warning goes on the first line, so that it appears even if only the summary is shown.
         lines[0] += f" {NOT_ATOMIC}"
 
     if job.attempts > 1:
         lines.append("The job was interrupted and restarted. These numbers cover only its last attempt.")
-    if part.skipped:
-        lines.append(f"Skipped because of conflicts: {format_amount(part.skipped, 'records')}.")
+    if skipped := _format_amounts({"schema changes": part.skipped_schema_changes, "records": part.skipped}):
+        lines.append(f"Skipped because of conflicts: {skipped}.")
     if lists_skipped:
+        skipped_changes = part.listed_schema_changes[: part.skipped_schema_changes]
+        lines += map(format_planned_schema_change, skipped_changes)
         lines += map(format_planned_record, part.skipped_records)
         # `omitted` counts edges that were left out because they would be broken. They share the truncated list.
         unlisted_count = part.skipped + part.omitted - len(part.skipped_records)
+        unlisted_count += part.skipped_schema_changes - len(skipped_changes)
         if unlisted_count:
             lines.append(f"And {unlisted_count:,} more. Rerun the command with `--dry-run` to list them all.")
     if is_undo and report.statement_id:
@@ -225,6 +239,11 @@ def _describe_selection(job: Job) -> list[str]:
 def _format_counts(counts_by_action: dict[str, int]) -> str:
     """Return a string such as `3 put back, 1 relinked`, omitting zero counts."""
     return ", ".join(f"{count:,} {action}" for action, count in counts_by_action.items() if count)
+
+
+def _format_amounts(counts_by_unit: dict[str, int]) -> str:
+    """Return a string such as `1 schema change and 3 records`, omitting zero counts."""
+    return " and ".join(format_amount(count, unit) for unit, count in counts_by_unit.items() if count)
 
 
 def _list_remarks(part: PartReport) -> list[str]:
@@ -284,20 +303,24 @@ def _summarise_undo(job: Job) -> list[str]:
     part = report.part
     undo = request.undo.resolved
     statements = undo.total
-    is_single = len(undo.ids) == 1
+    # Jobs of version 0.6.0 have no count.
+    count = undo.count or len(undo.ids)
+    is_single = count == 1
 
-    subject = f"statement {format_statement_id(statements.id)}" if is_single else f"{len(undo.ids):,} statements"
+    subject = f"statement {format_statement_id(statements.id)}" if is_single else f"{count:,} statements"
     subject += f" in `{statements.database}`"
     # An undo that writes anything gets a statement id of its own.
-    changes_nothing = not report.records and not report.statement_id
+    changes_nothing = not (report.records or part.schema_changes or report.statement_id)
     if changes_nothing:
-        outcome = "Nothing can be undone" if part.skipped else "Nothing to undo"
+        outcome = "Nothing can be undone" if part.skipped or part.skipped_schema_changes else "Nothing to undo"
         return [f"{outcome} for {subject}."]
 
     changes = format_amount(report.records, "records")
     counts = {"reverted": part.reverted, "put back": part.put_back, "deleted": part.deleted, "relinked": part.relinked}
     if breakdown := _format_counts(counts):
         changes += f" ({breakdown})"
+    if part.schema_changes:
+        changes += f" and {format_amount(part.schema_changes, 'parts')} of the schema"
     if not request.dry_run:
         return [f"Undid {subject}, and changed {changes}."]
 

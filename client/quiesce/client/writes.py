@@ -47,6 +47,7 @@ from quiesce.errors import (
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, count_operations
 from quiesce.records import arguments
 from quiesce.rpc.method import Idempotency
+from quiesce.v1.changes_pb2 import StatementPeriod
 from quiesce.v1.records_pb2 import OpenSessionRequest, Operation, WriteRequest, WriteResponse
 
 # The number of outcomes that the cluster keeps for each session.
@@ -153,6 +154,7 @@ class SessionWriter:
         database_id: int = 0,
         statement_id: int = 0,
         undoes: Iterable[int] = (),
+        undoes_period: StatementPeriod | None = None,
         statement_continues: bool = False,
     ) -> WriteResponse:
         """Apply the operations atomically and exactly once. See AsyncRawClient.write for the arguments.
@@ -166,6 +168,7 @@ class SessionWriter:
             database_id=database_id,
             statement_id=statement_id,
             undoes=undoes,
+            undoes_period=undoes_period,
             statement_continues=statement_continues,
             database=database,
             operations=operations,

@@ -60,12 +60,39 @@ class UndoConflict(NotApplied, status=Status.ABORTED):
     )
 
 
-class SchemaChangeNotUndone(NotApplied, status=Status.FAILED_PRECONDITION):
-    """The statement changed the schema, and schema changes cannot be undone."""
+class UndoSchemaConflict(UndoConflict):
+    """The undo conflicts with later changes to the schema, or with later records in a class that it would drop."""
 
     template = (
-        "Cannot undo statement {statement}, because it changed the schema of database `{database}`. Only changes to "
-        "records can be undone. Nothing was changed. {remedy}."
+        "The undo cannot {change}, because {detail}. Conflicts in the schema: {count}. Nothing was changed. Use "
+        "`dry_run=True` to list the conflicts, and undo the later statements first. Alternatively, use "
+        '`on_conflict="skip"` to revert everything else.'
+    )
+
+
+class SchemaChangeNotUndone(NotApplied, status=Status.FAILED_PRECONDITION):
+    """The statement imported data, or created, renamed or dropped the database.
+
+    Below cluster level 5, no schema change can be undone.
+    """
+
+    template = (
+        "Cannot undo statement {statement} in database `{database}`, because {reason}. Nothing was changed. {remedy}."
+    )
+
+
+class DefinitionOutdated(NotApplied, status=Status.ABORTED):
+    """A schema step of an undo would have discarded later work. The undo then plans the step again."""
+
+    template = "Database `{database}` is not in the state that the undo expects: {detail}. Nothing was changed."
+
+
+class ChangesSinceNotArchived(NotApplied, status=Status.FAILED_PRECONDITION):
+    """An undo needs every change after the restore point or snapshot, and the archive does not contain them all."""
+
+    template = (
+        "Cannot undo the changes since `{name}`, because {detail}. Nothing was changed. To go back to that state "
+        "anyway, and lose all later writes, run `quiesce recover {name:shell} --database {database} --replace`."
     )
 
 
@@ -178,6 +205,6 @@ class RecoveryUnfinished(QuiesceError, status=Status.ABORTED, exit_code=ExitCode
 
     template = (
         "Recovery {job_id} did not finish: {detail}. It may have written some or all of its records. To finish the "
-        "recovery, run it again with the same snapshot. To finish an undo, use the same statement ids. You can look "
-        "these up with `quiesce jobs show {job_id}`."
+        "recovery, run it again with the same snapshot. To finish an undo, select the same statements again. You can "
+        "look these up with `quiesce jobs show {job_id}`."
     )

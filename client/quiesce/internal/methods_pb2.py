@@ -41,6 +41,7 @@ class Checkpoints:
 class DatabaseRecovery:
     SetKeyOwners = RpcMethod("quiesce.internal.v1.DatabaseRecovery.SetKeyOwners", database_recovery_pb2.SetKeyOwnersRequest, database_recovery_pb2.SetKeyOwnersResponse)
     PublishRecovered = RpcMethod("quiesce.internal.v1.DatabaseRecovery.PublishRecovered", database_recovery_pb2.PublishRecoveredRequest, database_recovery_pb2.PublishRecoveredResponse)
+    ReplaceDefinition = RpcMethod("quiesce.internal.v1.DatabaseRecovery.ReplaceDefinition", database_recovery_pb2.ReplaceDefinitionRequest, database_recovery_pb2.ReplaceDefinitionResponse)
 
 
 class NodeRestore:

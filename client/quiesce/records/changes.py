@@ -9,13 +9,16 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Sequence
-from typing import Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from quiesce.errors import InvalidRequest, StandbyOutdated
 from quiesce.limits import HISTORY_NAMES
 from quiesce.records.identifiers import StructuredId
 from quiesce.text import clock_ms
 from quiesce.v1 import changes_pb2
+
+if TYPE_CHECKING:
+    from quiesce.v1.recovery_job_pb2 import ResolvedUndo
 
 # The `ChangePosition.number` that means "after the last command of the log entry".
 END_OF_ENTRY = (1 << 32) - 1
@@ -166,6 +169,15 @@ def format_statement_ids(ids: Sequence[int]) -> str:
     if len(ids) > _LISTED_IDS:
         return f"{format_statement_id(ids[0])}, {len(ids) - 2:,} more, {format_statement_id(ids[-1])}"
     return ", ".join(map(format_statement_id, ids))
+
+
+def format_undone_statements(resolved: ResolvedUndo) -> str:
+    """Name the statements of an undo for display: by their ids or, if there are too many, by number and positions."""
+    if resolved.ids or not resolved.count:
+        return format_statement_ids(resolved.ids)
+    first = ChangePosition.from_message(resolved.total.first)
+    last = ChangePosition.from_message(resolved.total.last)
+    return f"{resolved.count:,} statements from position {first} to {last}"
 
 
 def parse_statement_id(text: str) -> int:

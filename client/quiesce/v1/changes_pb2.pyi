@@ -98,6 +98,68 @@ class WatchToken(_message.Message):
 Global___WatchToken: _TypeAlias = WatchToken  # noqa: Y015
 
 @_typing.final
+class TimelinePosition(_message.Message):
+    """A position in a history, which continues in another timeline after each promotion of a standby."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TIMELINE_ID_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    timeline_id: _builtins.str
+    @_builtins.property
+    def position(self) -> Global___ChangePosition: ...
+    def __init__(
+        self,
+        *,
+        timeline_id: _builtins.str = ...,
+        position: Global___ChangePosition | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["position", b"position", "timeline_id", b"timeline_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimelinePosition: _TypeAlias = TimelinePosition  # noqa: Y015
+
+@_typing.final
+class StatementPeriod(_message.Message):
+    """Identifies any number of statements without listing them: those that changed a database after one position, up to
+    and including another one. Undos do not count.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATABASE_ID_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    database_id: _builtins.int
+    user: _builtins.str
+    """If unset, the statements of all users."""
+    @_builtins.property
+    def after(self) -> Global___TimelinePosition: ...
+    @_builtins.property
+    def until(self) -> Global___TimelinePosition: ...
+    def __init__(
+        self,
+        *,
+        database_id: _builtins.int = ...,
+        user: _builtins.str | None = ...,
+        after: Global___TimelinePosition | None = ...,
+        until: Global___TimelinePosition | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "after", b"after", "until", b"until", "user", b"user"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "after", b"after", "database_id", b"database_id", "until", b"until", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__user: _TypeAlias = _typing.Literal["user"]  # noqa: Y015
+    _WhichOneofArgType__user: _TypeAlias = _typing.Literal["_user", b"_user"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__user) -> _WhichOneofReturnType__user | None: ...
+
+Global___StatementPeriod: _TypeAlias = StatementPeriod  # noqa: Y015
+
+@_typing.final
 class Change(_message.Message):
     """The changes that one successful command made to one database or account. Changes to the `system` database and the
     audit log are not recorded.
@@ -120,6 +182,7 @@ class Change(_message.Message):
     KEY_OWNERS_FIELD_NUMBER: _builtins.int
     UPDATED_FIELDS_FIELD_NUMBER: _builtins.int
     UNDOES_FIELD_NUMBER: _builtins.int
+    UNDOES_PERIOD_FIELD_NUMBER: _builtins.int
     ACCOUNT_FIELD_NUMBER: _builtins.int
     EVENT_FIELD_NUMBER: _builtins.int
     STATEMENT_CONTINUES_FIELD_NUMBER: _builtins.int
@@ -169,6 +232,10 @@ class Change(_message.Message):
         """`WriteRequest.undoes`. It also applies to the later changes of this statement. Not present in older archives."""
 
     @_builtins.property
+    def undoes_period(self) -> Global___StatementPeriod:
+        """`WriteRequest.undoes_period`, which replaces `undoes` in a large undo."""
+
+    @_builtins.property
     def account(self) -> Global___AccountChange:
         """Set if a user, password or token changed. Such a change does not belong to a database."""
 
@@ -191,13 +258,14 @@ class Change(_message.Message):
         key_owners: _abc.Iterable[Global___KeyOwnerChange] | None = ...,
         updated_fields: _abc.Iterable[Global___UpdatedFields] | None = ...,
         undoes: _abc.Iterable[_builtins.int] | None = ...,
+        undoes_period: Global___StatementPeriod | None = ...,
         account: Global___AccountChange | None = ...,
         event: Global___LogEvent | None = ...,
         statement_continues: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "event", b"event", "position", b"position", "schema", b"schema"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "event", b"event", "position", b"position", "schema", b"schema", "undoes_period", b"undoes_period"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "clusters", b"clusters", "database", b"database", "database_id", b"database_id", "event", b"event", "hidden", b"hidden", "key_owners", b"key_owners", "position", b"position", "schema", b"schema", "statement_continues", b"statement_continues", "statement_id", b"statement_id", "time_ms", b"time_ms", "undoes", b"undoes", "updated_fields", b"updated_fields", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "clusters", b"clusters", "database", b"database", "database_id", b"database_id", "event", b"event", "hidden", b"hidden", "key_owners", b"key_owners", "position", b"position", "schema", b"schema", "statement_continues", b"statement_continues", "statement_id", b"statement_id", "time_ms", b"time_ms", "undoes", b"undoes", "undoes_period", b"undoes_period", "updated_fields", b"updated_fields", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

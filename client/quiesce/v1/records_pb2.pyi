@@ -984,6 +984,7 @@ class WriteRequest(_message.Message):
     ACKNOWLEDGED_THROUGH_FIELD_NUMBER: _builtins.int
     DATABASE_ID_FIELD_NUMBER: _builtins.int
     UNDOES_FIELD_NUMBER: _builtins.int
+    UNDOES_PERIOD_FIELD_NUMBER: _builtins.int
     STATEMENT_ID_FIELD_NUMBER: _builtins.int
     STATEMENT_CONTINUES_FIELD_NUMBER: _builtins.int
     database: _builtins.str
@@ -1016,6 +1017,10 @@ class WriteRequest(_message.Message):
     def undoes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """In the first write of an undo: the statements that it reverts, at most 10,000. This needs RIGHT_RESTORE."""
 
+    @_builtins.property
+    def undoes_period(self) -> _changes_pb2.StatementPeriod:
+        """Replaces `undoes` if there are more statements. This needs RIGHT_RESTORE, and cluster level 5."""
+
     def __init__(
         self,
         *,
@@ -1026,12 +1031,13 @@ class WriteRequest(_message.Message):
         acknowledged_through: _builtins.int = ...,
         database_id: _builtins.int = ...,
         undoes: _abc.Iterable[_builtins.int] | None = ...,
+        undoes_period: _changes_pb2.StatementPeriod | None = ...,
         statement_id: _builtins.int = ...,
         statement_continues: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["undoes_period", b"undoes_period"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_through", b"acknowledged_through", "database", b"database", "database_id", b"database_id", "operations", b"operations", "sequence", b"sequence", "session_id", b"session_id", "statement_continues", b"statement_continues", "statement_id", b"statement_id", "undoes", b"undoes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_through", b"acknowledged_through", "database", b"database", "database_id", b"database_id", "operations", b"operations", "sequence", b"sequence", "session_id", b"session_id", "statement_continues", b"statement_continues", "statement_id", b"statement_id", "undoes", b"undoes", "undoes_period", b"undoes_period"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -35,8 +35,8 @@ class _OnConflictEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OnConflict
     ON_CONFLICT_SKIP: _OnConflict.ValueType  # 2
     """Skip and list the conflicts, and recover everything else."""
     ON_CONFLICT_OVERWRITE: _OnConflict.ValueType  # 3
-    """Overwrite newer values, and skip other kinds of conflict. Records are never deleted to free a unique key, and an
-    undo never recreates a record that was deleted later.
+    """Overwrite newer values of records, and skip other kinds of conflict. Records are never deleted to free a unique
+    key, and an undo never recreates a record that was deleted later.
     """
 
 class OnConflict(_OnConflict, metaclass=_OnConflictEnumTypeWrapper): ...
@@ -47,8 +47,8 @@ ON_CONFLICT_FAIL: OnConflict.ValueType  # 1
 ON_CONFLICT_SKIP: OnConflict.ValueType  # 2
 """Skip and list the conflicts, and recover everything else."""
 ON_CONFLICT_OVERWRITE: OnConflict.ValueType  # 3
-"""Overwrite newer values, and skip other kinds of conflict. Records are never deleted to free a unique key, and an
-undo never recreates a record that was deleted later.
+"""Overwrite newer values of records, and skip other kinds of conflict. Records are never deleted to free a unique
+key, and an undo never recreates a record that was deleted later.
 """
 Global___OnConflict: _TypeAlias = OnConflict  # noqa: Y015
 
@@ -244,26 +244,38 @@ Global___RecoverySelection: _TypeAlias = RecoverySelection  # noqa: Y015
 
 @_typing.final
 class UndoSelection(_message.Message):
-    """Selects statements or transactions from the history of one database in this cluster, by id or by time."""
+    """Selects statements or transactions from the history of one database in this cluster: by id, since a time, or since a
+    name. Only a selection by id includes undos.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     STATEMENT_IDS_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
     SINCE_MS_FIELD_NUMBER: _builtins.int
+    SINCE_NAME_FIELD_NUMBER: _builtins.int
     UNTIL_MS_FIELD_NUMBER: _builtins.int
+    PERIOD_FIELD_NUMBER: _builtins.int
     RESOLVED_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """Only the statements of this user."""
     since_ms: _builtins.int
-    """If no ids are given, selects every statement that wrote between `since_ms` and `until_ms`, in Unix milliseconds.
-    `until_ms` defaults to now. Statements are selected in full, and undos are never selected. Requires either
-    `user`, or both a database and `until_ms`.
+    """Selects every statement that wrote at or after this time, in Unix milliseconds. Statements are selected in full.
+    Requires either `user`, or both a database and `until_ms`.
+    """
+    since_name: _builtins.str
+    """Selects every write after a restore point, or after a snapshot that is named by its label or id. Requires `user`
+    or a database.
     """
     until_ms: _builtins.int
+    """With `since_ms` or `since_name`: only the statements that had begun by this time. Defaults to now."""
     @_builtins.property
     def statement_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """At most 10,000, in any order."""
+
+    @_builtins.property
+    def period(self) -> _changes_pb2.StatementPeriod:
+        """To undo exactly the statements that a dry run has shown, repeat its request with its `resolved.period`."""
 
     @_builtins.property
     def resolved(self) -> Global___ResolvedUndo:
@@ -275,12 +287,14 @@ class UndoSelection(_message.Message):
         statement_ids: _abc.Iterable[_builtins.int] | None = ...,
         user: _builtins.str | None = ...,
         since_ms: _builtins.int = ...,
+        since_name: _builtins.str = ...,
         until_ms: _builtins.int = ...,
+        period: _changes_pb2.StatementPeriod | None = ...,
         resolved: Global___ResolvedUndo | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "resolved", b"resolved", "user", b"user"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "period", b"period", "resolved", b"resolved", "user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "resolved", b"resolved", "since_ms", b"since_ms", "statement_ids", b"statement_ids", "until_ms", b"until_ms", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "period", b"period", "resolved", b"resolved", "since_ms", b"since_ms", "since_name", b"since_name", "statement_ids", b"statement_ids", "until_ms", b"until_ms", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__user: _TypeAlias = _typing.Literal["user"]  # noqa: Y015
     _WhichOneofArgType__user: _TypeAlias = _typing.Literal["_user", b"_user"]  # noqa: Y015
@@ -295,7 +309,9 @@ class ResolvedUndo(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TOTAL_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
     IDS_FIELD_NUMBER: _builtins.int
+    PERIOD_FIELD_NUMBER: _builtins.int
     SCHEMA_IDS_FIELD_NUMBER: _builtins.int
     HAD_STEPS_FIELD_NUMBER: _builtins.int
     DATABASE_ID_FIELD_NUMBER: _builtins.int
@@ -303,21 +319,31 @@ class ResolvedUndo(_message.Message):
     SELECTED_RANGES_FIELD_NUMBER: _builtins.int
     LATER_RANGES_FIELD_NUMBER: _builtins.int
     UNARCHIVED_RANGE_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    """The number of statements to undo."""
     had_steps: _builtins.bool
     """Whether any of the statements consisted of several writes."""
     database_id: _builtins.int
-    """The `Database.id` of the database that the statements changed."""
+    """The `Database.id` of the database that the statements changed. It is 0 if `ids` is empty, so that a coordinator of
+    version 0.6.0 refuses such a job, instead of reporting that there was nothing to undo.
+    """
     @_builtins.property
     def total(self) -> _history_pb2.StatementSummary:
         """The combined summary of all statements, with the id of the oldest."""
 
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The statements to undo, in the order of their last writes."""
+        """The statements to undo, in the order of their last writes. Empty if there are more than 10,000, which `period`
+        alone identifies.
+        """
+
+    @_builtins.property
+    def period(self) -> _changes_pb2.StatementPeriod:
+        """Set unless the statements were selected by id."""
 
     @_builtins.property
     def schema_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The selected schema changes. They cannot be undone, so the undo fails or skips them."""
+        """The selected schema changes that the undo skips, because the cluster level is below 5."""
 
     @_builtins.property
     def earlier_ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveRange]:
@@ -343,7 +369,9 @@ class ResolvedUndo(_message.Message):
         self,
         *,
         total: _history_pb2.StatementSummary | None = ...,
+        count: _builtins.int = ...,
         ids: _abc.Iterable[_builtins.int] | None = ...,
+        period: _changes_pb2.StatementPeriod | None = ...,
         schema_ids: _abc.Iterable[_builtins.int] | None = ...,
         had_steps: _builtins.bool = ...,
         database_id: _builtins.int = ...,
@@ -352,9 +380,9 @@ class ResolvedUndo(_message.Message):
         later_ranges: _abc.Iterable[Global___ArchiveRange] | None = ...,
         unarchived_range: Global___ArchiveRange | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["total", b"total", "unarchived_range", b"unarchived_range"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["period", b"period", "total", b"total", "unarchived_range", b"unarchived_range"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database_id", b"database_id", "earlier_ranges", b"earlier_ranges", "had_steps", b"had_steps", "ids", b"ids", "later_ranges", b"later_ranges", "schema_ids", b"schema_ids", "selected_ranges", b"selected_ranges", "total", b"total", "unarchived_range", b"unarchived_range"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "database_id", b"database_id", "earlier_ranges", b"earlier_ranges", "had_steps", b"had_steps", "ids", b"ids", "later_ranges", b"later_ranges", "period", b"period", "schema_ids", b"schema_ids", "selected_ranges", b"selected_ranges", "total", b"total", "unarchived_range", b"unarchived_range"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -557,6 +585,9 @@ class PartReport(_message.Message):
     WRITTEN_SINCE_FIELD_NUMBER: _builtins.int
     OTHERS_WRITTEN_SINCE_FIELD_NUMBER: _builtins.int
     SKIPPED_RECORDS_FIELD_NUMBER: _builtins.int
+    SCHEMA_CHANGES_FIELD_NUMBER: _builtins.int
+    SKIPPED_SCHEMA_CHANGES_FIELD_NUMBER: _builtins.int
+    LISTED_SCHEMA_CHANGES_FIELD_NUMBER: _builtins.int
     selected: _builtins.int
     """The snapshot records that match the selection, excluding records that were added by following edges and links."""
     put_back: _builtins.int
@@ -579,6 +610,9 @@ class PartReport(_message.Message):
     """The records that were written after the undone statements, or after an unfinished recovery."""
     others_written_since: _builtins.int
     """Other records in the database that were written afterwards, up to 10,000. Set only in the dry run of an undo."""
+    schema_changes: _builtins.int
+    """Set only for an undo: the numbers of schema changes that it makes, and that it skips because of a conflict."""
+    skipped_schema_changes: _builtins.int
     @_builtins.property
     def created_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The first 20 dropped classes that are recreated, which happens before the first write. `created_class_count` is
@@ -588,6 +622,10 @@ class PartReport(_message.Message):
     @_builtins.property
     def skipped_records(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedRecord]:
         """The first 1,000 skipped or omitted records, with reasons but without fields. A dry run streams all of them."""
+
+    @_builtins.property
+    def listed_schema_changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedSchemaChange]:
+        """The first 100 of these changes, with the skipped ones first. A dry run streams all of them."""
 
     def __init__(
         self,
@@ -607,10 +645,13 @@ class PartReport(_message.Message):
         written_since: _builtins.int = ...,
         others_written_since: _builtins.int = ...,
         skipped_records: _abc.Iterable[Global___PlannedRecord] | None = ...,
+        schema_changes: _builtins.int = ...,
+        skipped_schema_changes: _builtins.int = ...,
+        listed_schema_changes: _abc.Iterable[Global___PlannedSchemaChange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "created_class_count", b"created_class_count", "created_classes", b"created_classes", "dangling_links", b"dangling_links", "deleted", b"deleted", "omitted", b"omitted", "others_written_since", b"others_written_since", "overwritten", b"overwritten", "put_back", b"put_back", "relinked", b"relinked", "reverted", b"reverted", "selected", b"selected", "skipped", b"skipped", "skipped_records", b"skipped_records", "written_since", b"written_since"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "created_class_count", b"created_class_count", "created_classes", b"created_classes", "dangling_links", b"dangling_links", "deleted", b"deleted", "listed_schema_changes", b"listed_schema_changes", "omitted", b"omitted", "others_written_since", b"others_written_since", "overwritten", b"overwritten", "put_back", b"put_back", "relinked", b"relinked", "reverted", b"reverted", "schema_changes", b"schema_changes", "selected", b"selected", "skipped", b"skipped", "skipped_records", b"skipped_records", "skipped_schema_changes", b"skipped_schema_changes", "written_since", b"written_since"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -623,20 +664,56 @@ class PartChanges(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     RECORDS_FIELD_NUMBER: _builtins.int
+    SCHEMA_CHANGES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedRecord]: ...
+    @_builtins.property
+    def schema_changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedSchemaChange]:
+        """Only for an undo. They are sent before all records."""
+
     def __init__(
         self,
         *,
         records: _abc.Iterable[Global___PlannedRecord] | None = ...,
+        schema_changes: _abc.Iterable[Global___PlannedSchemaChange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["records", b"records", "schema_changes", b"schema_changes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PartChanges: _TypeAlias = PartChanges  # noqa: Y015
+
+@_typing.final
+class PlannedSchemaChange(_message.Message):
+    """What an undo does with one class, property, index, record cluster or setting of the database."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    description: _builtins.str
+    """A human-readable description, such as "drop property Item.price"."""
+    action: Global___RecordAction.ValueType
+    """REVERT, SKIP or CONFLICT."""
+    detail: _builtins.str
+    """A human-readable reason for SKIP or CONFLICT."""
+    def __init__(
+        self,
+        *,
+        description: _builtins.str = ...,
+        action: Global___RecordAction.ValueType = ...,
+        detail: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "description", b"description", "detail", b"detail"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlannedSchemaChange: _TypeAlias = PlannedSchemaChange  # noqa: Y015
 
 @_typing.final
 class PlannedRecord(_message.Message):

@@ -18,7 +18,7 @@ from pathlib import Path
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import InvalidRequest
 from quiesce.limits import REQUEST_TEXT, UNDO_STATEMENTS, UPLOAD_S
-from quiesce.records.changes import ChangePosition, format_statement_id, format_statement_ids
+from quiesce.records.changes import ChangePosition, format_statement_id, format_undone_statements
 from quiesce.text import clock_ms
 from quiesce.v1 import recoveries_pb2, recoveries_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_WRITE
@@ -129,7 +129,7 @@ def build_audit_entry(job: Job) -> AuditEntry:
         "job_id": job.id,
         "snapshot_id": request.snapshot_id,
         "position": str(ChangePosition.from_message(request.point.position)) if request.HasField("point") else "",
-        "undo": format_statement_ids(request.undo.resolved.ids),
+        "undo": format_undone_statements(request.undo.resolved),
         "statement": format_statement_id(statement_id) if statement_id else "",
         "database": request.database,
         "target_database": get_target_database(request),
@@ -185,15 +185,20 @@ def _validate_request(request: RecoverRequest) -> None:
 
 
 def _validate_undo(request: RecoverRequest) -> None:
-    """Check that an undo selects its statements either by id or by time range. Raises InvalidRequest."""
+    """Check that an undo selects its statements either by id or by a period. Raises InvalidRequest."""
     undo = request.undo
-    has_one_selector = bool(undo.statement_ids) != bool(undo.since_ms)
-    if not has_one_selector or (undo.until_ms and not undo.since_ms):
+    has_one_selector = sum(map(bool, (undo.statement_ids, undo.since_ms, undo.since_name))) == 1
+    if not has_one_selector or (undo.statement_ids and (undo.until_ms or undo.HasField("period"))):
         raise InvalidRequest(detail="an undo needs either statement ids, or `since=` with an optional `until=`")
     # Without an end time, repeating the command would also undo everything the application wrote in between.
     if undo.since_ms and not (undo.user or (request.database and undo.until_ms)):
         raise InvalidRequest(
-            detail="`since=` requires `user=`. To undo statements by all users, use `database=` and `until=` instead"
+            detail="`since=` with a time requires `user=`. To undo statements by all users, use `database=` and "
+            "`until=` instead"
+        )
+    if undo.since_name and not (undo.user or request.database):
+        raise InvalidRequest(
+            detail="`since=` requires `user=`, or `database=` to undo the statements of all users in that database"
         )
     if 0 < undo.until_ms < undo.since_ms:
         raise InvalidRequest(detail="`since=` is later than `until=`")

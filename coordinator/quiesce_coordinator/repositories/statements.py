@@ -40,12 +40,12 @@ from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.recovery.history import read_history
-from quiesce_core.recovery.undo_selection import resolve_undo
+from quiesce_core.recovery.undo_selection import ClusterState, build_coverage_error, resolve_undo
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.history import ClusterHistory, open_history
 from quiesce_core.repository.archive.window import compute_window
-from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot
+from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot, resolve_name
 from quiesce_core.repository.snapshots.targets import find_point, resolve_position
 from quiesce_core.repository.storage.abandonment import ReadAbandoned
 from quiesce_core.server.access import CALLER
@@ -199,9 +199,22 @@ class StatementSearch:
             ArchiveBehind: part of a statement, or later writes, may not be archived yet.
             PromotionNotArchived: the cluster was modified after its promotion, and its policy is still paused.
             StatementRunning: a statement is still writing.
+            ChangesSinceNotArchived: the request has a name, but there is no archive.
             QuiesceError: see `undo_selection.resolve_undo`. Statements in databases that the caller cannot access
                 are reported as unknown.
         """
+        try:
+            await self._find_finished_statements(repository, request)
+        except (ChangeLogOff, NoArchive) as error:
+            if not request.undo.since_name:
+                raise
+            # Report a misspelt name first, because the remedy repeats the name.
+            lineage = await self._lineage_checker.fetch_lineage()
+            await repository.run(lambda opened: resolve_name(opened, request.undo.since_name, lineage=lineage))
+            detail = "continuous backup is off" if isinstance(error, ChangeLogOff) else "this repository has no archive"
+            raise build_coverage_error(request.undo.since_name, request.database, detail) from None
+
+    async def _find_finished_statements(self, repository: RepositoryHandle, request: RecoverRequest) -> None:
         timeline_id = await self._lineage_checker.check_archive(repository)
         change_log = await self._fetch_change_log()
         if await self._is_paused_since_promotion(change_log):
@@ -221,7 +234,10 @@ class StatementSearch:
             await self._wait_for_archive(repository, timeline_id)
             statements_summary = await self._find_statements(repository, timeline_id, request)
             if ChangePosition.from_message(statements_summary.last) != last_write:
-                raise StatementRunning(statement=format_statement_id(request.undo.resolved.ids[-1]))
+                resolved = request.undo.resolved
+                # The ids of a very large selection are not listed.
+                statement = format_statement_id(resolved.ids[-1]) if resolved.ids else "at the end of the selection"
+                raise StatementRunning(statement=statement)
 
     async def wait_after_takeover(self, repository: RepositoryHandle) -> None:
         """Wait until all writes so far are archived, allowing extra time for the archiver to restart.
@@ -259,9 +275,9 @@ class StatementSearch:
         def is_allowed(database: str) -> bool:
             return caller is None or caller.can_use_database(database)
 
-        await self._search(
-            repository, timeline_id, lambda history: resolve_undo(history, request, is_allowed, unarchived)
-        )
+        members = (await self._client.admin.members()).proto
+        cluster = ClusterState(Lineage.from_member_list(members), members.level.level, unarchived)
+        await self._search(repository, timeline_id, lambda history: resolve_undo(history, request, is_allowed, cluster))
         return request.undo.resolved.total
 
     async def _wait_for_archive(

@@ -13,7 +13,7 @@ from itertools import islice, product
 from typing import NamedTuple
 
 from quiesce.errors import DatabaseNotInHistory, InvalidRequest, NoArchive, SeveralClusters, UnknownTarget
-from quiesce.limits import HISTORY_ENTRIES, HISTORY_NAMES
+from quiesce.limits import HISTORY_ENTRIES, HISTORY_NAMES, UNDO_STATEMENTS
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.changes import ChangePosition, format_statement_ids
 from quiesce.text import format_time
@@ -248,6 +248,8 @@ def _explain_statement(statement: ArchivedStatement) -> StatementSummary:
     summary.description = "; ".join(filter(None, (statement.schema_description, *_describe_classes(classes), more)))
     if statement.undoes:
         summary.description = f"undo of {format_statement_ids(statement.undoes)}: {summary.description}"
+    elif statement.undoes_period:
+        summary.description = f"undo of more than {UNDO_STATEMENTS:,} statements: {summary.description}"
     summary.fields.extend(f"{name}.{field}" for name, changed in classes.items() for field in changed.fields)
     return summary
 

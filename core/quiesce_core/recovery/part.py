@@ -20,7 +20,6 @@ import contextlib
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from itertools import chain, islice
 
-from quiesce.client import AsyncClient
 from quiesce.errors import (
     AtomicWriteContended,
     NotApplied,
@@ -32,7 +31,7 @@ from quiesce.errors import (
     UnknownDatabase,
     wrap_errors_after_change,
 )
-from quiesce.limits import RECOVERY_LISTED_SKIPS, RECOVERY_WRITE_ATTEMPTS
+from quiesce.limits import RECOVERY_LISTED_SKIPS, RECOVERY_WRITE_ATTEMPTS, UNDO_LISTED_SCHEMA_CHANGES
 from quiesce.records import RID, RawRecord
 from quiesce.records.changes import format_statement_id
 from quiesce.records.point_database import PointDatabase
@@ -64,6 +63,8 @@ from quiesce_core.recovery.checks import DraftChecker
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
 from quiesce_core.recovery.hidden import get_target_database
 from quiesce_core.recovery.planning import PlannedChange, PlanRules, RecordTask
+from quiesce_core.recovery.schema_tracing import SchemaTrace
+from quiesce_core.recovery.schema_undo import SchemaUndo
 from quiesce_core.recovery.selection import PartSelector, check_selection
 from quiesce_core.recovery.undo_ids import derive_recovery_id, is_undo
 from quiesce_core.recovery.vertices import GraphSchema, list_link_targets
@@ -71,6 +72,7 @@ from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_workshe
 from quiesce_core.recovery.writer import DraftOutdatedError, LiveDatabase, PartWriter
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema.compiled_schema import CompiledSchema
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
 
 # The version increase for a recovered record if this cluster may not have seen all of the record's versions.
@@ -91,7 +93,7 @@ _MAX_REPORTED_CLASSES = 20
 
 
 async def recover_part(
-    client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
+    client: DaemonClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
 ) -> RecoveryReport:
     """Recover the selected classes and records from a recovery point into the live database.
 
@@ -137,7 +139,7 @@ def _raise_if_other_database(request: RecoverRequest, problem: str) -> None:
 class PartRecovery:
     """Runs a partial recovery: call `select_records`, and then `apply_tasks`.
 
-    An undo fills the worksheet itself, and calls only `apply_tasks`.
+    An undo fills the worksheet itself, and calls only `apply_tasks`, after `plan_schema_undo` if it needs that.
     """
 
     def __init__(
@@ -163,6 +165,7 @@ class PartRecovery:
             graph=GraphSchema(old, live.schema),
             on_conflict=request.on_conflict,
             find_old_record=sheet.find_old_record,
+            find_task=sheet.find_task,
             find_later_writes=sheet.find_later_writes,
             is_undo=request.HasField("undo"),
             version_floor=attempt.version_floor,
@@ -170,6 +173,7 @@ class PartRecovery:
         self._writer = PartWriter(live, sheet, self.rules, attempt, version_jump=version_jump)
         self._schema_changes: list[SchemaChange] = []
         self._has_changed_schema = False
+        self._schema_undo: SchemaUndo | None = None
         # Start out with one atomic write, except to undo a statement that itself took several writes (`had_steps`).
         # A write of that size would delay all clients, and would rarely succeed on busy records.
         self._is_atomic = not request.undo.resolved.had_steps
@@ -192,6 +196,21 @@ class PartRecovery:
         problem = part_schema.find_owner_problem(self._old, self._live.schema, self._sheet.list_task_clusters())
         _raise_if_other_database(self._request, problem)
 
+    async def plan_schema_undo(self, trace: SchemaTrace) -> None:
+        """Make the undo revert the schema changes in a trace, before and after it writes the records."""
+        await self._live.refresh_schema()
+        self._schema_undo = SchemaUndo(trace, self._live, self._attempt, self.rules.conflict_action)
+
+    def get_write_schema(self) -> CompiledSchema:
+        """Return the schema that the database will have while the records are written."""
+        if self._writer.has_begun:
+            return self._live.schema
+        if self._schema_undo is not None:
+            return self._schema_undo.relaxed_schema
+        if self._schema_changes:
+            return part_schema.preview_schema(self._live.schema, self._schema_changes)
+        return self._live.schema
+
     async def apply_tasks(self) -> RecoveryReport:
         """Draft and check the changes for the worksheet's tasks. Then write them or, in a dry run, report them."""
         await self._plan_changes()
@@ -204,7 +223,11 @@ class PartRecovery:
         if not self._request.dry_run:
             try:
                 await self._create_missing_schema()
+                if self._schema_undo is not None and self._sheet.count_needed():
+                    await self._schema_undo.relax_schema()
                 await self._write_changes()
+                if self._schema_undo is not None:
+                    await self._schema_undo.restore_schema()
             except QuiesceError:
                 written = self._describe_written()
                 with wrap_errors_after_change(written, has_changed=bool(written)):
@@ -215,16 +238,19 @@ class PartRecovery:
         """Build a draft that the nodes will accept, and decide whether it can be written atomically.
 
         Each round drafts all changes and checks them. Changes that the nodes would reject (obstacles) are excluded
-        from all later rounds, so the loop terminates.
+        from all later rounds, and so are schema changes that would lose records. So the loop terminates.
         """
         while True:
+            schema_undo = None if self._writer.has_begun else self._schema_undo
+            if schema_undo is not None:
+                self.rules.clusters_to_drop.clear()
+                self.rules.clusters_to_drop.update(schema_undo.clusters_to_drop)
             await self._writer.draft_changes()
-            schema = self._live.schema
             # Recreate dropped classes, unless the drop counts as later work: in an undo, or once writing has begun.
             if not (self.rules.is_undo or self._writer.has_begun):
                 self._schema_changes = self._plan_missing_schema()
-                schema = part_schema.preview_schema(schema, self._schema_changes)
 
+            schema = self.get_write_schema()
             checker = DraftChecker(self._live, self._sheet, self.rules, schema, self._attempt)
             await checker.check_changes()
             # Decide this only before writing, because a later draft must not give up the announced atomicity.
@@ -233,9 +259,10 @@ class PartRecovery:
             if not (self._is_atomic or checker.obstacles):
                 checker.check_vertices_without_edges()
                 checker.order_key_handovers()
-            if not checker.obstacles:
+            if checker.obstacles:
+                self.rules.obstacles.update(checker.obstacles)
+            elif schema_undo is None or schema_undo.check_record_counts(self._sheet.count_added_records()):
                 return
-            self.rules.obstacles.update(checker.obstacles)
 
     def _plan_missing_schema(self) -> list[SchemaChange]:
         selection = self._request.selection
@@ -255,6 +282,9 @@ class PartRecovery:
         return sum(link in missing_ids for link in links)
 
     async def _report_changes(self) -> None:
+        if self._schema_undo is not None:
+            for schema_changes in batch_items(self._schema_undo.list_changes(), max_count=_CHANGES_PER_MESSAGE):
+                self._attempt.report_changes(PartChanges(schema_changes=schema_changes))
         count = 0
         async with contextlib.aclosing(self._describe_changes()) as batches:
             async for records in batches:
@@ -303,6 +333,9 @@ class PartRecovery:
         return PlannedRecord(id=rid.to_proto(), class_name=class_name, action=action, detail=detail)
 
     def _refuse_conflicts(self) -> None:
+        # A class that cannot come back also makes each of its records a conflict, so name the class first.
+        if self._schema_undo is not None:
+            self._schema_undo.refuse_conflicts()
         if (note := next(self._sheet.read_notes(RECORD_ACTION_CONFLICT), None)) is not None:
             records = format_amount(self._sheet.count_notes()[RECORD_ACTION_CONFLICT], "records")
             reason = UndoConflict if self.rules.is_undo else RecordsConflict
@@ -362,11 +395,22 @@ class PartRecovery:
 
     def _describe_written(self) -> str:
         """Return a sentence that describes what this run has changed so far, or an empty string if nothing."""
-        if count := self._sheet.count_changes(written=True).total():
-            kind = "undo" if self.rules.is_undo else "recovery"
-            statement = format_statement_id(self._live.statement_id)
-            return f"The {kind} changed {format_amount(count, 'records')} as statement {statement}"
-        return "The dropped classes were recreated" if self._has_changed_schema else ""
+        count = self._sheet.count_changes(written=True).total()
+        schema_undo = self._schema_undo
+        if not count and not (schema_undo and schema_undo.has_begun):
+            return "The dropped classes were recreated" if self._has_changed_schema else ""
+
+        kind = "undo" if self.rules.is_undo else "recovery"
+        changed = format_amount(count, "records") + (" and the schema" if schema_undo and schema_undo.has_begun else "")
+        description = f"The {kind} changed {changed} as statement {format_statement_id(self._live.statement_id)}"
+        if schema_undo and (remaining := schema_undo.list_remaining_changes()):
+            steps = ", ".join(remaining[:_MAX_REPORTED_CLASSES])
+            if unlisted_count := len(remaining[_MAX_REPORTED_CLASSES:]):
+                steps += f", and {unlisted_count:,} more"
+            if self._sheet.count_needed():
+                steps = f"revert the remaining records, {steps}"
+            description += f". When you run it again, it still has to {steps}"
+        return description
 
     def _build_report(self) -> RecoveryReport:
         """Summarize what the recovery wrote and skipped or, for a dry run, what it would write and skip."""
@@ -393,11 +437,20 @@ class PartRecovery:
             atomic=self._is_atomic,
         )
 
+        has_changed_schema = False
+        if self._schema_undo is not None:
+            schema_changes = self._schema_undo.list_changes()
+            part.schema_changes = sum(change.action == RECORD_ACTION_REVERT for change in schema_changes)
+            part.skipped_schema_changes = len(schema_changes) - part.schema_changes
+            part.listed_schema_changes.extend(schema_changes[:UNDO_LISTED_SCHEMA_CHANGES])
+            has_changed_schema = self._schema_undo.has_begun
+            part.atomic = False
+
         # Also report the statement id if an earlier attempt of this job did all the writing. A version floor is
         # saved just before the first write, so it shows that writing began.
         continues_earlier_attempt = self._attempt.number > 1 and self.rules.version_floor != 0
         statement_id = 0
-        if is_written and (changes or continues_earlier_attempt):
+        if is_written and (changes or has_changed_schema or continues_earlier_attempt):
             statement_id = self._live.statement_id
         name = self._live.schema.name
         return RecoveryReport(database=name, records=changes.total(), part=part, statement_id=statement_id)

@@ -80,10 +80,7 @@ def plan_missing_schema(
     changes: list[SchemaChange] = []
     used_names = {to_lower_case(cluster.name) for cluster in live.clusters.values()}
     for cluster_id in sorted(needed_ids):
-        name = old.clusters[cluster_id].name
-        while to_lower_case(name) in used_names:
-            name = f"{name}_{cluster_id}"
-        used_names.add(to_lower_case(name))
+        name = choose_cluster_name(old.clusters[cluster_id], used_names)
         changes += (
             SchemaChange(create_cluster=RecordCluster(id=cluster_id, name=name)),
             # Old links may still point to the ids that were in use, so new records must not get them.
@@ -101,6 +98,15 @@ def plan_missing_schema(
     changes += (SchemaChange(create_class=_keep_clusters(classes[name], needed_ids)) for name in sorted(classes))
     changes += (SchemaChange(create_index=index) for index in old.definition.indexes if index.class_name in classes)
     return changes
+
+
+def choose_cluster_name(cluster: RecordCluster, used_names: set[str]) -> str:
+    """Return a free name for a dropped record cluster that comes back, and add it to the lower-case `used_names`."""
+    name = cluster.name
+    while to_lower_case(name) in used_names:
+        name = f"{name}_{cluster.id}"
+    used_names.add(to_lower_case(name))
+    return name
 
 
 def preview_schema(live: Schema, changes: Iterable[SchemaChange]) -> CompiledSchema:

@@ -175,11 +175,14 @@ class PlanRules:
     on_conflict: OnConflict.ValueType
     # Returns the old record, or None if there is no task for this id.
     find_old_record: Callable[[RID], RawRecord | None]
+    find_task: Callable[[RID], RecordTask | None]
     find_later_writes: Callable[[RID], LaterWrites]
     is_undo: bool
     # The version floor of the unfinished run that this run continues, or 0. See `RecoveryAttempt`.
     version_floor: int
     obstacles: Obstacles = field(default_factory=dict)
+    # The record clusters that an undo drops after it has deleted their records.
+    clusters_to_drop: set[int] = field(default_factory=set)
 
     @property
     def conflict_action(self) -> RecordAction.ValueType:
@@ -262,7 +265,8 @@ def _list_sides(link: LinkTask) -> list[tuple[RID, str, RID]]:
     return [(link.vertex, link.bag, link.target), (link.target, opposite_bag, link.vertex)]
 
 
-def _describe_writer(statement_id: int) -> str:
+def describe_writer(statement_id: int) -> str:
+    """Name the later statement that conflicts with an undo. The id is 0 if the statement is not archived yet."""
     return f"statement {format_statement_id(statement_id)}" if statement_id else "a later write"
 
 
@@ -346,7 +350,7 @@ class _WritePlanner:
             # A later statement deleted the record. It stays deleted, which is a conflict if anything is left to undo.
             if reversal.existed is not None or reversal.field_writers:
                 drop_detail = self._rules.obstacles.get((old.rid, RECORD_ACTION_PUT_BACK))
-                self._add_conflict(old.rid, drop_detail or f"{_describe_writer(reversal.record_writer)} deleted it")
+                self._add_conflict(old.rid, drop_detail or f"{describe_writer(reversal.record_writer)} deleted it")
         elif task.deletes and self._may_delete(current, reversal):
             # The undone statements created the record.
             if current is not None:
@@ -383,7 +387,7 @@ class _WritePlanner:
         # value after the account has passed on money that it received by mistake.
         conflicts = [name for name in names if writers[name] or name in unarchived_names]
         if conflicts:
-            detail = f"{_describe_writer(writers[conflicts[0]])} changed {_format_names(conflicts)}"
+            detail = f"{describe_writer(writers[conflicts[0]])} changed {_format_names(conflicts)}"
             overwrites = self._resolve_conflict(current.rid, detail)
             if overwrites:
                 target = old
@@ -409,7 +413,7 @@ class _WritePlanner:
         rid = reversal.latest.rid
         writer = next(filter(None, reversal.field_writers.values()), reversal.record_writer)
         if writer or (current is not None and self._graph.list_differences(current, reversal.latest)):
-            return self._resolve_conflict(rid, f"{_describe_writer(writer)} changed it")
+            return self._resolve_conflict(rid, f"{describe_writer(writer)} changed it")
         if links := self._list_bag_links(rid):
             _, edge = links[0]
             return self._resolve_conflict(rid, f"it still has the edge {edge}")
@@ -483,6 +487,11 @@ class _WritePlanner:
         elif not self._rules.is_undo or self._rules.find_old_record(link.target) is None:
             self._omit_edge(link.target, f"the edge is no longer connected to {link.vertex}")
 
+    def _is_older_edge(self, link: LinkTask) -> bool:
+        """Return whether the link's edge already pointed to its vertex before the undone statements."""
+        task = self._rules.find_task(link.target)
+        return task is None or (not task.deletes and self._is_end_of(link, task.record))
+
     def _is_end_of(self, link: LinkTask, edge: RawRecord) -> bool:
         """Return whether the link's vertex is the end of `edge` in the direction of the link's bag."""
         direction = link.bag.partition("_")[0]
@@ -500,7 +509,10 @@ class _WritePlanner:
         """Reduce a link to at most `link.times` occurrences, at both ends if it is a lightweight edge."""
         target = self._records.get(link.target)
         times = link.times
-        if target is not None and self._is_end_of(link, target):
+        # An earlier undo may have brought a dropped class back, and connected it to the edges that the drop had left
+        # dangling. Undoing that undo drops the class again, and leaves them dangling again.
+        was_dangling = link.vertex.cluster in self._rules.clusters_to_drop and self._is_older_edge(link)
+        if target is not None and self._is_end_of(link, target) and not was_dangling:
             # As long as an edge record exists, its ends must list it.
             times = max(times, 1)
         for rid, bag, listed in _list_sides(link):

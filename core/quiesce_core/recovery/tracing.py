@@ -70,8 +70,6 @@ class ArchivedWrite(NamedTuple):
     columns: ClusterChange
     row: int
     author: VersionAuthor
-    # The last statement that dropped the record cluster before this write, if any.
-    dropped_by: VersionAuthor | None
 
 
 class _PendingRevert(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -183,7 +181,7 @@ class _LinkTrace(msgspec.Struct, array_like=True, gc=False):
         if not author.restores_old_state:
             return 0
         # Recoveries, and undos in older archives, do not list what they revert, so they may revert any statement.
-        reverted_ids = self.shares.keys() & author.undoes if author.undoes else self.shares.keys()
+        reverted_ids = author.undoes.intersection(self.shares) if author.undoes else self.shares.keys()
         # Only changes in the opposite direction can be reverted. Multiplying by `-sign` makes those positive.
         sign = 1 if added > 0 else -1
         revertible_selected = -sign * sum(self.shares[statement_id] for statement_id in reverted_ids)
@@ -266,10 +264,6 @@ class RecordTrace(msgspec.Struct, array_like=True, gc=False):
     def _add_full_write(self, write: ArchivedWrite, replay: RecordReplay, graph: GraphSchema) -> None:
         """Build the version that a write produced, and trace it."""
         self._catch_up(replay)
-        creates_existing_record = write.columns.created[write.row] and self.current is not None
-        if creates_existing_record and write.dropped_by is not None:
-            # The drop of a record cluster does not list its records. Only this recovery reveals the deletion.
-            self.add_version(None, write.dropped_by, graph)
         replay.apply_row(write.columns, write.row)
         self.add_version(replay.build_record(), write.author, graph)
 

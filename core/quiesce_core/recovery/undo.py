@@ -3,9 +3,11 @@
 An undo is a partial recovery whose tasks come from the archive. `undo_selection.py` has already found the statements
 to undo, which are called the *selected* statements. Then:
 
-1. The archive shows which records they wrote, and the recovery point before them provides the old versions.
+1. The archive shows which records they wrote or dropped, and the recovery point before them provides the old versions.
 2. `tracing.py` follows each record to the end of the history, across promotions, and builds its tasks.
-3. `part.py` drafts, checks and writes these tasks, as in any partial recovery.
+   `schema_tracing.py` does the same for the database's definition.
+3. `part.py` drafts, checks and writes these tasks, as in any partial recovery. If the statements changed the schema,
+   `schema_undo.py` relaxes the schema before the first write, and restores it after the last.
 
 All writes of an undo form one statement, which can itself be undone. If an undo is interrupted, running it again
 completes it. See docs/decisions/0126.
@@ -15,17 +17,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator
-from itertools import groupby
+from functools import cached_property
+from itertools import chain, groupby
 from operator import attrgetter
 from shlex import quote
 
-from quiesce.client import AsyncClient
-from quiesce.errors import DatabaseReplacedSince, NotApplied, SchemaChangeNotUndone, UnknownDatabase
+from quiesce.errors import DatabaseReplacedSince, UnknownDatabase
 from quiesce.limits import UNDO_OTHER_RECORDS
 from quiesce.records import RID, RawRecord
 from quiesce.records.changes import ChangePosition, format_statement_id
+from quiesce.records.schema import Schema
 from quiesce.sql.point_queries import PointView
-from quiesce.v1.changes_pb2 import Change
+from quiesce.v1.changes_pb2 import Change, ClusterChange, StatementPeriod
 from quiesce.v1.recovery_job_pb2 import (
     RECORD_ACTION_PUT_BACK,
     RECORD_ACTION_WRITTEN_SINCE,
@@ -36,6 +39,7 @@ from quiesce.v1.recovery_job_pb2 import (
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.part import PartRecovery
 from quiesce_core.recovery.planning import PlanNote, PlanRules, RecordTask, Stage
+from quiesce_core.recovery.schema_tracing import SchemaTrace
 from quiesce_core.recovery.selection import iterate_in_thread
 from quiesce_core.recovery.tracing import ArchivedWrite, RecordTrace, VersionAuthor, count_links
 from quiesce_core.recovery.undo_ids import derive_undo_id
@@ -44,10 +48,11 @@ from quiesce_core.recovery.vertices import GraphSchema
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
 from quiesce_core.recovery.writer import LiveDatabase
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.archive.history import ChangeRange
-from quiesce_core.repository.archive.search import read_record_changes, scan_changes
+from quiesce_core.repository.archive.history import ChangeRange, HistoryPosition
+from quiesce_core.repository.archive.search import read_record_changes, scan_changes, starts_undo
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
 from quiesce_core.schema.compiled_schema import CompiledSchema
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 
 # The batch size for tracing. Each trace is loaded, decoded and stored only once per batch, because a popular vertex
@@ -56,57 +61,54 @@ _TRACED_CHANGES = 5_000
 
 
 async def undo_statement(
-    client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
+    client: DaemonClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
 ) -> RecoveryReport:
-    """Revert what one or more past statements wrote in the live database, while keeping later work.
+    """Revert what one or more past statements did to the live database, while keeping later work.
 
-    1. Refuse if a statement changed the schema, or if the database is no longer the same one.
-    2. Trace each record that they wrote, from the recovery point before them through the archived changes. This
-       shows its old values, and whether another statement has changed it since.
+    1. Refuse if the database is no longer the same one.
+    2. Trace each record that they wrote, and the schema, from the recovery point before them through the archived
+       changes. This shows the old values, and whether another statement has changed them since.
     3. Turn the traces into tasks, which a `PartRecovery` checks for conflicts and writes.
 
     The traces and tasks pass from step to step in `sheet`, a scratch database. `resolve_undo` must already have
     filled in `request.undo.resolved` and chosen `point`. A dry run writes nothing, but raises the same errors.
 
     Raises:
-        SchemaChangeNotUndone: a statement changed the schema. The error suggests a command to use instead.
         DatabaseReplacedSince: the database was dropped or replaced after the statement.
         ArchiveGap, DamagedObject: some of the later changes cannot be read.
         UndoConflict, RecoveryContended, FailedAfterChange: as in `recover_part`.
     """
-    tracer = _StatementTracer(point, request, attempt)
     statements = request.undo.resolved
-    combined_summary = statements.total
-    if combined_summary.changes_schema:
-        raise await asyncio.to_thread(tracer.explain_schema_change)
+    database_id = statements.database_id or statements.period.database_id
     # None if the database was created after the recovery point. All its records are then in the archive.
-    old_database = await asyncio.to_thread(_open_old_database, point, statements.database_id)
+    old_database = await asyncio.to_thread(_open_old_database, point, database_id)
     try:
         live_schema = CompiledSchema(await client.raw.get_definition(request.database))
     except UnknownDatabase:
         live_schema = None
-    if live_schema is None or live_schema.id != statements.database_id:
-        statement_id = format_statement_id(combined_summary.id)
-        raise DatabaseReplacedSince(database=request.database, statement=statement_id)
+    if live_schema is None or live_schema.id != database_id:
+        raise DatabaseReplacedSince(database=request.database, statement=format_statement_id(statements.total.id))
 
     old_schema = live_schema if old_database is None else PointView(old_database).schema
-    live = LiveDatabase(client, live_schema, derive_undo_id(attempt.job_id), undoes=statements.ids)
+    tracer = await asyncio.to_thread(_StatementTracer, point, request, attempt, old_schema)
+    live = LiveDatabase(client, live_schema, derive_undo_id(attempt.job_id), undoes=statements)
     with open_worksheet() as sheet:
         # A deleted record comes back at least `version_jump` above its last archived version.
         recovery = PartRecovery(request, attempt, old_schema, live, sheet, version_jump=1)
-        written_ids = await asyncio.to_thread(tracer.list_written_ids)
-        await tracer.trace_records(old_database, written_ids, sheet, recovery.rules.graph)
+        await tracer.trace_records(old_database, sheet, recovery.rules.graph)
+        if tracer.schema_trace is not None:
+            await recovery.plan_schema_undo(tracer.schema_trace)
 
-        # Tracing also found the dropped record clusters. If one is still missing, its records cannot be put back.
+        # Tracing also found the dropped record clusters. If one stays missing, its records cannot be put back.
         missing_cluster_messages = {
             cluster_id: message
             for cluster_id, message in tracer.dropped_cluster_messages.items()
-            if cluster_id not in live_schema.clusters
+            if cluster_id not in recovery.get_write_schema().clusters
         }
         _add_tasks_from_traces(sheet, recovery.rules, missing_cluster_messages, attempt)
 
         # A dry run also lists later writes to other records, which may have been computed from the wrong values.
-        other_writes = await asyncio.to_thread(tracer.find_other_writes, written_ids) if request.dry_run else []
+        other_writes = await asyncio.to_thread(tracer.find_other_writes) if request.dry_run else []
         sheet.add_notes(other_writes)
         report = await recovery.apply_tasks()
 
@@ -128,27 +130,22 @@ def _open_old_database(point: RecoveryPoint, database_id: int) -> SnapshotDataba
 
 
 class _StatementTracer:
-    """Reads the selected statements and all later changes from the archive."""
+    """Reads the selected statements and all later changes from the archive.
 
-    def __init__(self, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt) -> None:
-        """Prepare to follow the records that the selected statements (the ones to undo) wrote, through the archive."""
+    Attributes:
+        schema_trace: the history of the definition, or None if the statements did not change the schema.
+        dropped_cluster_messages: for each record cluster that another statement dropped, how to bring it back.
+    """
+
+    def __init__(
+        self, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt, old_schema: Schema
+    ) -> None:
+        """Find the records that the selected statements (the ones to undo) wrote or dropped. This reads the archive."""
         self._point = point
         self._attempt = attempt
         self._undo = request.undo
         resolved = request.undo.resolved
-        # A combined summary of all selected statements.
-        self._total = resolved.total
-        self._database_id = resolved.database_id
-        self._ids = set(resolved.ids)
-
-        # The selected statements, their undos, the undos of these undos, and so on.
-        self._related_ids = set(resolved.ids)
-        # The undos seen so far, keyed by statement id and user, because any client can copy the id of an undo.
-        self._undos: dict[tuple[int, str], VersionAuthor] = {}
-        # For each record cluster that was dropped since: a message that explains how to bring it back.
-        self.dropped_cluster_messages: dict[int, str] = {}
-        # Who dropped each record cluster, by record cluster id.
-        self._drop_authors: dict[int, VersionAuthor] = {}
+        self._database_id = old_schema.id
 
         # The history before, during and after the selected statements.
         self._earlier_ranges = list(map(self._open_range, resolved.earlier_ranges))
@@ -158,6 +155,20 @@ class _StatementTracer:
         # contain the writes of the interrupted attempt.
         if resolved.HasField("unarchived_range") and attempt.number > 1:
             self._later_ranges.append(self._open_range(resolved.unarchived_range))
+
+        self._ids = frozenset(resolved.ids) or self._list_period_ids(resolved.period)
+        # The selected statements, their undos, the undos of these undos, and so on.
+        self._related_ids = set(self._ids)
+        # The undos seen so far, keyed by statement id and user, because any client can copy the id of an undo.
+        self._undos: dict[tuple[int, str], VersionAuthor] = {}
+        self.dropped_cluster_messages: dict[int, str] = {}
+        self.schema_trace = SchemaTrace(old_schema.definition) if resolved.total.changes_schema else None
+
+        # The records to trace, each with whether its first traced write creates it.
+        self._record_ids: dict[RID, bool] = {}
+        # The record clusters that the selected statements dropped. All their records are traced.
+        self._dropped_clusters: set[int] = set()
+        self._find_written_records()
 
     def _open_range(self, message: ArchiveRange) -> ChangeRange:
         archive = Archive(self._point.repository, message.timeline_id, on_read=self._report_reading)
@@ -170,120 +181,125 @@ class _StatementTracer:
         # Within the selected ranges, several users can share one of these ids only if the request specifies a user.
         return change.statement_id in self._ids and is_of_user(self._undo, change.user)
 
+    def _list_period_ids(self, period: StatementPeriod) -> frozenset[int]:
+        """Return the ids of the statements in a period. The id 0 stands for all those before the recovery point."""
+        ranges = [*self._earlier_ranges, *self._selected_ranges, *self._later_ranges]
+        ids = set() if _covers_start(ranges, period) else {0}
+        undo_ids: set[int] = set()
+        for change in _scan_ranges(_clip_ranges(ranges, period), self._database_id):
+            if not change.hidden and is_of_user(period, change.user):
+                (undo_ids if starts_undo(change) else ids).add(change.statement_id)
+        return frozenset(ids - undo_ids)
+
     def has_seen_undo(self, statement_id: int) -> bool:
         """Return whether `trace_records` found writes of the undo with this statement id."""
         return any(author.statement_id == statement_id for author in self._undos.values())
 
-    def explain_schema_change(self) -> NotApplied:
-        """Build the error for a schema change, which cannot be undone. It suggests a command that reverses it."""
-        name = self._total.database
-        statement_id = format_statement_id(self._total.id)
-        changes = [
-            change.schema
-            for change in _scan_ranges(self._selected_ranges)
-            if self._is_selected(change) and change.database == name and change.HasField("schema")
-        ]
-        recover = f"quiesce recover --before {statement_id} --database {quote(name)}"
-        copy_name = quote(name[:100] + "_before")
-
-        # There are earlier ranges only if the moment just before the statement is not a recovery point, in which
-        # case `--before` would fail.
-        if self._earlier_ranges:
-            state = f"--at {self._earlier_ranges[0].after} --source-cluster {self._point.snapshot.cluster_id}"
-            remedy = (
-                "The statement ran before the promoted standby's first snapshot. To recover the database as it was "
-                f"at the promotion, run `quiesce recover {state} --database {quote(name)} --as {copy_name}`"
-            )
-        elif all(database.name != name for database in self._point.manifest.databases):
-            remedy = f"The statement created the database. To drop it, run `quiesce databases drop {quote(name)}`"
-        elif any(change.dropped for change in changes):
-            remedy = f"To bring the database back, run `{recover}`"
-        elif any(change.published for change in changes):
-            # The statement published an imported or recovered database in place of the existing one.
-            remedy = f"To bring the replaced database back, run `{recover} --replace`"
-        else:
-            owners = PointView(self._point.open_database(name)).schema.owners
-            dropped_ids = {cluster_id for change in changes for cluster_id in change.dropped_clusters}
-            classes = sorted({owners[cluster_id].name for cluster_id in dropped_ids & owners.keys()})
-            if classes:
-                options = " ".join(f"--class {quote(class_name)}" for class_name in classes)
-                remedy = f"To bring the dropped records back, run `{recover} {options}`"
-            else:
-                remedy = f"To recover the old database under a new name, run `{recover} --as {copy_name}`"
-
-        if len(self._ids) > len(self._undo.resolved.schema_ids):
-            remedy += '. To undo only the other statements, add `on_conflict="skip"`'
-        return SchemaChangeNotUndone(statement=statement_id, database=name, remedy=remedy)
-
-    def list_written_ids(self) -> dict[RID, bool]:
-        """Map each record that the selected statements wrote to whether their first write created it."""
-        ids: dict[RID, bool] = {}
+    def _find_written_records(self) -> None:
         for change in filter(self._is_selected, _scan_ranges(self._selected_ranges, self._database_id)):
+            self._dropped_clusters.update(change.schema.dropped_clusters)
             for cluster in change.clusters:
-                for position, created in zip(cluster.positions, cluster.created, strict=True):
-                    ids.setdefault(RID(cluster.cluster, position), created)
-        return ids
+                self._add_record_ids(cluster)
+        if not self._dropped_clusters:
+            return
+        # A drop does not list its records. They are those of the recovery point, and those that anyone added later.
+        for change in _scan_ranges([*self._earlier_ranges, *self._selected_ranges], self._database_id):
+            for cluster in change.clusters:
+                if cluster.cluster in self._dropped_clusters:
+                    self._add_record_ids(cluster)
 
-    async def trace_records(
-        self, source: SnapshotDatabase | None, ids: dict[RID, bool], sheet: Worksheet, graph: GraphSchema
-    ) -> None:
-        """Trace the records from `list_written_ids` to the end of the history, and store the traces in `sheet`."""
+    def _add_record_ids(self, cluster: ClusterChange) -> None:
+        for position, created in zip(cluster.positions, cluster.created, strict=True):
+            self._record_ids.setdefault(RID(cluster.cluster, position), created)
+
+    async def trace_records(self, source: SnapshotDatabase | None, sheet: Worksheet, graph: GraphSchema) -> None:
+        """Trace the records and the schema to the end of the history, and store the records' traces in `sheet`."""
         if source is not None:
-            done = 0
-            existing_ids = [rid for rid, is_created in ids.items() if not is_created]
-            async for records in iterate_in_thread(_read_old_records(source, existing_ids)):
-                sheet.store_traces((record.rid, RecordTrace(record)) for record in records)
-                done += len(records)
-                self._attempt.report_progress("select", done, len(ids))
-        await self._trace_ranges(self._earlier_ranges, ids, sheet, graph, has_selected=False)
-        await self._trace_ranges(self._selected_ranges, ids, sheet, graph, has_selected=True)
-        await self._trace_ranges(self._later_ranges, ids, sheet, graph, has_selected=False)
+            await self._load_old_records(source, sheet)
+        await self._trace_ranges(self._earlier_ranges, sheet, graph, has_selected=False)
+        await self._trace_ranges(self._selected_ranges, sheet, graph, has_selected=True)
+        await self._trace_ranges(self._later_ranges, sheet, graph, has_selected=False)
+
+    async def _load_old_records(self, source: SnapshotDatabase, sheet: Worksheet) -> None:
+        """Start a trace for each record that exists at the recovery point."""
+        view = PointView(source)
+        dropped = self._dropped_clusters
+        written_ids = [
+            rid for rid, is_created in self._record_ids.items() if not is_created and rid.cluster not in dropped
+        ]
+        batches = _read_old_records(source, written_ids)
+        if dropped:
+            batches = chain(batches, view.scan_clusters(dropped & view.schema.clusters.keys()))
+
+        done = 0
+        total = len(written_ids) + view.schema.count_records(dropped)
+        async for records in iterate_in_thread(batches):
+            sheet.store_traces((record.rid, RecordTrace(record)) for record in records)
+            if dropped:
+                self._record_ids.update((record.rid, False) for record in records)
+            done += len(records)
+            self._attempt.report_progress("select", done, total)
 
     async def _trace_ranges(
-        self,
-        ranges: list[ChangeRange],
-        ids: dict[RID, bool],
-        sheet: Worksheet,
-        graph: GraphSchema,
-        *,
-        has_selected: bool,
+        self, ranges: list[ChangeRange], sheet: Worksheet, graph: GraphSchema, *, has_selected: bool
     ) -> None:
-        """Read archive ranges in batches, and add each write of the records in `ids` to that record's trace.
+        """Read archive ranges in batches, and add each write of a traced record to that record's trace.
 
         A trace is a record's write history, from which the undo is planned. Traces are stored in `sheet`, so the
         writes of a batch are grouped by record, to avoid loading and storing a trace for every write.
 
-        Only the keys of `ids` are used. `has_selected` is true for the ranges that contain the statements to undo.
-        Along the way, schema changes update `graph` and `self.dropped_cluster_messages`.
+        `has_selected` is true for the ranges that contain the statements to undo.
         """
-        changes = read_record_changes(ranges, self._database_id, [rid.parts for rid in ids])
+        changes = read_record_changes(ranges, self._database_id, [rid.parts for rid in self._record_ids])
         async for batch in iterate_in_thread(batch_items(changes, Change.ByteSize, max_count=_TRACED_CHANGES)):
             writes: dict[RID, list[ArchivedWrite]] = {}
             for change in batch:
                 self._report_reading()
                 author = self._identify_author(change, is_selected=has_selected and self._is_selected(change))
-                self._collect_writes(change, author, ids, writes)
+                self._collect_writes(change, author, writes)
                 if change.schema.HasField("definition"):
                     # Trace the writes collected so far before the schema changes.
                     self._trace_writes(writes, sheet, graph)
                     writes.clear()
-                    # Learn about edge classes that existed only temporarily. Their edge lists must not be reverted
-                    # like plain fields.
-                    graph.add_schema(CompiledSchema(change.schema.definition))
-                if change.schema.dropped_clusters:
-                    messages = dict.fromkeys(change.schema.dropped_clusters, _explain_drop(change))
-                    self.dropped_cluster_messages.update(messages)
+                    self._trace_schema_change(change, author, sheet, graph)
             self._trace_writes(writes, sheet, graph)
+
+    def _trace_schema_change(self, change: Change, author: VersionAuthor, sheet: Worksheet, graph: GraphSchema) -> None:
+        """Trace a new definition, and the deletion of the records in the record clusters that it drops."""
+        # Learn about edge classes that existed only temporarily. Their edge lists must not be reverted like plain
+        # fields.
+        graph.add_schema(CompiledSchema(change.schema.definition))
+        if self.schema_trace is not None:
+            self.schema_trace.add_definition(change.schema.definition, author)
+
+        for cluster in change.schema.dropped_clusters:
+            if author.is_selected:
+                self.dropped_cluster_messages.pop(cluster, None)
+            else:
+                self.dropped_cluster_messages[cluster] = _explain_drop(change)
+            for _, trace in self._edit_traces(self._ids_by_cluster.get(cluster, ()), sheet):
+                if trace.current is not None:
+                    trace.add_version(None, author, graph)
+
+    @cached_property
+    def _ids_by_cluster(self) -> dict[int, list[RID]]:
+        ids_by_cluster: dict[int, list[RID]] = {}
+        for rid in self._record_ids:
+            ids_by_cluster.setdefault(rid.cluster, []).append(rid)
+        return ids_by_cluster
 
     def _identify_author(self, change: Change, *, is_selected: bool) -> VersionAuthor:
         """Return the statement that made a change.
 
-        Call this in log order, because only the first change of an undo lists the statements that it reverts.
+        Call this in log order, because only the first change of an undo says which statements it reverts.
         """
         key = change.statement_id, change.user
         if (undo := self._undos.get(key)) is not None:
             return undo._replace(is_selected=is_selected)
-        undoes = frozenset(change.undoes)
+        if change.HasField("undoes_period"):
+            undoes = self._list_period_ids(change.undoes_period)
+        else:
+            undoes = frozenset(change.undoes)
         is_earlier_undo = bool(undoes) and undoes <= self._related_ids
         author = VersionAuthor(change.statement_id, is_selected, undoes, is_earlier_undo)
         if undoes:
@@ -292,26 +308,26 @@ class _StatementTracer:
             self._related_ids.add(change.statement_id)
         return author
 
-    def _collect_writes(
-        self, change: Change, author: VersionAuthor, ids: dict[RID, bool], writes: dict[RID, list[ArchivedWrite]]
-    ) -> None:
-        """Append the rows of a change that affect the records in `ids` to `writes`."""
-        self._drop_authors.update(dict.fromkeys(change.schema.dropped_clusters, author._replace(is_selected=False)))
+    def _collect_writes(self, change: Change, author: VersionAuthor, writes: dict[RID, list[ArchivedWrite]]) -> None:
+        """Append the rows of a change that affect the traced records to `writes`."""
         for columns in change.clusters:
-            dropped_by = self._drop_authors.get(columns.cluster)
             for row, position in enumerate(columns.positions):
-                if (rid := RID(columns.cluster, position)) in ids:
-                    writes.setdefault(rid, []).append(ArchivedWrite(columns, row, author, dropped_by))
+                if (rid := RID(columns.cluster, position)) in self._record_ids:
+                    writes.setdefault(rid, []).append(ArchivedWrite(columns, row, author))
 
     def _trace_writes(self, writes: dict[RID, list[ArchivedWrite]], sheet: Worksheet, graph: GraphSchema) -> None:
-        stored_traces = ((rid, sheet.find_trace(rid) or RecordTrace(None)) for rid in writes)
+        for rid, trace in self._edit_traces(writes, sheet):
+            trace.add_writes(writes[rid], graph, self._point.snapshot.snapshot_id)
+
+    def _edit_traces(self, ids: Iterable[RID], sheet: Worksheet) -> Iterator[tuple[RID, RecordTrace]]:
+        """Yield the traces of these records for the caller to modify, and store them again in batches."""
+        stored_traces = ((rid, sheet.find_trace(rid) or RecordTrace(None)) for rid in ids)
         for traces in batch_items(stored_traces, lambda item: item[1].size_bytes):
-            for rid, trace in traces:
-                self._report_reading()
-                trace.add_writes(writes[rid], graph, self._point.snapshot.snapshot_id)
+            self._report_reading()
+            yield from traces
             sheet.store_traces(traces)
 
-    def find_other_writes(self, own_ids: dict[RID, bool]) -> list[PlanNote]:
+    def find_other_writes(self) -> list[PlanNote]:
         """Return notes for up to UNDO_OTHER_RECORDS other records that were written since the first statement began."""
         notes: dict[RID, PlanNote] = {}
         for change in _scan_ranges([*self._selected_ranges, *self._later_ranges], self._database_id):
@@ -320,11 +336,39 @@ class _StatementTracer:
                     continue
                 for position in cluster.positions:
                     rid = RID(cluster.cluster, position)
-                    if rid not in own_ids and rid not in notes:
+                    if rid not in self._record_ids and rid not in notes:
                         notes[rid] = _build_later_write_note(rid, change.statement_id)
                         if len(notes) == UNDO_OTHER_RECORDS:
                             return list(notes.values())
         return list(notes.values())
+
+
+def _rank_position(ranges: list[ChangeRange], timeline_id: str, position: ChangePosition) -> HistoryPosition:
+    """Make positions in consecutive ranges comparable. A timeline that they do not include comes before them all."""
+    timeline_ids = [change_range.archive.timeline_id for change_range in ranges]
+    return HistoryPosition(timeline_ids.index(timeline_id) if timeline_id in timeline_ids else -1, position)
+
+
+def _rank_period(ranges: list[ChangeRange], period: StatementPeriod) -> list[HistoryPosition]:
+    """Return the positions `after` and `until` of a period: see `_rank_position`."""
+    bounds = (period.after, period.until)
+    return [_rank_position(ranges, bound.timeline_id, ChangePosition.from_message(bound.position)) for bound in bounds]
+
+
+def _covers_start(ranges: list[ChangeRange], period: StatementPeriod) -> bool:
+    after, _ = _rank_period(ranges, period)
+    return after >= HistoryPosition(0, ranges[0].after)
+
+
+def _clip_ranges(ranges: list[ChangeRange], period: StatementPeriod) -> Iterator[ChangeRange]:
+    """Yield the parts of consecutive ranges that lie within a period."""
+    period_after, period_until = _rank_period(ranges, period)
+    for archive, range_after, range_until in ranges:
+        start = _rank_position(ranges, archive.timeline_id, range_after)
+        after = max(start, period_after)
+        until = period_until if range_until is None else min(start._replace(position=range_until), period_until)
+        if after.timeline_index == start.timeline_index and after < until:
+            yield ChangeRange(archive, after.position, until.position)
 
 
 def _scan_ranges(ranges: Iterable[ChangeRange], database_id: int | None = None) -> Iterator[Change]:

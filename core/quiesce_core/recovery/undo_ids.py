@@ -1,12 +1,16 @@
 """The statement ids under which undos and partial recoveries write.
 
 The high bits are a hash of the job id, so that all attempts of a job write under the same id. The low 20 bits mark the
-statement as an undo or a recovery. The statements that an undo reverts are stored separately, in `Change.undoes`.
+statement as an undo or a recovery. The statements that an undo reverts are stored separately, in `Change.undoes` or
+`Change.undoes_period`.
 """
 
 from __future__ import annotations
 
 import hashlib
+
+# From this cluster level on, an undo can change the schema, and identify its statements by a period instead of a list.
+UNDO_LEVEL = 5
 
 _SUFFIX_MASK = (1 << 20) - 1
 # Clients store the current hour in the suffix. The following values correspond to hours in the year 2089.

@@ -1,17 +1,31 @@
-"""Resolves an undo request: finds its statements in the archive, either by id or by user and time.
+"""Resolves an undo request: finds its statements in the archive, by id, or since a time or a name.
 
-The coordinator calls `resolve_undo` before it runs the engine in `undo.py`.
+The coordinator calls `resolve_undo` before it runs the engine in `undo.py`. A migration may consist of hundreds of
+thousands of statements, so only their ids are kept in memory. The job and the log identify them by a *period*: their
+user, and the positions of their first and last change.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass, field
+from shlex import quote
+from typing import NamedTuple
 
-from quiesce.errors import InvalidRequest, NoArchive, OutsideRecoveryWindow, UndoInSelection, UnknownStatement
-from quiesce.limits import UNDO_STATEMENTS
+from quiesce.errors import (
+    ChangesSinceNotArchived,
+    InvalidRequest,
+    NoArchive,
+    OutsideRecoveryWindow,
+    SchemaChangeNotUndone,
+    UndoInSelection,
+    UnknownStatement,
+)
+from quiesce.limits import UNDO_PERIOD_STATEMENTS, UNDO_STATEMENTS
 from quiesce.records.changes import format_statement_id, format_statement_ids
+from quiesce.text import format_time
+from quiesce.v1.changes_pb2 import Change, StatementPeriod, TimelinePosition
 from quiesce.v1.history_pb2 import GetHistoryRequest
 from quiesce.v1.recovery_job_pb2 import (
     ON_CONFLICT_OVERWRITE,
@@ -23,16 +37,47 @@ from quiesce.v1.recovery_job_pb2 import (
 )
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.recovery.history import describe_gaps, summarize_statement
+from quiesce_core.recovery.undo_ids import UNDO_LEVEL
 from quiesce_core.repository.archive.history import ChangeRange, ClusterHistory, HistoryPosition
-from quiesce_core.repository.archive.search import ArchivedStatement, StatementFilter, find_statements, list_statements
+from quiesce_core.repository.archive.search import (
+    MAX_STATEMENT_PAUSE_MS,
+    ArchivedStatement,
+    find_statements,
+    scan_history_backwards,
+    starts_undo,
+)
+from quiesce_core.repository.archive.window import get_snapshot_position
+from quiesce_core.repository.snapshots.names import NamedPosition, resolve_name
 from quiesce_core.repository.snapshots.targets import resolve_position
+from quiesce_core.snapshot.lineage import Lineage
+
+ChangeFilter = Callable[[Change], bool]
+# A statement's id and its user. Any client can copy the id of another user's statement.
+_StatementKey = tuple[int, str]
+_HOW_TO_RAISE_LEVEL = "To see why the level has not risen yet, run `quiesce nodes level`"
+
+
+class ClusterState(NamedTuple):
+    """What an undo must know about the running cluster.
+
+    `unarchived` is set if the cluster has not changed since its promotion. It then needs no archive of its own.
+    """
+
+    lineage: Lineage | None
+    level: int
+    unarchived: ArchiveRange | None = None
+
+
+class _Selection(NamedTuple):
+    """The statements to undo, and a position before all their changes."""
+
+    keys: set[_StatementKey]
+    after: HistoryPosition
+    period: StatementPeriod | None = None
 
 
 def resolve_undo(
-    history: ClusterHistory,
-    request: RecoverRequest,
-    is_allowed: Callable[[str], bool],
-    unarchived: ArchiveRange | None = None,
+    history: ClusterHistory, request: RecoverRequest, is_allowed: Callable[[str], bool], cluster: ClusterState
 ) -> None:
     """Find the statements to undo, and store them in `request`, with their database and the preceding recovery point.
 
@@ -40,92 +85,353 @@ def resolve_undo(
 
         recovery point --earlier--> first statement --selected--> last statement --later--> end of the archive
 
-    Resolving a request a second time looks up the statements that the first call found.
-
-    `is_allowed` returns whether the caller may access a database name. Pass `unarchived` if the cluster has not
-    changed since its promotion; it then does not need an archive of its own.
+    Resolving a request a second time looks up the statements that the first call found. `is_allowed` returns whether
+    the caller may access a database name.
 
     Raises:
         UnknownStatement, AmbiguousStatement: a statement was not found, or several statements share an id.
         InvalidRequest: there are too many statements, or they belong to several databases.
         OutsideRecoveryWindow: no snapshot precedes them, or the archive does not cover the selected period.
+        UnknownSnapshot, AmbiguousLabel, ChangesSinceNotArchived: the name is unknown, or the archive does not cover it.
         UndoInSelection: the selected period contains an undo, but not all the statements that it reverted.
+        SchemaChangeNotUndone: a statement cannot be undone. The error suggests a command to use instead.
         NoArchive, ArchiveGap: changes are missing at a promotion after the statements.
     """
     undo = request.undo
-    if history.ends_at_promotion and unarchived is None:
+    if history.ends_at_promotion and cluster.unarchived is None:
         raise NoArchive(repository=history.repository.location)
-    statements = _find_selected_statements(history, request, is_allowed)
-    if not undo.statement_ids:
-        # A selection by time may include this command's own earlier run, which must not be reverted.
-        statements = _leave_out_undos(statements)
-    _check_single_database(statements)
 
-    schema_changes = [statement for statement in statements if statement.changes_schema]
-    record_changes = [statement for statement in statements if not statement.changes_schema]
-    skips_schema_changes = bool(record_changes) and request.on_conflict in (ON_CONFLICT_SKIP, ON_CONFLICT_OVERWRITE)
-    if schema_changes and not skips_schema_changes:
-        # Schema changes cannot be undone. Resolve the first one anyway, because `undo_statement` needs the state
-        # before it to suggest a remedy in its error.
-        combined_statement = schema_changes[0]
+    def matches(change: Change) -> bool:
+        return (
+            request.database in ("", change.database) and is_of_user(undo, change.user) and is_allowed(change.database)
+        )
+
+    if undo.statement_ids:
+        selection = _select_by_id(history, set(undo.statement_ids), matches)
     else:
-        statements = record_changes
-        combined_statement = _combine_statements(statements)
+        selection = _select_period(history, request, matches, cluster.lineage)
+    summary = _Summary(reverts_schema=cluster.level >= UNDO_LEVEL)
+    with closing(scan_history_backwards(history, selection.after)) as changes:
+        for position, change in changes:
+            if (change.statement_id, change.user) in selection.keys and matches(change):
+                summary.add_earlier_change(position, change)
+    total = _check_summary(history, request, summary)
 
-    position_before = combined_statement.begin.previous()
+    position_before = total.begin.previous()
     # The two positions differ only if the statements ran between a standby's promotion and its first snapshot.
-    point, point_position = _find_base(history, combined_statement)
+    point, point_position = _find_base(history, total)
     resolved = ResolvedUndo(
-        total=summarize_statement(combined_statement),
-        ids=[statement.statement_id for statement in sorted(statements, key=lambda statement: statement.end)],
-        schema_ids=[statement.statement_id for statement in schema_changes],
-        had_steps=any(statement.writes > 1 for statement in statements),
-        database_id=combined_statement.database_id,
-        selected_ranges=map(ChangeRange.to_message, history.list_ranges(position_before, combined_statement.end)),
-        unarchived_range=unarchived if history.ends_at_promotion else None,
+        total=summarize_statement(total),
+        count=len(summary.ids),
+        period=selection.period,
+        schema_ids=reversed(summary.skipped_ids),
+        had_steps=summary.had_steps,
+        selected_ranges=map(ChangeRange.to_message, history.list_ranges(position_before, total.end)),
+        later_ranges=map(ChangeRange.to_message, history.list_ranges(total.end)),
+        unarchived_range=cluster.unarchived if history.ends_at_promotion else None,
     )
+    if selection.period is not None:
+        resolved.period.database_id = total.database_id
+    if selection.period is None or len(summary.ids) <= UNDO_STATEMENTS:
+        resolved.ids.extend(reversed(summary.ids))
+        resolved.database_id = total.database_id
     if point_position != position_before:
         resolved.earlier_ranges.extend(
             map(ChangeRange.to_message, history.list_ranges(point_position, position_before))
         )
-    if not combined_statement.changes_schema:
-        resolved.later_ranges.extend(map(ChangeRange.to_message, history.list_ranges(combined_statement.end)))
 
     undo.resolved.CopyFrom(resolved)
     request.point.CopyFrom(point)
-    request.database = combined_statement.database
+    request.database = total.database
     request.snapshot_id = point.snapshot_id
 
 
-def _find_selected_statements(
-    history: ClusterHistory, request: RecoverRequest, is_allowed: Callable[[str], bool]
-) -> list[ArchivedStatement]:
-    """Return the statements that a request selects by id or, if it has no ids, by time. The oldest comes first."""
-    undo = request.undo
-    ids = {*undo.statement_ids, *undo.resolved.ids, *undo.resolved.schema_ids}
-    if not ids:
-        ids = _list_ids_by_time(history, request, is_allowed)
-    statements = find_statements(
-        history, ids, request.database, lambda change: is_allowed(change.database) and is_of_user(undo, change.user)
-    )
+def is_of_user(selection: UndoSelection | StatementPeriod, user: str) -> bool:
+    """Return whether a user passes the user filter, if there is one."""
+    return not selection.HasField("user") or user == selection.user
+
+
+# --- selecting statements
+
+
+def _select_by_id(history: ClusterHistory, ids: set[int], matches: ChangeFilter) -> _Selection:
+    statements = find_statements(history, ids, is_selected=matches)
     if unknown_ids := ids - {statement.statement_id for statement in statements}:
         unknown_id = format_statement_id(min(unknown_ids))
         raise UnknownStatement(statement=unknown_id, repository=history.repository.location)
-    return statements
+    keys = {(statement.statement_id, statement.user) for statement in statements}
+    return _Selection(keys, statements[0].begin.previous())
 
 
-def _check_single_database(statements: list[ArchivedStatement]) -> None:
-    names_by_id = {statement.database_id: f"`{statement.database}`" for statement in statements}
-    if len(names_by_id) > 1:
-        names = ", ".join(names_by_id.values())
+def _select_period(
+    history: ClusterHistory, request: RecoverRequest, matches: ChangeFilter, lineage: Lineage | None
+) -> _Selection:
+    """Select the statements that wrote in the request's period, except for undos. Fail if there are none.
+
+    The period may include this command's own earlier run, which must not be reverted.
+    """
+    undo = request.undo
+    if undo.since_name:
+        start = find_undo_start(history, undo.since_name, request.database, lineage)
+    else:
+        start = None
+        _check_time_is_covered(history, undo.since_ms)
+    is_in_period = _build_period_filter(history, undo)
+
+    keys: set[_StatementKey] = set()
+    undos: dict[_StatementKey, Change] = {}
+    # The first and the last change in the period, and the first change of its statements, which may be earlier.
+    first = last = begin = None
+    begin_ms = undo.since_ms
+    with closing(scan_history_backwards(history, start)) as changes:
+        for position, change in changes:
+            if change.time_ms < begin_ms - MAX_STATEMENT_PAUSE_MS:
+                break
+            if not matches(change):
+                continue
+            key = change.statement_id, change.user
+            if is_in_period(position, change):
+                keys.add(key)
+                first = position
+                last = last or position
+                _check_statement_count(len(keys), UNDO_PERIOD_STATEMENTS)
+            if key in keys:
+                begin = position
+                begin_ms = min(begin_ms, change.time_ms)
+                if starts_undo(change):
+                    undos[key] = change
+
+    if first is None or last is None or begin is None:
+        since = f"`{undo.since_name}`" if undo.since_name else format_time(undo.since_ms)
+        statement = f"since {since} that matches the user, database and time range"
+        raise UnknownStatement(statement=statement, repository=history.repository.location)
+    period = StatementPeriod(after=history.encode_position(first.previous()), until=history.encode_position(last))
+    if undo.HasField("user"):
+        period.user = undo.user
+    _check_undos_are_inside(history, undos, keys, period)
+    return _Selection(keys - undos.keys(), begin.previous(), period)
+
+
+def find_undo_start(history: ClusterHistory, name: str, database: str, lineage: Lineage | None) -> HistoryPosition:
+    """Return the position that a restore point, a label or a snapshot id stands for.
+
+    Raises:
+        ChangesSinceNotArchived: no unbroken archive leads from that position to the end of the history.
+        QuiesceError: see `resolve_name`.
+    """
+
+    def refuse(detail: str) -> ChangesSinceNotArchived:
+        return build_coverage_error(name, database, detail)
+
+    named = resolve_name(history.repository, name, lineage=lineage)
+    if isinstance(named, NamedPosition):
+        snapshot = None
+        timeline_id = named.timeline_id
+        position = named.position
+    else:
+        snapshot = history.repository.read_manifest(named.snapshot_id)
+        timeline_id = snapshot.timeline_id
+        position = get_snapshot_position(snapshot)
+    start = history.find_position(TimelinePosition(timeline_id=timeline_id, position=position.to_message()))
+    if start is None:
+        raise refuse("this cluster's archive does not continue that state")
+
+    spans = history.timelines[start.timeline_index].coverage.unbroken_spans
+    span = next((span for span in reversed(spans) if span.after <= start.position), None)
+    if span is None:
+        raise refuse("the archive begins after that state")
+    if gap := history.find_gap_since(start):
+        raise refuse(
+            f"the changes from {format_time(gap.after_ms)} to {format_time(gap.until_ms)} are missing: {gap.gap}"
+        )
+    # A cluster that was rolled back reuses its positions. Only the checkpoint proves that both come from the same log.
+    if snapshot is not None and snapshot.checkpoint_log_time_ms and span.find_checkpoint(snapshot) is None:
+        raise refuse("this cluster's archive does not continue that state")
+    return start
+
+
+def build_coverage_error(name: str, database: str, detail: str) -> ChangesSinceNotArchived:
+    """Return the error for a name after which changes are missing. `database` is empty if the request has none."""
+    return ChangesSinceNotArchived(name=name, database=quote(database) if database else "NAME", detail=detail)
+
+
+def _check_time_is_covered(history: ClusterHistory, since_ms: int) -> None:
+    if gaps := describe_gaps(history, GetHistoryRequest(since_ms=since_ms)):
+        detail = f"statements may be missing. {gaps[-1]} Choose a later time"
+        location = history.repository.location
+        raise OutsideRecoveryWindow(repository=location, target="the state at `since=`", detail=detail)
+
+
+def _build_period_filter(history: ClusterHistory, undo: UndoSelection) -> Callable[[HistoryPosition, Change], bool]:
+    """Return a function that tells whether a change is in the period. Positions from an earlier search come first."""
+    if undo.resolved.HasField("period"):
+        period = undo.resolved.period
+    elif undo.HasField("period"):
+        period = undo.period
+    else:
+        return lambda _, change: undo.since_ms <= change.time_ms <= (undo.until_ms or change.time_ms)
+
+    after = history.find_position(period.after)
+    until = history.find_position(period.until)
+    if after is None or until is None:
+        raise InvalidRequest(detail="`period` is not a part of this cluster's history. Repeat the dry run")
+    return lambda position, _: after < position <= until
+
+
+def _check_undos_are_inside(
+    history: ClusterHistory, undos: dict[_StatementKey, Change], keys: set[_StatementKey], period: StatementPeriod
+) -> None:
+    """Raise UndoInSelection if an undo in the period reverted statements outside of it.
+
+    If that undo was interrupted, this command would not complete it.
+    """
+    ids = {statement_id for statement_id, _ in keys} if undos else set()
+    start = history.find_position(period.after)
+    for change in reversed(undos.values()):
+        undone = format_statement_ids([undone_id for undone_id in change.undoes if undone_id not in ids])
+        if change.HasField("undoes_period"):
+            other = change.undoes_period
+            other_start = history.find_position(other.after)
+            if other_start is None or start is None or other_start < start:
+                undone = "earlier statements"
+            elif period.HasField("user") and not (other.HasField("user") and other.user == period.user):
+                undone = "statements of other users"
+        if undone:
+            raise UndoInSelection(statement=format_statement_id(change.statement_id), undone=undone)
+
+
+def _check_statement_count(count: int, limit: int, hint: str = "") -> None:
+    if count > limit:
+        detail = f"more than {limit:,} statements match{hint}. Undo shorter periods, starting with the newest"
+        raise InvalidRequest(detail=detail)
+
+
+# --- summarizing them
+
+
+class _PlacedChange(NamedTuple):
+    position: HistoryPosition
+    change: Change
+
+
+@dataclass(slots=True)
+class _Summary:
+    """What the selected statements did together. Add their changes newest first."""
+
+    # Whether the cluster level lets an undo change the schema.
+    reverts_schema: bool
+    # One statement that spans all the statements and sums their counts. It has the id of the first.
+    total: ArchivedStatement | None = None
+    # The statements, in reverse order of their last writes. Only the keys are used.
+    ids: dict[int, None] = field(default_factory=dict)
+    users: set[str] = field(default_factory=set)
+    names_by_database_id: dict[int, str] = field(default_factory=dict)
+    had_steps: bool = False
+    # The oldest change that no undo can revert.
+    irreversible: _PlacedChange | None = None
+    # The schema changes that only the cluster level prevents, and the oldest of them.
+    skipped_ids: list[int] = field(default_factory=list)
+    first_skipped: _PlacedChange | None = None
+
+    def add_earlier_change(self, position: HistoryPosition, change: Change) -> None:
+        self.names_by_database_id.setdefault(change.database_id, change.database)
+        if change.HasField("schema"):
+            if _describe_irreversible(change):
+                self.irreversible = _PlacedChange(position, change)
+                return
+            if not self.reverts_schema:
+                self.skipped_ids.append(change.statement_id)
+                self.first_skipped = _PlacedChange(position, change)
+                return
+        else:
+            self.had_steps |= change.statement_id in self.ids
+
+        self.ids[change.statement_id] = None
+        self.users.add(change.user)
+        if self.total is None:
+            self.total = ArchivedStatement.from_last_change(change, position.timeline_index)
+        self.total.add_earlier_change(change, position.timeline_index)
+        self.total.statement_id = change.statement_id
+
+
+def _check_summary(history: ClusterHistory, request: RecoverRequest, summary: _Summary) -> ArchivedStatement:
+    """Check that the selected statements can be undone, and return their total."""
+    if summary.irreversible is not None:
+        reason = _describe_irreversible(summary.irreversible.change)
+        raise _build_refusal(history, summary.irreversible, reason)
+    if len(summary.names_by_database_id) > 1:
+        names = ", ".join(f"`{name}`" for name in reversed(summary.names_by_database_id.values()))
         raise InvalidRequest(
             detail=f"an undo applies to one database, but the statements are in {names}. Use `database=` to select one"
         )
 
+    total = summary.total
+    if not summary.reverts_schema:
+        hint = f", which is the limit below cluster level {UNDO_LEVEL}"
+        _check_statement_count(len(summary.ids) + len(summary.skipped_ids), UNDO_STATEMENTS, hint)
+    skips_conflicts = request.on_conflict in (ON_CONFLICT_SKIP, ON_CONFLICT_OVERWRITE)
+    if summary.first_skipped is not None and (total is None or not skips_conflicts):
+        reason = f"it changed the schema, and undoing that requires cluster level {UNDO_LEVEL}"
+        hints = [_HOW_TO_RAISE_LEVEL]
+        if total is not None:
+            hints.append('To undo only the other statements, add `on_conflict="skip"`')
+        raise _build_refusal(history, summary.first_skipped, reason, *hints)
+    if total is None:
+        raise UnknownStatement(statement="other than undos in this period", repository=history.repository.location)
+    total.user = ", ".join(sorted(summary.users))
+    return total
 
-def is_of_user(undo: UndoSelection, user: str) -> bool:
-    """Return whether a user passes the undo's user filter, if it has one."""
-    return not undo.HasField("user") or user == undo.user
+
+def _describe_irreversible(change: Change) -> str:
+    """Return why a schema change cannot be undone, or an empty string if it can."""
+    schema = change.schema
+    if schema.created:
+        return "it created the database"
+    if schema.dropped:
+        return "it dropped the database"
+    if schema.published:
+        return "it imported or recovered the database"
+    if schema.former_name:
+        return "it renamed the database"
+    if schema.published_clusters:
+        return "it imported records"
+    return ""
+
+
+def _build_refusal(history: ClusterHistory, refused: _PlacedChange, reason: str, *hints: str) -> SchemaChangeNotUndone:
+    """Build the error for a change that cannot be undone. It suggests a command that reverses the change."""
+    position, change = refused
+    schema = change.schema
+    name = schema.former_name if schema.former_name and not schema.published else change.database
+    statement_id = format_statement_id(change.statement_id)
+    recover = f"quiesce recover --before {statement_id} --database {quote(name)}"
+    copy_name = quote(name[:100] + "_before")
+    point, point_position = _find_base(history, ArchivedStatement.from_last_change(change, position.timeline_index))
+
+    # If the state just before the statement is not a recovery point, `--before` would fail.
+    if point_position != position.previous():
+        state = f"--at {point_position.position} --source-cluster {point.cluster_id}"
+        remedy = (
+            "The statement ran before the promoted standby's first snapshot. To recover the database as it was "
+            f"at the promotion, run `quiesce recover {state} --database {quote(name)} --as {copy_name}`"
+        )
+    elif schema.created:
+        remedy = f"To drop it, run `quiesce databases drop {quote(name)}`"
+    elif schema.dropped:
+        remedy = f"To bring the database back, run `{recover}`"
+    elif schema.published:
+        remedy = (
+            f"If it replaced a database, bring that back with `{recover} --replace`. Otherwise, run "
+            f"`quiesce databases drop {quote(name)}`"
+        )
+    elif schema.dropped_from_classes:
+        options = " ".join(f"--class {quote(class_name)}" for class_name in schema.dropped_from_classes)
+        remedy = f"To bring the dropped records back, run `{recover} {options}`"
+    else:
+        remedy = f"To recover the old database under a new name, run `{recover} --as {copy_name}`"
+    return SchemaChangeNotUndone(
+        statement=statement_id, database=name, reason=reason, remedy=". ".join([remedy, *hints])
+    )
 
 
 def _find_base(history: ClusterHistory, statement: ArchivedStatement) -> tuple[ResolvedTarget, HistoryPosition]:
@@ -146,62 +452,3 @@ def _find_base(history: ClusterHistory, statement: ArchivedStatement) -> tuple[R
         position = takeover.position
         time_ms = takeover.time_ms
     return point, HistoryPosition(index, position)
-
-
-def _leave_out_undos(statements: list[ArchivedStatement]) -> list[ArchivedStatement]:
-    """Remove the undos from a selection by time. Otherwise a repeated command would revert its own first run.
-
-    Raises:
-        UndoInSelection: an undo reverted statements outside the selection. If that undo was interrupted, this
-            command would not complete it.
-    """
-    earlier_ids: set[int] = set()
-    for statement in statements:
-        outside_ids = [undone_id for undone_id in statement.undoes if undone_id not in earlier_ids]
-        if outside_ids:
-            raise UndoInSelection(
-                statement=format_statement_id(statement.statement_id),
-                undone=format_statement_ids(outside_ids),
-            )
-        earlier_ids.add(statement.statement_id)
-    return [statement for statement in statements if not statement.undoes]
-
-
-def _list_ids_by_time(history: ClusterHistory, request: RecoverRequest, is_allowed: Callable[[str], bool]) -> set[int]:
-    """Return the ids of the statements that match the request's period, user and database. Fail if there are none."""
-    undo = request.undo
-    location = history.repository.location
-    if gaps := describe_gaps(history, GetHistoryRequest(since_ms=undo.since_ms)):
-        detail = f"statements may be missing. {gaps[-1]} Choose a later time"
-        raise OutsideRecoveryWindow(repository=location, target="the state at `since=`", detail=detail)
-
-    selection = StatementFilter(request.database, undo.user, since_ms=undo.since_ms, until_ms=undo.until_ms or None)
-    statements = list_statements(history, selection, UNDO_STATEMENTS + 1)
-    if len(statements) > UNDO_STATEMENTS:
-        raise InvalidRequest(
-            detail=f"more than {UNDO_STATEMENTS:,} statements match. Undo shorter periods, starting with the newest"
-        )
-    ids = {
-        statement.statement_id
-        for statement in statements
-        if is_allowed(statement.database) and is_of_user(undo, statement.user)
-    }
-    if not ids:
-        raise UnknownStatement(statement="that matches the user, database and time range", repository=location)
-    return ids
-
-
-def _combine_statements(statements: Sequence[ArchivedStatement]) -> ArchivedStatement:
-    """Return one statement that spans all the statements and sums their counts. It keeps the id of the first."""
-    newest = max(statements, key=lambda statement: statement.end)
-    return replace(
-        statements[0],
-        user=", ".join(sorted({statement.user for statement in statements})),
-        last=newest.last,
-        last_timeline_index=newest.last_timeline_index,
-        last_ms=newest.last_ms,
-        created=sum(statement.created for statement in statements),
-        updated=sum(statement.updated for statement in statements),
-        deleted=sum(statement.deleted for statement in statements),
-        classes=sum((statement.classes for statement in statements), Counter()),
-    )

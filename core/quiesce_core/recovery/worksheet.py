@@ -336,6 +336,14 @@ class Worksheet:
         query = f"SELECT action, count(*) FROM {table} GROUP BY action"  # noqa: S608
         return Counter(dict(self._execute(query)))
 
+    def count_added_records(self) -> dict[int, int]:
+        """Return the net number of records that the draft adds to each record cluster. It is negative for a loss."""
+        rows = self._execute(
+            "SELECT substr(id, 1, 2), sum((before = ?1) - (after = ?1)) FROM changes GROUP BY substr(id, 1, 2)",
+            (_encode(None),),
+        )
+        return {int.from_bytes(key): count for key, count in rows}
+
     def list_changed_clusters(self) -> set[int]:
         """Return the record clusters with changes."""
         return {int.from_bytes(key) for (key,) in self._execute("SELECT DISTINCT substr(id, 1, 2) FROM changes")}

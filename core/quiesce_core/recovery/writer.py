@@ -18,12 +18,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import random
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from itertools import chain
 from operator import attrgetter
+from typing import Any
 
-from quiesce.client import AsyncClient
 from quiesce.client.watch import RawWatchEvent
 from quiesce.errors import (
     AtomicWriteContended,
@@ -44,11 +45,18 @@ from quiesce.errors import (
     UnknownRecord,
     UnknownRecordCluster,
 )
+from quiesce.internal.v1.database_recovery_pb2 import ReplaceDefinitionRequest
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, LinkBag, RawRecord, RecordKind, delete, expect
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1 import records_pb2
-from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_OVERWRITE, RECORD_ACTION_CONFLICT, RECORD_ACTION_RELINK
+from quiesce.v1.databases_pb2 import Database
+from quiesce.v1.recovery_job_pb2 import (
+    ON_CONFLICT_OVERWRITE,
+    RECORD_ACTION_CONFLICT,
+    RECORD_ACTION_RELINK,
+    ResolvedUndo,
+)
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.planning import PartTask, PlanRules, WritePlan, list_ids_to_read, plan_write
@@ -56,6 +64,7 @@ from quiesce_core.recovery.vertices import MutableVertex, build_link_merge
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, measure_task_bytes
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.write_budget import WriteBudget
+from quiesce_core.server.daemon_client import DaemonClient
 
 # The tasks of one group must be in the same write.
 TaskGroups = Sequence[Sequence[PartTask]]
@@ -79,18 +88,22 @@ class LiveDatabase:
     """Reads and writes the target database in the running cluster. `schema` is its schema as of the draft.
 
     All writes carry `statement_id`, so the history shows them as one statement, which can be undone. If that
-    statement is an undo, `undoes` lists the statements that it reverts.
+    statement is an undo, `undoes` identifies the statements that it reverts.
     """
 
     def __init__(
-        self, client: AsyncClient, schema: CompiledSchema, statement_id: int, undoes: Sequence[int] = ()
+        self, client: DaemonClient, schema: CompiledSchema, statement_id: int, undoes: ResolvedUndo | None = None
     ) -> None:
         self.client = client
         self.schema = schema
         self.statement_id = statement_id
         self.highest_read_version = 0
         self.last_read_index = 0
-        self._unrecorded_undoes = undoes
+        # The fields that mark a request as the beginning of an undo. They are sent only until one request succeeds,
+        # because the list can be 80 kB long, and an undo of busy records takes thousands of small steps.
+        self._undo_fields: dict[str, Any] = {}
+        if undoes is not None:
+            self._undo_fields = {"undoes": undoes.ids} if undoes.ids else {"undoes_period": undoes.period}
 
     async def write(self, operations: Sequence[records_pb2.Operation]) -> None:
         """Apply one write of the statement. Raises the errors of `AsyncDatabase.write`."""
@@ -99,10 +112,24 @@ class LiveDatabase:
             operations,
             database_id=self.schema.id,
             statement_id=self.statement_id,
-            undoes=self._unrecorded_undoes,
+            **self._undo_fields,
         )
-        # Send the list only once. It can be 80 kB long, and an undo of busy records takes thousands of small steps.
-        self._unrecorded_undoes = ()
+        self._undo_fields = {}
+
+    async def replace_definition(self, definition: Database) -> None:
+        """Apply one schema step of the statement, unless the definition has changed since `schema` was read.
+
+        Raises the errors of `DaemonAdmin.replace_definition`.
+        """
+        request = ReplaceDefinitionRequest(
+            database=self.schema.name,
+            expected_digest=_remove_counters(self.schema.definition).digest,
+            definition=definition,
+            statement_id=self.statement_id,
+            **self._undo_fields,
+        )
+        await self.client.admin.replace_definition(request)
+        self._undo_fields = {}
 
     async def refresh_schema(self) -> None:
         """Reload the schema. Raises DatabaseReplaced if the name now belongs to a different database."""
@@ -443,6 +470,15 @@ class PartWriter:
             async for records in answers:
                 for record in records.values():
                     yield record
+
+
+def _remove_counters(definition: Database) -> CompiledSchema:
+    """Return a definition as the nodes store it. They add the counters only to their responses."""
+    stored = copy.deepcopy(definition)
+    for cluster in stored.clusters:
+        cluster.ClearField("records")
+        cluster.ClearField("next_position")
+    return CompiledSchema(stored)
 
 
 def _check_attempts_left(error: QuiesceError, failures: int, max_attempts: int, *, atomic: bool) -> None:

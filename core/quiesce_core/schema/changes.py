@@ -1,7 +1,7 @@
 """Applies a list of schema changes to a copy of a database definition, either all or none, without any I/O.
 
-The nodes use this for AlterSchema. An import uses it to find out whether the nodes would reject its schema, before it
-writes anything.
+The nodes use this for AlterSchema and ReplaceDefinition. Imports, recoveries and undos use it to find out whether the
+nodes would reject a schema, before they write anything.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from quiesce_core.schema.patterns import list_class_patterns
 from quiesce_core.schema.write_budget import WriteBudget
 
 # The property attributes that determine how index keys are encoded.
-_KEY_ATTRIBUTES = ("type", "linked_type", "collate")
+KEY_ATTRIBUTES = ("type", "linked_type", "collate")
 # The maximum number of direct and indirect superclasses, because a write to a class reads all of them.
 MAX_SUPER_CLASSES = 200
 _MAINTAINED_INDEX_TYPES = ("UNIQUE", "NOTUNIQUE", "DICTIONARY")
@@ -83,6 +83,62 @@ def change_schema(
     editor.check_super_classes()
     editor.sort_definitions()
     return editor.result
+
+
+def replace_definition(database: Database, wanted: Database, *, next_cluster: int, next_index: int) -> SchemaResult:
+    """Give a copy of `database` the record clusters, classes, indexes and preserved sections of `wanted`.
+
+    An undo uses this instead of a list of changes, because no such list could restore the order of properties, or
+    exchange two record clusters of the same name. Records belong to record cluster ids, so a record cluster keeps its
+    records if its id is in `wanted`. Likewise, an index keeps its entries if it keeps its id. An index without an id
+    is new. The other arguments and the result are as in `change_schema`.
+
+    Raises:
+        InvalidSchemaChange, UnknownClass: `wanted` is not a valid definition.
+    """
+    message = Database()
+    message.CopyFrom(database)
+    for name in ("clusters", "classes", "indexes", "preserved"):
+        message.ClearField(name)
+    message.preserved.update(wanted.preserved)
+
+    editor = _SchemaEditor(SchemaResult(message, next_cluster, next_index))
+    # The old definitions may come from an import, and use features that ordinary clients cannot create.
+    editor.importing = True
+    for cluster in wanted.clusters:
+        editor.insert_cluster(cluster)
+    for definition in wanted.classes:
+        editor.create_class(definition)
+    existing_indexes = {index.id: index for index in database.indexes}
+    for index in wanted.indexes:
+        if index.id in existing_indexes:
+            editor.keep_index(existing_indexes.pop(index.id))
+        else:
+            editor.create_index(index)
+    editor.check_super_classes()
+    editor.sort_definitions()
+
+    result = editor.result
+    old_clusters = {cluster.id for cluster in database.clusters}
+    result.created_clusters -= old_clusters
+    result.dropped_clusters = sorted(old_clusters - editor.clusters_by_id.keys())
+    result.dropped_indexes = sorted(existing_indexes)
+    return result
+
+
+def find_graph_moves(old: Schema, new: Schema, filled_clusters: set[int]) -> list[int]:
+    """Return the record clusters for which a change of superclasses or owners could leave dangling edges.
+
+    That happens if existing records become edges or stop being edges, or if they stop being vertices while edges exist.
+    `filled_clusters` are the non-empty record clusters.
+    """
+    old_edges = filled_clusters.intersection(old.list_cluster_ids("E"))
+    new_edges = filled_clusters.intersection(new.list_cluster_ids("E"))
+    affected_clusters = old_edges ^ new_edges
+    if new_edges:
+        old_vertices = filled_clusters.intersection(old.list_cluster_ids("V"))
+        affected_clusters |= old_vertices.difference(new.list_cluster_ids("V"))
+    return sorted(affected_clusters & old.owners.keys())
 
 
 def check_database_name(name: str) -> None:
@@ -163,9 +219,7 @@ class _SchemaEditor:
 
         It gets the requested `cluster.id`, or the next free id if none is requested or the id must not be reused.
         """
-        name = self._validate_name("cluster", cluster.name)
-        if to_lower_case(name) in self.clusters:
-            raise self.build_error(f"record cluster `{name}` already exists")
+        name = self._validate_new_cluster_name(cluster.name)
 
         # Id 0 is valid only for the cluster `internal`. For any other name, 0 means that no id was given.
         is_id_requested = cluster.id > 0 or to_lower_case(name) == "internal"
@@ -173,6 +227,12 @@ class _SchemaEditor:
         # was ever used there, even if it is free now, because old links would then point to the new records.
         would_reuse_id = cluster.importing and cluster.id < self.result.next_cluster
         cluster_id = cluster.id if is_id_requested and not would_reuse_id else self._find_free_cluster_id()
+        self.insert_cluster(RecordCluster(id=cluster_id, name=name, importing=cluster.importing))
+
+    def insert_cluster(self, cluster: RecordCluster) -> None:
+        """Add a record cluster with exactly the given id."""
+        name = self._validate_new_cluster_name(cluster.name)
+        cluster_id = cluster.id
         if cluster_id > MAX_CLUSTER_ID:
             raise self.build_error(f"record cluster id {cluster_id} is over the limit of {MAX_CLUSTER_ID}")
         if cluster_id in self.clusters_by_id:
@@ -184,6 +244,11 @@ class _SchemaEditor:
         self.clusters[to_lower_case(name)] = cluster_id
         self.result.created_clusters.add(cluster_id)
         self.result.next_cluster = max(self.result.next_cluster, cluster_id + 1)
+
+    def _validate_new_cluster_name(self, name: str) -> str:
+        if to_lower_case(self._validate_name("cluster", name)) in self.clusters:
+            raise self.build_error(f"record cluster `{name}` already exists")
+        return name
 
     def _find_free_cluster_id(self) -> int:
         """Return an id that was never used. Once those run out, return the lowest id that is currently free."""
@@ -425,6 +490,15 @@ class _SchemaEditor:
         self.indexes.add(name)
         self.result.created_indexes.add(index.id)
 
+    def keep_index(self, index: IndexDefinition) -> None:
+        """Add an index that already has an id and entries."""
+        if index.name in self.indexes:
+            raise self.build_error(f"index `{index.name}` already exists")
+        if index.class_name:
+            self._get_class(index.class_name)
+        self.message.indexes.append(index)
+        self.indexes.add(index.name)
+
     def _find_property(self, class_name: str, name: str) -> PropertyDefinition | None:
         """Find a property in a class or its nearest superclass, charging the search to the budget."""
         visited: set[str] = set()
@@ -562,7 +636,7 @@ def find_property_problem(database: Database, definition: ClassDefinition, new_p
         return f"property `{new_property.name}`: {problem}"
 
     changed_attributes = []
-    for attribute in _KEY_ATTRIBUTES:
+    for attribute in KEY_ATTRIBUTES:
         old_value = _normalize_key_attribute(getattr(old_property, attribute))
         new_value = _normalize_key_attribute(getattr(new_property, attribute))
         if old_value != new_value:

@@ -23,7 +23,11 @@ from quiesce.internal.v1.checkpoints_pb2 import (
     SnapshotProgress,
     TakeSnapshotRequest,
 )
-from quiesce.internal.v1.database_recovery_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
+from quiesce.internal.v1.database_recovery_pb2 import (
+    PublishRecoveredRequest,
+    ReplaceDefinitionRequest,
+    SetKeyOwnersRequest,
+)
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import ResponseT, RpcCall
@@ -272,6 +276,15 @@ class DaemonAdmin(AsyncAdmin):
             OutcomeUnknown: the response was lost. The database may still be published a few seconds later.
         """
         await self._calls.call_leader(internal_rpc.DatabaseRecovery.PublishRecovered.with_request(request))
+
+    async def replace_definition(self, request: ReplaceDefinitionRequest) -> None:
+        """Apply one schema step of an undo. It does not wait until new indexes are built.
+
+        Raises:
+            DefinitionOutdated, InvalidSchemaChange, DuplicateKey, ...: nothing was changed.
+            OutcomeUnknown: the response was lost. The step may still be applied a few seconds later.
+        """
+        await self._calls.call_leader(internal_rpc.DatabaseRecovery.ReplaceDefinition.with_request(request))
 
     async def append_audit_entries(self, request: AppendAuditEntriesRequest) -> None:
         """Add entries to the audit log."""

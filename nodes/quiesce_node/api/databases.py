@@ -1,4 +1,4 @@
-"""The `Databases` gRPC service, and the internal `DatabaseRecovery` service with which a recovery finishes."""
+"""The `Databases` gRPC service, and the internal `DatabaseRecovery` service for recoveries and undos."""
 # ruff: noqa: N802
 
 from __future__ import annotations
@@ -124,6 +124,13 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
         validate_used_ids(request.source)
         await self._proposals.propose(timeout_s=self._calls.admit_change(context, request), publish_recovered=request)
         return database_recovery_pb2.PublishRecoveredResponse()
+
+    async def ReplaceDefinition(
+        self, request: database_recovery_pb2.ReplaceDefinitionRequest, context: Context
+    ) -> database_recovery_pb2.ReplaceDefinitionResponse:
+        """Apply one schema step of an undo."""
+        await self._proposals.propose(timeout_s=self._calls.admit_change(context, request), replace_definition=request)
+        return database_recovery_pb2.ReplaceDefinitionResponse()
 
     async def List(
         self, request: databases_pb2.ListDatabasesRequest, context: Context

@@ -15,6 +15,7 @@ from quiesce_core.server.access import Authorizer, MethodAccess
 from quiesce_core.server.calls import Context, get_remaining_timeout_s
 from quiesce_node.api.validation import validate_and_encode_write
 from quiesce_node.api.views import ViewProvider
+from quiesce_node.levels import get_write_level
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer, WriteId, raise_on_failure
 
@@ -29,7 +30,11 @@ _PUT_TAG = Operation(put=Put()).SerializeToString()[:-1]
 
 def needs_restore_right(request: WriteRequest) -> bool:
     """Return whether a write needs the `restore` right, because it contains a `put` or is marked as an undo."""
-    return bool(request.undoes) or any(operation.HasField("put") for operation in request.operations)
+    return _is_marked_as_undo(request) or any(operation.HasField("put") for operation in request.operations)
+
+
+def _is_marked_as_undo(request: WriteRequest) -> bool:
+    return bool(request.undoes) or request.HasField("undoes_period")
 
 
 def may_use_reserve(request: WriteRequest) -> bool:
@@ -79,7 +84,7 @@ class WriteHandler:
         await self._reads.wait_for_session(request.session_id, context)
         encoded = self.validate_and_encode(request)
         # Fast path: searching the bytes for the tag is much cheaper than looping over the operations.
-        is_ordinary = _PUT_TAG not in encoded and not request.undoes
+        is_ordinary = _PUT_TAG not in encoded and not _is_marked_as_undo(request)
         if is_ordinary or not needs_restore_right(request):
             return await self._propose_write(encoded, request, context)
 
@@ -103,5 +108,6 @@ class WriteHandler:
             is_control=is_control_write(request),
             timeout_s=get_remaining_timeout_s(context),
             write_id=write_id,
+            level=get_write_level(request),
         )
         return raise_on_failure(outcome).write

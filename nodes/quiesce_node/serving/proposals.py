@@ -35,13 +35,16 @@ _MIN_CLOCK_LEAD_MS = 250
 # Commands that make the store grow. Commands that are neither here nor in _BACKUP_COMMANDS skip the free space check,
 # so that even on a full disk, leases can expire, nodes can be replaced and databases can be dropped.
 _SPACE_CONSUMING_COMMANDS = frozenset(
-    {"create_database", "alter_schema", "build_index", "publish_database", "set_key_owners", "apply_changes"}
-)
+    {
+        "create_database", "alter_schema", "build_index", "publish_database", "set_key_owners", "apply_changes",
+        "replace_definition",
+    }
+)  # fmt: skip
 # User commands, other than writes, that can keep the applier busy. All others control the cluster and are not paced.
 _PACED_COMMANDS = frozenset(
     {
         "create_database", "alter_schema", "drop_database", "publish_database", "set_key_owners", "publish_recovered",
-        "apply_changes",
+        "apply_changes", "replace_definition",
     }
 )  # fmt: skip
 # The approximate log overhead per write. For a small write, it is larger than the request itself.
@@ -199,6 +202,7 @@ class Proposer:
         may_use_reserve: bool = False,
         is_control: bool = False,
         write_id: WriteId | None = None,
+        level: int = 0,
     ) -> Sequence[peer_pb2.Outcome]:
         """Propose independent writes in one log entry, wait until they are applied, and return one outcome per write.
 
@@ -211,12 +215,15 @@ class Proposer:
             may_use_reserve: accept the writes even on a full disk, using its reserve.
             is_control: the cluster itself needs these writes, so they bypass pacing and the user's work limit.
             write_id: lets a retry find the pending proposal through `wait_for_write`, even after this call times out.
+            level: the cluster level that the fields of the writes need.
 
         Raises:
-            NotLeader, NoLeader, NodeOverloaded, DiskFull: nothing was proposed.
+            NotLeader, NoLeader, NodeOverloaded, DiskFull, LevelTooLow: nothing was proposed.
             DeadlineExceeded, OutcomeUnknown: the writes may or may not take effect.
         """
-        header = self._build_command()
+        header = self._build_command(level=level)
+        if level:
+            self._check_level(header)
         size = sum(map(len, writes))
 
         async def append_to_log(remaining_s: float) -> Sequence[peer_pb2.Outcome]:

@@ -184,6 +184,8 @@ def record_write(
     # The optional fields can simply be appended, because concatenated protobuf messages decode as one message.
     if command.write.undoes:
         value += Change(undoes=command.write.undoes).SerializeToString(deterministic=True)
+    if command.write.HasField("undoes_period"):
+        value += Change(undoes_period=command.write.undoes_period).SerializeToString(deterministic=True)
     if schema.dictionary_prefixes:
         # A DICTIONARY index key points to its last writer (its owner), which cannot be derived from the records.
         owners = Change()
@@ -291,7 +293,12 @@ def _append_command_change(working: WorkingState, command: Command, position: Ch
     change.position.index, change.position.number = position
     change.time_ms = state.time_ms
     change.user = command.user
-    change.statement_id = derive_statement_id(*position, state.time_ms)
+    # Of the commands other than writes, only the schema step of an undo is a part of a larger statement.
+    undo_step = command.replace_definition
+    change.statement_id = undo_step.statement_id or derive_statement_id(*position, state.time_ms)
+    change.undoes.extend(undo_step.undoes)
+    if undo_step.HasField("undoes_period"):
+        change.undoes_period.CopyFrom(undo_step.undoes_period)
     _append_change(working, state, position, change.SerializeToString(deterministic=True))
 
 

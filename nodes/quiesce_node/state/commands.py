@@ -76,7 +76,7 @@ _DETERMINISTIC_EXCEPTIONS = (
 _DIRECT_STORE_COMMANDS = frozenset(
     {
         "alter_schema", "build_index", "drop_database", "publish_database", "publish_recovered",
-        "set_change_log", "set_key_owners", "trim_changes", "apply_changes", "change_role",
+        "set_change_log", "set_key_owners", "trim_changes", "apply_changes", "change_role", "replace_definition",
     }
 )  # fmt: skip
 _log = structlog.get_logger(__name__)
@@ -262,6 +262,9 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
     if kind == "alter_schema":
         in_steps = command.builds_indexes_in_steps
         return Outcome(database=databases.alter_schema(working, command.alter_schema, index, in_steps=in_steps))
+    if kind == "replace_definition":
+        databases.replace_database_definition(working, command.replace_definition, index)
+        return Outcome(done=Done())
     if kind == "build_index":
         _apply_index_build_step(working, command.build_index, position)
         return Outcome(done=Done())

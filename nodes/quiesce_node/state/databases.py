@@ -11,14 +11,16 @@ from quiesce.errors import (
     DatabaseImporting,
     DatabaseNotEmpty,
     DatabaseNotImporting,
+    DefinitionOutdated,
     DefinitionTooLarge,
     InvalidRequest,
     InvalidSchemaChange,
     UnfitValue,
 )
 from quiesce.indexing import IndexPlan, plan_index
+from quiesce.internal.v1.database_recovery_pb2 import ReplaceDefinitionRequest
 from quiesce.internal.v1.peer_pb2 import BuildIndex, Failure
-from quiesce.limits import DATABASES, DEFINITIONS_BYTES, SCHEMA_CHANGE_WORK
+from quiesce.limits import DATABASES, DEFINITIONS_BYTES, INDEX_BUILD_BATCH_RECORDS, SCHEMA_CHANGE_WORK
 from quiesce.v1.databases_pb2 import (
     AlterSchemaRequest,
     CreateDatabaseRequest,
@@ -33,7 +35,9 @@ from quiesce_core.schema.changes import (
     build_new_database,
     change_schema,
     check_definition_size,
+    find_graph_moves,
     measure_definition_bytes,
+    replace_definition,
 )
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.patterns import check_pattern_steps, list_class_patterns, list_new_patterns
@@ -163,18 +167,87 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
     _check_no_dangling_edges(old_schema, new_schema, nonempty_clusters - dropped_with_class)
     migration = index_entries.plan_index_changes(old_schema, new_schema, nonempty_clusters, result.dropped_clusters)
 
+    has_new_patterns = bool(list_new_patterns(request.changes))
+    return _migrate_and_store(
+        working,
+        result,
+        new_schema,
+        migration,
+        log_index,
+        spent=budget.spent,
+        in_steps=in_steps,
+        has_new_patterns=has_new_patterns,
+    )
+
+
+def replace_database_definition(working: WorkingState, request: ReplaceDefinitionRequest, log_index: int) -> None:
+    """Apply one schema step of an undo: replace a database's definition, if that loses no later work.
+
+    Raises:
+        DefinitionOutdated: the definition has changed since the undo read it, or a record cluster to drop has records.
+        QuiesceError: see `alter_schema`.
+    """
+    old_schema = working.get_schema(request.database)
+    if request.expected_digest != old_schema.digest:
+        raise DefinitionOutdated(database=old_schema.name, detail="its schema was changed")
+    next_cluster, next_index = working.get_next_ids(old_schema.id)
+    result = replace_definition(
+        old_schema.definition, request.definition, next_cluster=next_cluster, next_index=next_index
+    )
+    new_schema = CompiledSchema(result.message)
+    work = _check_definition_work(old_schema, new_schema)
+
+    nonempty_clusters = set(working.list_filled_clusters(old_schema.id, old_schema.clusters))
+    for cluster in sorted(nonempty_clusters.intersection(result.dropped_clusters)):
+        detail = f"record cluster `{old_schema.clusters[cluster].name}` contains records"
+        raise DefinitionOutdated(database=old_schema.name, detail=detail)
+    _check_no_dangling_edges(old_schema, new_schema, nonempty_clusters)
+    migration = index_entries.plan_index_changes(old_schema, new_schema, nonempty_clusters, result.dropped_clusters)
+
+    records_to_index = sum(
+        working.pending.get_record_count(old_schema.id, cluster)
+        for _, clusters in migration.fills
+        for cluster in clusters
+    )
+    in_steps = records_to_index > INDEX_BUILD_BATCH_RECORDS
+    old_patterns = set(list_class_patterns(old_schema.definition.classes))
+    has_new_patterns = not old_patterns.issuperset(list_class_patterns(result.message.classes))
+    _migrate_and_store(
+        working,
+        result,
+        new_schema,
+        migration,
+        log_index,
+        spent=work,
+        in_steps=in_steps,
+        has_new_patterns=has_new_patterns,
+    )
+
+
+def _migrate_and_store(
+    working: WorkingState,
+    result: SchemaResult,
+    new_schema: CompiledSchema,
+    migration: IndexMigration,
+    log_index: int,
+    *,
+    spent: int,
+    in_steps: bool,
+    has_new_patterns: bool,
+) -> Database:
+    """Perform steps 2 to 4 of `alter_schema`, and return the definition. `spent` is the work that step 1 has cost."""
     # Indexing uses a separate budget that never raises BatchTooLarge, because a smaller request would not help.
     indexing_budget = WriteBudget(enforced=True)
-    indexing_budget.spent = budget.spent
+    indexing_budget.spent = spent
     _pay_for_existing_indexes(working, new_schema, migration, indexing_budget)
     if in_steps or _find_unaffordable_index(working, new_schema, migration.fills, indexing_budget, checks_keys=True):
         _mark_new_indexes_as_building(result)
         migration = migration._replace(fills=[])
 
     _check_definition_size(working, result)
-    if list_new_patterns(request.changes):
-        # The leader checked the request's patterns, but not their total cost together with the existing patterns.
-        check_pattern_steps(request.database, list_class_patterns(result.message.classes))
+    if has_new_patterns:
+        # The leader checks at most the new patterns, but not their total cost together with the existing patterns.
+        check_pattern_steps(new_schema.name, list_class_patterns(result.message.classes))
 
     migrate_data_to_schema(working, result, migration)
     _reserve_positions(working, result)
@@ -228,29 +301,16 @@ def _check_dropped_classes(old_schema: CompiledSchema, request: AlterSchemaReque
 
 
 def _check_no_dangling_edges(old_schema: CompiledSchema, new_schema: CompiledSchema, filled_clusters: set[int]) -> None:
-    """Reject a change of superclasses or record clusters that could leave dangling edges.
-
-    That happens if existing records become edges or stop being edges, or if they stop being vertices while edges exist.
-    `filled_clusters` are the non-empty record clusters.
-    """
+    """Reject a change that could leave dangling edges. `filled_clusters` are the non-empty record clusters."""
     if old_schema.importing:
         return
-
-    old_edges = filled_clusters.intersection(old_schema.list_cluster_ids("E"))
-    new_edges = filled_clusters.intersection(new_schema.list_cluster_ids("E"))
-    affected_clusters = old_edges ^ new_edges
-    if new_edges:
-        old_vertices = filled_clusters.intersection(old_schema.list_cluster_ids("V"))
-        affected_clusters |= old_vertices.difference(new_schema.list_cluster_ids("V"))
-
-    for cluster in sorted(affected_clusters):
-        owner = old_schema.owners.get(cluster)
-        if owner is not None:
-            raise InvalidSchemaChange(
-                database=old_schema.name,
-                detail=f"the records of class `{owner.name}` in record cluster `{old_schema.clusters[cluster].name}` "
-                "would enter or leave the graph, which could leave dangling edges. Delete these records first",
-            )
+    for cluster in find_graph_moves(old_schema, new_schema, filled_clusters):
+        raise InvalidSchemaChange(
+            database=old_schema.name,
+            detail=f"the records of class `{old_schema.owners[cluster].name}` in record cluster "
+            f"`{old_schema.clusters[cluster].name}` would enter or leave the graph, which could leave dangling edges. "
+            "Delete these records first",
+        )
 
 
 def _check_definition_work(old_schema: CompiledSchema, new_schema: CompiledSchema) -> int:

@@ -27,7 +27,7 @@ from quiesce_node.store.engine import META
 _DATA_COMMANDS = frozenset(
     {
         "write", "create_database", "alter_schema", "drop_database", "publish_database", "set_key_owners",
-        "publish_recovered",
+        "publish_recovered", "replace_definition",
     }
 )  # fmt: skip
 

@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.robustness.undos.backends import RealProcesses
+from tests.robustness.undos.backends import SCHEMA_STEP, RealProcesses
 from tests.robustness.undos.history import run_history
+from tests.robustness.undos.migrations import run_migration
 
 
 @pytest.mark.timeout(600)
@@ -14,4 +15,12 @@ from tests.robustness.undos.history import run_history
 def test_commands_equal_the_model_despite_kills(tmp_path: Path) -> None:
     with contextlib.ExitStack() as resources:
         counts = run_history(RealProcesses(tmp_path, resources), seed=1, command_count=3)
+    assert counts["kill"]
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.promise("P20", fault="the coordinator is killed between the schema changes of an undo")
+def test_undone_migration_equals_the_model_despite_kills(tmp_path: Path) -> None:
+    with contextlib.ExitStack() as resources:
+        counts = run_migration(RealProcesses(tmp_path, resources, [SCHEMA_STEP]), seed=3)
     assert counts["kill"]

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
-import shlex
 from typing import Any
 
 import pytest
@@ -17,7 +15,6 @@ from quiesce.errors import (
     ConfirmationRequired,
     InvalidRequest,
     NotAllowed,
-    SchemaChangeNotUndone,
     UndoConflict,
     UndoInSelection,
     UnknownStatement,
@@ -177,8 +174,5 @@ def check_takeover(site: Production, client: Client) -> None:
 def check_dropped_class(site: Production, client: Client) -> None:
     old = read_documents(client, "Person")
     client.database(DATABASE).drop_class("Person")
-    answer = site.try_run("undo", find_last_statement(site, "--class", "Person")["id"], "--yes")
-    refused(answer, SchemaChangeNotUndone)
-    [command] = re.findall(r"`quiesce (recover [^`]*)`", answer.error)
-    site.run(*shlex.split(command), "--yes")
+    site.run("undo", find_last_statement(site, "--class", "Person")["id"], "--yes")
     assert read_documents(client, "Person") == old

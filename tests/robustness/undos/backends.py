@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import signal
@@ -29,16 +30,18 @@ from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.sql.parsing.parser import parse_script
 from quiesce.sql.scripts import run_script
 from quiesce.sql.writes import changes as sql_changes
+from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.records_pb2 import Operation
 from quiesce.v1.recovery_job_pb2 import RecoveryReport
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.json_forms import to_json_form
 from quiesce_core.base import failpoints
-from quiesce_core.recovery import worksheet, writer
+from quiesce_core.recovery import schema_undo, undo_selection, worksheet, writer
 from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.targets import resolve_target
 from tests.robustness.undos.model import Key, Link, Recover, Undo
+from tests.support.cluster.database import NAME
 from tests.support.core.archived_site import ArchivedSite
 from tests.support.nodes.changes import read_changes
 
@@ -54,6 +57,20 @@ class Killed(BaseException):
 
 
 @dataclass
+class UndoMigration:
+    """An undo of everything since a mark, by one user or by all users. Or else, an undo of statements by their ids."""
+
+    mark: str = ""
+    user: str | None = None
+    ids: Sequence[int] = ()
+    on_conflict: str = "fail"
+    allow_steps: bool = False
+
+
+Command = Undo | Recover | UndoMigration
+
+
+@dataclass
 class Outcome:
     error: QuiesceError | None = None
     # Skipped, omitted or conflicting.
@@ -64,6 +81,9 @@ class Outcome:
     atomic: bool = False
     statement_id: int = 0
     attempts: int = 1
+    # The schema changes that a dry run would make, and those that are skipped or conflicting.
+    planned_schema: set[str] = field(default_factory=set)
+    listed_schema: set[str] = field(default_factory=set)
 
     @classmethod
     def from_json(cls, result: dict[str, Any], changes: list[dict[str, Any]], error: QuiesceError | None) -> Outcome:
@@ -74,8 +94,11 @@ class Outcome:
         for record in part.get("skipped_records", ()):
             assert record["detail"], f"no reason is given: {record}"
             outcome.listed.add(RID(record["id"]))
-        for change in changes:
-            if change["action"] == "conflict":
+        for change in (*part.get("listed_schema_changes", ()), *changes):
+            if "description" in change:
+                is_reverted = change["action"] == "revert"
+                (outcome.planned_schema if is_reverted else outcome.listed_schema).add(change["description"])
+            elif change["action"] == "conflict":
                 outcome.listed.add(RID(change["id"]))
             elif change["action"] == "written since":
                 outcome.written_since.add(RID(change["id"]))
@@ -90,7 +113,10 @@ class Outcome:
 
 
 class InProcess:
-    """The job can be disturbed before and after each of its writes. With two of three seeds, writes are small."""
+    """The job can be disturbed before and after each of its writes. With two of three seeds, writes are small.
+
+    With every second seed, an undo by time or since a mark identifies its statements by a period, like a large one.
+    """
 
     disturbance_chance = 0.35
 
@@ -106,13 +132,17 @@ class InProcess:
             if self._has_small_writes:
                 self._patch.setattr(writer, "MAX_ATOMIC_TASKS", 3)
                 self._patch.setattr(worksheet, "RECOVERY_STEP_RECORDS", 2)
+            if seed % 2:
+                self._patch.setattr(undo_selection, "UNDO_STATEMENTS", 1)
             yield
 
     @contextlib.contextmanager
     def _act_as(self, user: str) -> Iterator[None]:
         self._site.user = user
-        yield
-        self._site.user = OPERATOR
+        try:
+            yield
+        finally:
+            self._site.user = OPERATOR
 
     def execute(self, user: str, sql: str) -> int:
         access: Any = self._site
@@ -130,7 +160,14 @@ class InProcess:
         return [record.decode() for record in self._site.read_all().values()]
 
     def has_class(self, name: str) -> bool:
-        return any(definition.name == name for definition in self._site.schema.definition.classes)
+        return any(definition.name == name for definition in self.read_definition().classes)
+
+    def read_definition(self) -> Database:
+        return self._site.schema.definition
+
+    def mark(self) -> str:
+        """Return a name for the current state."""
+        return self._site.back_up().snapshot.snapshot_id
 
     def read_times(self) -> dict[int, tuple[int, int]]:
         return {line.id: (line.first_ms, line.last_ms) for line in self._site.history(limit=1_000).statements}
@@ -140,17 +177,19 @@ class InProcess:
         problems = [problem for problem in self._site.find_problems() if "`about`" not in problem]
         assert not problems, problems
 
-    def preview(self, command: Undo | Recover) -> Outcome:
+    def preview(self, command: Command) -> Outcome:
         return self._run_engine(command, dry_run=True)
 
-    def run(self, command: Undo | Recover, disturb: Disturb) -> Outcome:
+    def run(self, command: Command, disturb: Disturb) -> Outcome:
         self._site.before_write, self._site.after_write = partial(disturb, True), partial(disturb, False)
         try:
-            return self._run_engine(command, dry_run=False)
+            with self._patch.context() as patch:
+                patch.setattr(schema_undo, "hit_failpoint", lambda name: disturb(name.endswith(".before")))
+                return self._run_engine(command, dry_run=False)
         except Killed:
             return Outcome(RecoveryUnfinished(job_id="1", detail="it was killed"))
 
-    def _run_engine(self, command: Undo | Recover, *, dry_run: bool) -> Outcome:
+    def _run_engine(self, command: Command, *, dry_run: bool) -> Outcome:
         site = self._site
         result = {}
         error = None
@@ -165,6 +204,9 @@ class InProcess:
         try:
             if isinstance(command, Recover):
                 report = self._recover(command, options)
+            elif isinstance(command, UndoMigration):
+                selection: dict[str, Any] = {"since_name": command.mark, "user": command.user, "database": NAME}
+                report = site.undo(command.ids, flush=False, **selection, **options)
             elif command.window:
                 user, since_ms, until_ms = command.window
                 report = site.undo([], user=user, since_ms=since_ms, until_ms=until_ms, flush=False, **options)
@@ -173,7 +215,7 @@ class InProcess:
             result = {"recovery": {"report": to_json_form(report)}}
         except QuiesceError as raised:
             error = raised
-        return Outcome.from_json(result, list(map(to_json_form, site.changes)), error)
+        return Outcome.from_json(result, list(map(to_json_form, (*site.attempt.schema_changes, *site.changes))), error)
 
     def _recover(self, command: Recover, options: dict[str, Any]) -> RecoveryReport:
         site = self._site
@@ -182,9 +224,8 @@ class InProcess:
         manifest = find_snapshot(site.repository, target.snapshot_id)
         point = RecoveryPoint(site.repository, manifest, until=ChangePosition.from_message(target.position))
         part = site.recover(point, *command.parts, continues=command.continues, **options)
-        ids = {
-            change.statement_id for change in read_changes(site.replica.state.store, start) if change.user == OPERATOR
-        }
+        changes = read_changes(site.replica.state.store, start)
+        ids = {change.statement_id for change in changes if change.user == OPERATOR and change.clusters}
         assert len(ids) <= 1, "the writes of a job are several statements"
         return RecoveryReport(part=part, statement_id=max(ids, default=0))
 
@@ -198,12 +239,20 @@ worksheet.RECOVERY_STEP_RECORDS = 2
 """
 
 
+RECORD_STEP = "recovery.part.write"
+SCHEMA_STEP = "recovery.undo.schema"
+
+
 class RealProcesses:
-    """One cluster for all histories. Each process of a job stops at a failpoint, before or after its first write."""
+    """One cluster for all histories. Each process of a job stops at a failpoint, before or after its first write.
+
+    `steps` are the kinds of write at which the successive coordinators stop it.
+    """
 
     disturbance_chance = 0.8
 
-    def __init__(self, directory: Path, resources: contextlib.ExitStack) -> None:
+    def __init__(self, directory: Path, resources: contextlib.ExitStack, steps: Sequence[str] = (RECORD_STEP,)) -> None:
+        self._steps = itertools.cycle(steps)
         self._cluster = cluster = Cluster(directory, size=1)
         self._pause_file = directory / "paused"
         cluster.coordinator.add_startup_code(_SMALL_WRITES, directory / "startup")
@@ -217,7 +266,7 @@ class RealProcesses:
 
     def _start_coordinator(self, *, stops_before_write: bool) -> None:
         self._stops_before_write = stops_before_write
-        point = "recovery.part.write.before" if stops_before_write else "recovery.part.write.after"
+        point = f"{next(self._steps)}.{'before' if stops_before_write else 'after'}"
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv(failpoints.ENVIRONMENT, f"{point}@{self._pause_file}")
             self._cluster.coordinator.start()
@@ -246,9 +295,17 @@ class RealProcesses:
         return list(self._clients[OPERATOR].database(self._database).scan())
 
     def has_class(self, name: str) -> bool:
-        return any(
-            definition.name == name for definition in self._clients[OPERATOR].raw.get_definition(self._database).classes
-        )
+        return any(definition.name == name for definition in self.read_definition().classes)
+
+    def read_definition(self) -> Database:
+        return self._clients[OPERATOR].raw.get_definition(self._database)
+
+    def mark(self) -> str:
+        """Return a name for the current state."""
+        name = f"before-{self._database}"
+        answer = self._call("restore-points", "create", name)
+        assert not answer.code, answer
+        return name
 
     def read_times(self) -> dict[int, tuple[int, int]]:
         with Coordinator(self._cluster.coordinator_address) as coordinator:
@@ -261,13 +318,13 @@ class RealProcesses:
         answer = self._call("console", "--database", self._database, "-c", "CHECK DATABASE")
         assert not answer.code, answer
 
-    def preview(self, command: Undo | Recover) -> Outcome:
+    def preview(self, command: Command) -> Outcome:
         if isinstance(command, Recover):
             # This waits until the archive has the statement.
             self.read_times()
         return self._run_command(command, "--dry-run")
 
-    def run(self, command: Undo | Recover, disturb: Disturb) -> Outcome:
+    def run(self, command: Command, disturb: Disturb) -> Outcome:
         with ThreadPoolExecutor(1) as threads:
             call = threads.submit(self._run_command, command, "--yes")
             while until(lambda: call.done() or self._pause_file.exists(), 60, "the job writes") and not call.done():
@@ -288,10 +345,14 @@ class RealProcesses:
         with contextlib.suppress(ProcessLookupError):
             os.kill(child, signal.SIGKILL)
 
-    def _run_command(self, command: Undo | Recover, option: str) -> Outcome:
+    def _run_command(self, command: Command, option: str) -> Outcome:
         if isinstance(command, Recover):
             arguments = ["recover", "--before", format_statement_id(command.before.id)]
             arguments += [f"--record={part}" if isinstance(part, RID) else f"--class={part}" for part in command.parts]
+        elif isinstance(command, UndoMigration):
+            arguments = ["undo", *map(format_statement_id, command.ids)]
+            arguments += ["--since", command.mark] if command.mark else []
+            arguments += ["--user", command.user] if command.user else []
         elif command.window:
             user, since_ms, until_ms = command.window
             arguments = ["undo", "--user", user, f"--since=@{since_ms / 1000:.3f}", f"--until=@{until_ms / 1000:.3f}"]

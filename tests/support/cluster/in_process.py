@@ -151,7 +151,8 @@ class InProcessCluster(Faults):
         nodes = self._services[asyncio.get_running_loop()]
         for services in nodes.values():
             services.follow_lease()
-        if any(change.HasField("create_index") for change in applied.alter_schema.changes):
+        creates_index = any(change.HasField("create_index") for change in applied.alter_schema.changes)
+        if creates_index or applied.HasField("replace_definition"):
             nodes[self.leader()].build_indexes()
 
     # --- direct access to the state machine, without services, hooks and faults

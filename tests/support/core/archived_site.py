@@ -14,19 +14,22 @@ from quiesce.records.changes import ChangePosition
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.v1.changes_pb2 import StandbySource
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
+from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.recovery_job_pb2 import OnConflict, RecoverRequest, RecoveryReport, UndoSelection
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo import undo_statement
-from quiesce_core.recovery.undo_selection import resolve_undo
+from quiesce_core.recovery.undo_selection import ClusterState, resolve_undo
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.history import ClusterHistory, open_history
 from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.snapshot.lineage import build_takeover
 from quiesce_core.snapshot.manifest import Takeover
+from quiesce_node.levels import LEVEL
 from quiesce_node.offline.restore import restore_node
 from tests.support.cluster.database import NAME
 from tests.support.core.site import ADA, BOB, CY, Site
+from tests.support.nodes import entries
 from tests.support.nodes.changes import read_changes, set_change_log
 from tests.support.nodes.entries import Replica
 from tests.support.nodes.standby import promote
@@ -37,8 +40,9 @@ START_MS = 1_700_000_000_000
 class ArchivedSite(Site):
     """`between_writes` is called before each write but the first of a statement."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, level: int = LEVEL) -> None:
         super().__init__(directory)
+        self.replica.apply_ok(entries.command(raise_level=ClusterLevel(level=level, version="test")))
         self.time_ms = START_MS
         self.user = "ada"
         self.between_writes: Callable[[], object] = lambda: None
@@ -66,6 +70,7 @@ class ArchivedSite(Site):
     def _set_time_and_user(self, command: Command) -> None:
         if command.HasField("write"):
             self.time_ms += 1_000
+        if command.WhichOneof("command") in ("write", "alter_schema", "replace_definition"):
             command.user = self.user
         command.time_ms = self.time_ms
         command.clock_lead_ms = 0
@@ -101,7 +106,9 @@ class ArchivedSite(Site):
         self._end = self.archive.start(self.position, self.time_ms)
         promotion = promote(forced=True)
         self._set_time_and_user(promotion)
-        self.replica.apply_ok(promotion)
+        self.replica.apply_ok(
+            promotion, entries.command(raise_level=ClusterLevel(level=LEVEL, version="test"), time_ms=self.time_ms)
+        )
         self._takeovers = [build_takeover(self.replica.state.store.state.replication)]
 
     def open_history(self) -> ClusterHistory:
@@ -117,11 +124,11 @@ class ArchivedSite(Site):
     ) -> RecoveryReport:
         if flush:
             self.flush()
-        selection = {name: options.pop(name, None) for name in ("user", "since_ms", "until_ms")}
+        selection = {name: options.pop(name, None) for name in ("user", "since_ms", "since_name", "until_ms", "period")}
         undo = UndoSelection(statement_ids=[ids] if isinstance(ids, int) else ids, **selection)
         request = RecoverRequest(undo=undo, **options)
         request.on_conflict = OnConflict.Value(f"ON_CONFLICT_{on_conflict.upper()}")
-        resolve_undo(self.open_history(), request, lambda _: True)
+        resolve_undo(self.open_history(), request, lambda _: True, ClusterState(None, self.replica.state.level.level))
         self.last_request = request
         manifest = find_snapshot(self.repository, request.snapshot_id)
         until = ChangePosition.from_message(request.point.position)

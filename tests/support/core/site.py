@@ -24,6 +24,7 @@ from quiesce.v1.recovery_job_pb2 import (
     PartChanges,
     PartReport,
     PlannedRecord,
+    PlannedSchemaChange,
     RecoverRequest,
     RecoveryReport,
 )
@@ -44,12 +45,14 @@ from tests.support.nodes.restored import back_up
 @dataclass
 class RecordingAttempt(RecoveryAttempt):
     changes: list[PlannedRecord] = field(default_factory=list)
+    schema_changes: list[PlannedSchemaChange] = field(default_factory=list)
 
     def report_progress(self, step: str, done: int = 0, total: int = 0) -> None:
         pass
 
     def report_changes(self, changes: PartChanges) -> None:
         self.changes += changes.records
+        self.schema_changes += changes.schema_changes
 
     async def check_ownership(self) -> None:
         pass
@@ -125,7 +128,9 @@ class Site(SqlDatabase):
         self, engine: Callable[..., Any], point: RecoveryPoint, request: RecoverRequest, *, continues: bool = False
     ) -> RecoveryReport:
         earlier = self.attempt if continues else RecordingAttempt()
-        attempt = self.attempt = replace(earlier, job_id=f"recovery-{self.replica.state.applied}", changes=[])
+        attempt = self.attempt = replace(
+            earlier, job_id=f"recovery-{self.replica.state.applied}", changes=[], schema_changes=[]
+        )
         self.changes = attempt.changes
         self.cluster.calls.clear()
         report: RecoveryReport = self.cluster.run_with_client(lambda client: engine(client, point, request, attempt))

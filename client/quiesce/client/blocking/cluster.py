@@ -27,6 +27,7 @@ from quiesce.records.arguments import Duration, SqlParameters
 from quiesce.records.changes import WatchToken
 from quiesce.rpc.credentials import Credentials, TokenSource
 from quiesce.v1 import databases_pb2, records_pb2
+from quiesce.v1.changes_pb2 import StatementPeriod
 from quiesce.v1.databases_pb2 import SchemaChange
 from quiesce.v1.records_pb2 import ScanIndexResponse
 
@@ -1330,6 +1331,7 @@ class RawClient(base.RawClientBase):
         database_id: int = 0,
         statement_id: int = 0,
         undoes: Sequence[int] = (),
+        undoes_period: StatementPeriod | None = None,
         statement_continues: bool = False,
         timeout_s: float | None = None,
     ) -> WriteResult:
@@ -1345,6 +1347,7 @@ class RawClient(base.RawClientBase):
             statement_id: `quiesce history` and `quiesce undo` treat writes with the same id as one statement. Create it
                 with `quiesce.records.changes.generate_statement_id` (default: the write is a separate statement).
             undoes: for `quiesce undo`, the statements that this statement reverts. Requires the `restore` right.
+            undoes_period: replaces `undoes` if there are more than 10,000 statements.
             statement_continues: whether more writes of this statement follow. If a failover loses them, it reports the
                 statement as incomplete.
             timeout_s: the time limit for the whole call (default: the client's timeout).
@@ -1357,6 +1360,7 @@ class RawClient(base.RawClientBase):
                 database_id=database_id,
                 statement_id=statement_id,
                 undoes=undoes,
+                undoes_period=undoes_period,
                 statement_continues=statement_continues,
                 timeout_s=timeout_s,
             )

@@ -23,6 +23,7 @@ from quiesce.client.coordinator.standby import AsyncStandby, _log
 from quiesce.records import RID
 from quiesce.records.arguments import Duration
 from quiesce.rpc.credentials import TokenSource
+from quiesce.v1.changes_pb2 import StatementPeriod
 from quiesce.v1.policies_pb2 import PolicySpec
 
 if TYPE_CHECKING:
@@ -1470,10 +1471,11 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
     def undo(
         self,
         *statements: int | str,
-        since: datetime | None = None,
+        since: datetime | str | None = None,
         until: datetime | None = None,
         database: str = "",
         user: str | None = None,
+        period: StatementPeriod | None = None,
         repository: str = "",
         on_conflict: ConflictRule | None = None,
         allow_steps: bool = False,
@@ -1482,12 +1484,17 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
     ) -> JobHandle:
         """Start a job that undoes statements or transactions in one database. See `run` for how to follow the job.
 
+        Schema changes are undone too. Such an undo is not atomic.
+
         Args:
             *statements: the ids of the statements to undo, as listed by `snapshot_records.get_history`.
-            since: if no ids are given, undo all statements by `user` or in `database` since this time.
-            until: the end of that period. It defaults to now, in which case `user` is required.
+            since: if no ids are given, undo all statements by `user` or in `database` since this time. A string is the
+                name of a restore point, or the label or id of a snapshot.
+            until: the end of that period. It defaults to now. If `since` is a time, `user` is then required.
             database: consider only statements in this database.
             user: consider only statements by this user.
+            period: to undo exactly the statements that a dry run with `since` has shown, repeat its arguments, and pass
+                the `proto.recovery.request.undo.resolved.period` of its finished job.
             repository: the repository that contains the archive (default: the main repository).
             on_conflict: what to do if a record was later changed or deleted, or if the undo would violate a unique key
                 or a constraint: `"fail"` (default), `"skip"` or `"overwrite"`.
@@ -1500,6 +1507,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
 
         Raises:
             ChangeLogOff, NoArchive, ArchiveBehind, ArchiveGap: the statement or the later changes are not archived.
+            ChangesSinceNotArchived: no unbroken archive follows the restore point or the snapshot.
             UnknownStatement, AmbiguousStatement: an id matches no statement, or more than one.
             UndoConflict, SchemaChangeNotUndone, AtomicWriteContended: the undo was rejected.
             RecoveryUnfinished, FailedAfterChange: the undo stopped early. Run it again to complete it.
@@ -1519,6 +1527,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
                     until=until,
                     database=database,
                     user=user,
+                    period=period,
                     repository=repository,
                     on_conflict=on_conflict,
                     allow_steps=allow_steps,

@@ -16,6 +16,7 @@ from quiesce.records.recovery_target import to_target, to_time_ms
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_enum_value
 from quiesce.rpc.method import Idempotency, RpcCall
+from quiesce.v1.changes_pb2 import StatementPeriod
 from quiesce.v1.jobs_pb2 import JOB_KIND_RECOVERY, JobProgress
 from quiesce.v1.recoveries_pb2 import UploadRequest
 from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_UNSPECIFIED, OnConflict, RecoverySelection, UndoSelection
@@ -139,10 +140,11 @@ class AsyncRecoveries(AsyncJobClient):
     async def undo(
         self,
         *statements: int | str,
-        since: datetime | None = None,
+        since: datetime | str | None = None,
         until: datetime | None = None,
         database: str = "",
         user: str | None = None,
+        period: StatementPeriod | None = None,
         repository: str = "",
         on_conflict: ConflictRule | None = None,
         allow_steps: bool = False,
@@ -151,12 +153,17 @@ class AsyncRecoveries(AsyncJobClient):
     ) -> AsyncJobHandle:
         """Start a job that undoes statements or transactions in one database. See `run` for how to follow the job.
 
+        Schema changes are undone too. Such an undo is not atomic.
+
         Args:
             *statements: the ids of the statements to undo, as listed by `snapshot_records.get_history`.
-            since: if no ids are given, undo all statements by `user` or in `database` since this time.
-            until: the end of that period. It defaults to now, in which case `user` is required.
+            since: if no ids are given, undo all statements by `user` or in `database` since this time. A string is the
+                name of a restore point, or the label or id of a snapshot.
+            until: the end of that period. It defaults to now. If `since` is a time, `user` is then required.
             database: consider only statements in this database.
             user: consider only statements by this user.
+            period: to undo exactly the statements that a dry run with `since` has shown, repeat its arguments, and pass
+                the `proto.recovery.request.undo.resolved.period` of its finished job.
             repository: the repository that contains the archive (default: the main repository).
             on_conflict: what to do if a record was later changed or deleted, or if the undo would violate a unique key
                 or a constraint: `"fail"` (default), `"skip"` or `"overwrite"`.
@@ -169,6 +176,7 @@ class AsyncRecoveries(AsyncJobClient):
 
         Raises:
             ChangeLogOff, NoArchive, ArchiveBehind, ArchiveGap: the statement or the later changes are not archived.
+            ChangesSinceNotArchived: no unbroken archive follows the restore point or the snapshot.
             UnknownStatement, AmbiguousStatement: an id matches no statement, or more than one.
             UndoConflict, SchemaChangeNotUndone, AtomicWriteContended: the undo was rejected.
             RecoveryUnfinished, FailedAfterChange: the undo stopped early. Run it again to complete it.
@@ -185,7 +193,9 @@ class AsyncRecoveries(AsyncJobClient):
                 UndoSelection,
                 statement_ids=ids,
                 user=user,
-                since_ms=to_time_ms("since", since),
+                since_ms=0 if isinstance(since, str) else to_time_ms("since", since),
+                since_name=since if isinstance(since, str) else "",
+                period=period,
                 until_ms=to_time_ms("until", until),
             ),
             database=database,

@@ -23,9 +23,11 @@ _sym_db = _symbol_database.Default()
 
 
 from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
+from quiesce.v1 import changes_pb2 as quiesce_dot_v1_dot_changes__pb2
+from quiesce.v1 import databases_pb2 as quiesce_dot_v1_dot_databases__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+quiesce/internal/v1/database_recovery.proto\x12\x13quiesce.internal.v1\x1a\x17quiesce/v1/access.proto\"\xc5\x01\n\x13SetKeyOwnersRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x12\n\nindex_name\x18\x02 \x01(\t\x12>\n\x06owners\x18\x03 \x03(\x0b\x32..quiesce.internal.v1.SetKeyOwnersRequest.Owner\x1aH\n\x05Owner\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x14\n\x07\x63luster\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08position\x18\x03 \x01(\x04\x42\n\n\x08_cluster\"\x16\n\x14SetKeyOwnersResponse\"\x84\x02\n\x17PublishRecoveredRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x10\n\x08new_name\x18\x02 \x01(\t\x12\x15\n\rreplaced_name\x18\x03 \x01(\t\x12,\n\x06source\x18\x04 \x01(\x0b\x32\x1c.quiesce.internal.v1.UsedIds\x12\x43\n\x07tallies\x18\x05 \x03(\x0b\x32\x32.quiesce.internal.v1.PublishRecoveredRequest.Tally\x1a;\n\x05Tally\x12\x0f\n\x07\x63luster\x18\x01 \x01(\r\x12\x0f\n\x07records\x18\x02 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x03 \x01(\x0c\"\x1a\n\x18PublishRecoveredResponse\"\xc1\x01\n\x07UsedIds\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x61tabase_id\x18\x02 \x01(\r\x12\x14\n\x0cnext_cluster\x18\x03 \x01(\r\x12G\n\x0enext_positions\x18\x04 \x03(\x0b\x32/.quiesce.internal.v1.UsedIds.NextPositionsEntry\x1a\x34\n\x12NextPositionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x32\xfa\x01\n\x10\x44\x61tabaseRecovery\x12l\n\x0cSetKeyOwners\x12(.quiesce.internal.v1.SetKeyOwnersRequest\x1a).quiesce.internal.v1.SetKeyOwnersResponse\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12x\n\x10PublishRecovered\x12,.quiesce.internal.v1.PublishRecoveredRequest\x1a-.quiesce.internal.v1.PublishRecoveredResponse\"\x07\x90\x02\x02\xc8\xa5\x19\rBZ\n\x13quiesce.internal.v1B\x15\x44\x61tabaseRecoveryProtoP\x01Z*example.com/quiesce/internal/v1;internalv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+quiesce/internal/v1/database_recovery.proto\x12\x13quiesce.internal.v1\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/changes.proto\x1a\x1aquiesce/v1/databases.proto\"\xc5\x01\n\x13SetKeyOwnersRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x12\n\nindex_name\x18\x02 \x01(\t\x12>\n\x06owners\x18\x03 \x03(\x0b\x32..quiesce.internal.v1.SetKeyOwnersRequest.Owner\x1aH\n\x05Owner\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x14\n\x07\x63luster\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08position\x18\x03 \x01(\x04\x42\n\n\x08_cluster\"\x16\n\x14SetKeyOwnersResponse\"\x84\x02\n\x17PublishRecoveredRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x10\n\x08new_name\x18\x02 \x01(\t\x12\x15\n\rreplaced_name\x18\x03 \x01(\t\x12,\n\x06source\x18\x04 \x01(\x0b\x32\x1c.quiesce.internal.v1.UsedIds\x12\x43\n\x07tallies\x18\x05 \x03(\x0b\x32\x32.quiesce.internal.v1.PublishRecoveredRequest.Tally\x1a;\n\x05Tally\x12\x0f\n\x07\x63luster\x18\x01 \x01(\r\x12\x0f\n\x07records\x18\x02 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x03 \x01(\x0c\"\x1a\n\x18PublishRecoveredResponse\"\xc9\x01\n\x18ReplaceDefinitionRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x17\n\x0f\x65xpected_digest\x18\x02 \x01(\x0c\x12(\n\ndefinition\x18\x03 \x01(\x0b\x32\x14.quiesce.v1.Database\x12\x14\n\x0cstatement_id\x18\x04 \x01(\x06\x12\x0e\n\x06undoes\x18\x05 \x03(\x06\x12\x32\n\rundoes_period\x18\x06 \x01(\x0b\x32\x1b.quiesce.v1.StatementPeriod\"\x1b\n\x19ReplaceDefinitionResponse\"\xc1\x01\n\x07UsedIds\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x61tabase_id\x18\x02 \x01(\r\x12\x14\n\x0cnext_cluster\x18\x03 \x01(\r\x12G\n\x0enext_positions\x18\x04 \x03(\x0b\x32/.quiesce.internal.v1.UsedIds.NextPositionsEntry\x1a\x34\n\x12NextPositionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x32\xf4\x02\n\x10\x44\x61tabaseRecovery\x12l\n\x0cSetKeyOwners\x12(.quiesce.internal.v1.SetKeyOwnersRequest\x1a).quiesce.internal.v1.SetKeyOwnersResponse\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12x\n\x10PublishRecovered\x12,.quiesce.internal.v1.PublishRecoveredRequest\x1a-.quiesce.internal.v1.PublishRecoveredResponse\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12x\n\x11ReplaceDefinition\x12-.quiesce.internal.v1.ReplaceDefinitionRequest\x1a..quiesce.internal.v1.ReplaceDefinitionResponse\"\x04\xc8\xa5\x19\rBZ\n\x13quiesce.internal.v1B\x15\x44\x61tabaseRecoveryProtoP\x01Z*example.com/quiesce/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,22 +41,28 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_DATABASERECOVERY'].methods_by_name['SetKeyOwners']._serialized_options = b'\220\002\002\310\245\031\r'
   _globals['_DATABASERECOVERY'].methods_by_name['PublishRecovered']._loaded_options = None
   _globals['_DATABASERECOVERY'].methods_by_name['PublishRecovered']._serialized_options = b'\220\002\002\310\245\031\r'
-  _globals['_SETKEYOWNERSREQUEST']._serialized_start=94
-  _globals['_SETKEYOWNERSREQUEST']._serialized_end=291
-  _globals['_SETKEYOWNERSREQUEST_OWNER']._serialized_start=219
-  _globals['_SETKEYOWNERSREQUEST_OWNER']._serialized_end=291
-  _globals['_SETKEYOWNERSRESPONSE']._serialized_start=293
-  _globals['_SETKEYOWNERSRESPONSE']._serialized_end=315
-  _globals['_PUBLISHRECOVEREDREQUEST']._serialized_start=318
-  _globals['_PUBLISHRECOVEREDREQUEST']._serialized_end=578
-  _globals['_PUBLISHRECOVEREDREQUEST_TALLY']._serialized_start=519
-  _globals['_PUBLISHRECOVEREDREQUEST_TALLY']._serialized_end=578
-  _globals['_PUBLISHRECOVEREDRESPONSE']._serialized_start=580
-  _globals['_PUBLISHRECOVEREDRESPONSE']._serialized_end=606
-  _globals['_USEDIDS']._serialized_start=609
-  _globals['_USEDIDS']._serialized_end=802
-  _globals['_USEDIDS_NEXTPOSITIONSENTRY']._serialized_start=750
-  _globals['_USEDIDS_NEXTPOSITIONSENTRY']._serialized_end=802
-  _globals['_DATABASERECOVERY']._serialized_start=805
-  _globals['_DATABASERECOVERY']._serialized_end=1055
+  _globals['_DATABASERECOVERY'].methods_by_name['ReplaceDefinition']._loaded_options = None
+  _globals['_DATABASERECOVERY'].methods_by_name['ReplaceDefinition']._serialized_options = b'\310\245\031\r'
+  _globals['_SETKEYOWNERSREQUEST']._serialized_start=148
+  _globals['_SETKEYOWNERSREQUEST']._serialized_end=345
+  _globals['_SETKEYOWNERSREQUEST_OWNER']._serialized_start=273
+  _globals['_SETKEYOWNERSREQUEST_OWNER']._serialized_end=345
+  _globals['_SETKEYOWNERSRESPONSE']._serialized_start=347
+  _globals['_SETKEYOWNERSRESPONSE']._serialized_end=369
+  _globals['_PUBLISHRECOVEREDREQUEST']._serialized_start=372
+  _globals['_PUBLISHRECOVEREDREQUEST']._serialized_end=632
+  _globals['_PUBLISHRECOVEREDREQUEST_TALLY']._serialized_start=573
+  _globals['_PUBLISHRECOVEREDREQUEST_TALLY']._serialized_end=632
+  _globals['_PUBLISHRECOVEREDRESPONSE']._serialized_start=634
+  _globals['_PUBLISHRECOVEREDRESPONSE']._serialized_end=660
+  _globals['_REPLACEDEFINITIONREQUEST']._serialized_start=663
+  _globals['_REPLACEDEFINITIONREQUEST']._serialized_end=864
+  _globals['_REPLACEDEFINITIONRESPONSE']._serialized_start=866
+  _globals['_REPLACEDEFINITIONRESPONSE']._serialized_end=893
+  _globals['_USEDIDS']._serialized_start=896
+  _globals['_USEDIDS']._serialized_end=1089
+  _globals['_USEDIDS_NEXTPOSITIONSENTRY']._serialized_start=1037
+  _globals['_USEDIDS_NEXTPOSITIONSENTRY']._serialized_end=1089
+  _globals['_DATABASERECOVERY']._serialized_start=1092
+  _globals['_DATABASERECOVERY']._serialized_end=1464
 # @@protoc_insertion_point(module_scope)

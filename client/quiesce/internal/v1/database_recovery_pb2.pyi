@@ -7,6 +7,8 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from quiesce.v1 import changes_pb2 as _changes_pb2
+from quiesce.v1 import databases_pb2 as _databases_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -167,6 +169,64 @@ class PublishRecoveredResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PublishRecoveredResponse: _TypeAlias = PublishRecoveredResponse  # noqa: Y015
+
+@_typing.final
+class ReplaceDefinitionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATABASE_FIELD_NUMBER: _builtins.int
+    EXPECTED_DIGEST_FIELD_NUMBER: _builtins.int
+    DEFINITION_FIELD_NUMBER: _builtins.int
+    STATEMENT_ID_FIELD_NUMBER: _builtins.int
+    UNDOES_FIELD_NUMBER: _builtins.int
+    UNDOES_PERIOD_FIELD_NUMBER: _builtins.int
+    database: _builtins.str
+    expected_digest: _builtins.bytes
+    """The SHA-256 hash of the current definition, serialized deterministically and without counters."""
+    statement_id: _builtins.int
+    """As in WriteRequest."""
+    @_builtins.property
+    def definition(self) -> _databases_pb2.Database:
+        """Only its record clusters, classes, indexes and preserved sections are used. An index with an id is the existing
+        index with that id. An index without an id is created, and built like any other new index.
+        """
+
+    @_builtins.property
+    def undoes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def undoes_period(self) -> _changes_pb2.StatementPeriod: ...
+    def __init__(
+        self,
+        *,
+        database: _builtins.str = ...,
+        expected_digest: _builtins.bytes = ...,
+        definition: _databases_pb2.Database | None = ...,
+        statement_id: _builtins.int = ...,
+        undoes: _abc.Iterable[_builtins.int] | None = ...,
+        undoes_period: _changes_pb2.StatementPeriod | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "undoes_period", b"undoes_period"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "definition", b"definition", "expected_digest", b"expected_digest", "statement_id", b"statement_id", "undoes", b"undoes", "undoes_period", b"undoes_period"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplaceDefinitionRequest: _TypeAlias = ReplaceDefinitionRequest  # noqa: Y015
+
+@_typing.final
+class ReplaceDefinitionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplaceDefinitionResponse: _TypeAlias = ReplaceDefinitionResponse  # noqa: Y015
 
 @_typing.final
 class UsedIds(_message.Message):

@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class DatabaseRecoveryStub(object):
-    """The last steps in the recovery of a whole database. Offered by every node, but only the leader accepts the calls.
-    Responses are limited to 4 MiB.
+    """The last steps in the recovery of a whole database, and the schema changes of an undo. Offered by every node, but
+    only the leader accepts the calls. Responses are limited to 4 MiB.
     """
 
     def __init__(self, channel):
@@ -46,11 +46,16 @@ class DatabaseRecoveryStub(object):
                 request_serializer=quiesce_dot_internal_dot_v1_dot_database__recovery__pb2.PublishRecoveredRequest.SerializeToString,
                 response_deserializer=quiesce_dot_internal_dot_v1_dot_database__recovery__pb2.PublishRecoveredResponse.FromString,
                 _registered_method=True)
+        self.ReplaceDefinition = channel.unary_unary(
+                '/quiesce.internal.v1.DatabaseRecovery/ReplaceDefinition',
+                request_serializer=quiesce_dot_internal_dot_v1_dot_database__recovery__pb2.ReplaceDefinitionRequest.SerializeToString,
+                response_deserializer=quiesce_dot_internal_dot_v1_dot_database__recovery__pb2.ReplaceDefinitionResponse.FromString,
+                _registered_method=True)
 
 
 class DatabaseRecoveryServicer(object):
-    """The last steps in the recovery of a whole database. Offered by every node, but only the leader accepts the calls.
-    Responses are limited to 4 MiB.
+    """The last steps in the recovery of a whole database, and the schema changes of an undo. Offered by every node, but
+    only the leader accepts the calls. Responses are limited to 4 MiB.
     """
 
     def SetKeyOwners(self, request, context):
@@ -62,6 +67,15 @@ class DatabaseRecoveryServicer(object):
 
     def PublishRecovered(self, request, context):
         """Verifies a hidden database, and makes it visible under its final name.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReplaceDefinition(self, request, context):
+        """Atomically replaces the definition of a database, for an undo. It never deletes a record. It fails with
+        DEFINITION_OUTDATED if the definition is not the expected one, or if a record cluster that it would drop contains
+        records. A repeated request therefore fails, and changes nothing. Needs cluster level 5.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -80,6 +94,11 @@ def add_DatabaseRecoveryServicer_to_server(servicer, server):
                     request_deserializer=quiesce_dot_internal_dot_v1_dot_database__recovery__pb2.PublishRecoveredRequest.FromString,
                     response_serializer=quiesce_dot_internal_dot_v1_dot_database__recovery__pb2.PublishRecoveredResponse.SerializeToString,
             ),
+            'ReplaceDefinition': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReplaceDefinition,
+                    request_deserializer=quiesce_dot_internal_dot_v1_dot_database__recovery__pb2.ReplaceDefinitionRequest.FromString,
+                    response_serializer=quiesce_dot_internal_dot_v1_dot_database__recovery__pb2.ReplaceDefinitionResponse.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'quiesce.internal.v1.DatabaseRecovery', rpc_method_handlers)
@@ -89,8 +108,8 @@ def add_DatabaseRecoveryServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class DatabaseRecovery(object):
-    """The last steps in the recovery of a whole database. Offered by every node, but only the leader accepts the calls.
-    Responses are limited to 4 MiB.
+    """The last steps in the recovery of a whole database, and the schema changes of an undo. Offered by every node, but
+    only the leader accepts the calls. Responses are limited to 4 MiB.
     """
 
     @staticmethod
@@ -137,6 +156,33 @@ class DatabaseRecovery(object):
             '/quiesce.internal.v1.DatabaseRecovery/PublishRecovered',
             quiesce_dot_internal_dot_v1_dot_database__recovery__pb2.PublishRecoveredRequest.SerializeToString,
             quiesce_dot_internal_dot_v1_dot_database__recovery__pb2.PublishRecoveredResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReplaceDefinition(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.internal.v1.DatabaseRecovery/ReplaceDefinition',
+            quiesce_dot_internal_dot_v1_dot_database__recovery__pb2.ReplaceDefinitionRequest.SerializeToString,
+            quiesce_dot_internal_dot_v1_dot_database__recovery__pb2.ReplaceDefinitionResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class DatabaseRecoveryStub:
-    """The last steps in the recovery of a whole database. Offered by every node, but only the leader accepts the calls.
-    Responses are limited to 4 MiB.
+    """The last steps in the recovery of a whole database, and the schema changes of an undo. Offered by every node, but
+    only the leader accepts the calls. Responses are limited to 4 MiB.
     """
 
     @_typing.overload
@@ -39,11 +39,16 @@ class DatabaseRecoveryStub:
     """Sets which record each key of a DICTIONARY index points to, in a hidden database."""
     PublishRecovered: _grpc.UnaryUnaryMultiCallable[_database_recovery_pb2.PublishRecoveredRequest, _database_recovery_pb2.PublishRecoveredResponse]
     """Verifies a hidden database, and makes it visible under its final name."""
+    ReplaceDefinition: _grpc.UnaryUnaryMultiCallable[_database_recovery_pb2.ReplaceDefinitionRequest, _database_recovery_pb2.ReplaceDefinitionResponse]
+    """Atomically replaces the definition of a database, for an undo. It never deletes a record. It fails with
+    DEFINITION_OUTDATED if the definition is not the expected one, or if a record cluster that it would drop contains
+    records. A repeated request therefore fails, and changes nothing. Needs cluster level 5.
+    """
 
 @_typing.type_check_only
 class DatabaseRecoveryAsyncStub(DatabaseRecoveryStub):
-    """The last steps in the recovery of a whole database. Offered by every node, but only the leader accepts the calls.
-    Responses are limited to 4 MiB.
+    """The last steps in the recovery of a whole database, and the schema changes of an undo. Offered by every node, but
+    only the leader accepts the calls. Responses are limited to 4 MiB.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -51,10 +56,15 @@ class DatabaseRecoveryAsyncStub(DatabaseRecoveryStub):
     """Sets which record each key of a DICTIONARY index points to, in a hidden database."""
     PublishRecovered: _aio.UnaryUnaryMultiCallable[_database_recovery_pb2.PublishRecoveredRequest, _database_recovery_pb2.PublishRecoveredResponse]  # type: ignore[assignment]
     """Verifies a hidden database, and makes it visible under its final name."""
+    ReplaceDefinition: _aio.UnaryUnaryMultiCallable[_database_recovery_pb2.ReplaceDefinitionRequest, _database_recovery_pb2.ReplaceDefinitionResponse]  # type: ignore[assignment]
+    """Atomically replaces the definition of a database, for an undo. It never deletes a record. It fails with
+    DEFINITION_OUTDATED if the definition is not the expected one, or if a record cluster that it would drop contains
+    records. A repeated request therefore fails, and changes nothing. Needs cluster level 5.
+    """
 
 class DatabaseRecoveryServicer(metaclass=_abc_1.ABCMeta):
-    """The last steps in the recovery of a whole database. Offered by every node, but only the leader accepts the calls.
-    Responses are limited to 4 MiB.
+    """The last steps in the recovery of a whole database, and the schema changes of an undo. Offered by every node, but
+    only the leader accepts the calls. Responses are limited to 4 MiB.
     """
 
     @_abc_1.abstractmethod
@@ -72,5 +82,16 @@ class DatabaseRecoveryServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_database_recovery_pb2.PublishRecoveredResponse, _abc.Awaitable[_database_recovery_pb2.PublishRecoveredResponse]]:
         """Verifies a hidden database, and makes it visible under its final name."""
+
+    @_abc_1.abstractmethod
+    def ReplaceDefinition(
+        self,
+        request: _database_recovery_pb2.ReplaceDefinitionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_database_recovery_pb2.ReplaceDefinitionResponse, _abc.Awaitable[_database_recovery_pb2.ReplaceDefinitionResponse]]:
+        """Atomically replaces the definition of a database, for an undo. It never deletes a record. It fails with
+        DEFINITION_OUTDATED if the definition is not the expected one, or if a record cluster that it would drop contains
+        records. A repeated request therefore fails, and changes nothing. Needs cluster level 5.
+        """
 
 def add_DatabaseRecoveryServicer_to_server(servicer: DatabaseRecoveryServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from quiesce.errors import DamagedObject
 from quiesce.records.changes import ChangePosition
+from quiesce.v1.changes_pb2 import TimelinePosition
 from quiesce.v1.recovery_job_pb2 import ArchiveRange
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import ArchiveSpan
@@ -67,12 +68,38 @@ class ClusterHistory:
         """Whether the current primary has no archive in this repository, so that only its ancestors are known."""
         return self.timelines[-1].takeover is not None
 
+    def find_position(self, message: TimelinePosition) -> HistoryPosition | None:
+        """Return where a position is in this history, or None if it is in another timeline, or after a takeover."""
+        position = ChangePosition.from_message(message.position)
+        for index, timeline in enumerate(self.timelines):
+            if timeline.id == message.timeline_id and position <= (timeline.takeover_position or position):
+                return HistoryPosition(index, position)
+        return None
+
+    def encode_position(self, position: HistoryPosition) -> TimelinePosition:
+        """Return a position as a message. This is the inverse of `find_position`."""
+        timeline_id = self.timelines[position.timeline_index].id
+        return TimelinePosition(timeline_id=timeline_id, position=position.position.to_message())
+
     def list_gaps(self) -> Iterator[ArchiveSpan]:
         """Yield the spans whose changes are missing, in order."""
         for index, timeline in enumerate(self.timelines):
             yield from (span for span in timeline.list_spans_until_takeover() if span.gap)
             if (gap := self.find_gap_after(index)) is not None:
                 yield gap
+
+    def find_gap_since(self, start: HistoryPosition) -> ArchiveSpan | None:
+        """Return the first gap between a position and the end of the history, or None."""
+        for index, timeline in enumerate(self.timelines[start.timeline_index :], start.timeline_index):
+            for span in timeline.list_spans_until_takeover():
+                # A gap at the end of the archive has no known end, and so may be empty.
+                if span.gap and (
+                    HistoryPosition(index, span.until) > start or HistoryPosition(index, span.after) >= start
+                ):
+                    return span
+            if (gap := self.find_gap_after(index)) is not None:
+                return gap
+        return None
 
     def find_gap_after(self, index: int) -> ArchiveSpan | None:
         """Return the gap between the archive of `timelines[index]` and its successor's archive, or None.

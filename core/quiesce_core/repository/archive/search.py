@@ -43,6 +43,8 @@ _MAX_LISTED_PAUSE_MS = 60_000
 _MAX_OPEN_STATEMENTS = 100_000
 # The number of candidates that an AmbiguousStatement error lists.
 _NAMED_CHOICES = 5
+# Long enough for the edits of any single schema change.
+_SCHEMA_DESCRIPTION_CHARACTERS = 2_100
 
 
 @dataclass(slots=True)
@@ -88,6 +90,8 @@ class ArchivedStatement:
     drops_records: bool = False
     # If it is an undo: the statements that it reverts.
     undoes: tuple[int, ...] = ()
+    # If it is an undo of too many statements to list them.
+    undoes_period: bool = False
 
     @property
     def begin(self) -> HistoryPosition:
@@ -117,6 +121,7 @@ class ArchivedStatement:
             first_ms=change.time_ms,
             last=position,
             last_ms=change.time_ms,
+            first_timeline_index=timeline_index,
             last_timeline_index=timeline_index,
         )
 
@@ -126,10 +131,15 @@ class ArchivedStatement:
         self.first_ms = change.time_ms
         self.first_timeline_index = timeline_index
         self.undoes = self.undoes or tuple(change.undoes)
+        self.undoes_period |= change.HasField("undoes_period")
         self.writes += 1
         if change.HasField("schema"):
             self.changes_schema = True
-            self.schema_description = describe_schema_change(change.schema)
+            # An undo changes the schema in several steps.
+            descriptions = filter(None, (describe_schema_change(change.schema), self.schema_description))
+            self.schema_description = "; ".join(descriptions)
+            if len(self.schema_description) > _SCHEMA_DESCRIPTION_CHARACTERS:
+                self.schema_description = self.schema_description[:_SCHEMA_DESCRIPTION_CHARACTERS] + "…"
             self.drops_records |= change.schema.dropped or bool(change.schema.dropped_clusters)
             # List the classes that lost record clusters, without adding to their counts.
             self.classes.update(dict.fromkeys(change.schema.dropped_from_classes, 0))
@@ -220,11 +230,15 @@ class _HistoryFile(NamedTuple):
 
 
 def _scan_backwards(
-    source: ClusterHistory | Timeline, until_ms: int | None = None, containing: bytes = b""
+    source: ClusterHistory | Timeline,
+    until_ms: int | None = None,
+    containing: bytes = b"",
+    after: HistoryPosition | None = None,
 ) -> Generator[_HistoryFile]:
     """Yield the change files newest first, starting at `until_ms` or at the end of the history. Gaps are skipped.
 
     `containing` is a fast prefilter: only changes whose serialized form contains these bytes are decoded.
+    The scan ends at `after`, or else at the beginning of the history.
     """
     # A single timeline is searched beyond its takeover, so that the caller can explain why a later statement is
     # outside the recovery window.
@@ -233,18 +247,42 @@ def _scan_backwards(
         archive = timeline.archive
         end = timeline.takeover_position
         for span in reversed(timeline.list_spans_until_takeover()):
+            if after is not None and HistoryPosition(timeline_index, span.until) <= after:
+                return
             if span.gap or (until_ms is not None and until_ms < span.after_ms):
                 continue
+            start = span.after
+            if after is not None and after.timeline_index == timeline_index:
+                start = max(start, after.position)
             until = span.until
             if until_ms is not None and until_ms < span.until_ms:
                 until = archive.find_position(until_ms)
-            numbers = archive.find_files(span.after, min(until, end or until))
+            numbers = archive.find_files(start, min(until, end or until))
             with closing(_scan_files(archive, numbers[::-1])) as files:
                 for file in files:
                     messages = [message for message in reversed(file.messages) if containing in message]
                     changes = _decode_changes(archive, file.number, messages)
-                    changes = select_changes(changes, file.span, span.after, end, database_id=None)
+                    changes = select_changes(changes, file.span, start, end, database_id=None)
                     yield _HistoryFile(timeline_index, file.span, changes)
+
+
+def scan_history_backwards(
+    history: ClusterHistory, after: HistoryPosition | None = None
+) -> Generator[tuple[HistoryPosition, Change]]:
+    """Yield the visible changes after a position (default: all), newest first, with their positions.
+
+    As in `scan_changes`, bodies and definitions may be omitted. Gaps are skipped.
+    """
+    with closing(_scan_backwards(history, after=after)) as files:
+        for file in files:
+            for change in file.changes:
+                if not change.hidden:
+                    yield HistoryPosition(file.timeline_index, ChangePosition.from_message(change.position)), change
+
+
+def starts_undo(change: Change) -> bool:
+    """Return whether a change says which statements it reverts, as the first change of each attempt of an undo does."""
+    return bool(change.undoes) or change.HasField("undoes_period")
 
 
 def list_statements(
@@ -447,7 +485,7 @@ def read_record_changes(
         return cluster.cluster in positions and not positions[cluster.cluster].isdisjoint(cluster.positions)
 
     def is_wanted(change: Change) -> bool:
-        return change.HasField("schema") or bool(change.undoes) or any(map(has_record, change.clusters))
+        return change.HasField("schema") or starts_undo(change) or any(map(has_record, change.clusters))
 
     for change_range in ranges:
         yield from _read_wanted_changes(change_range, database_id, is_wanted)

@@ -14,12 +14,10 @@ from quiesce.errors import (
     InvalidRequest,
     NoLeader,
     OutsideRecoveryWindow,
-    SchemaChangeNotUndone,
     UndoConflict,
     UnknownStatement,
 )
 from quiesce.records import RID, LinkBag, create, update
-from quiesce.records.changes import format_statement_id
 from quiesce.v1.jobs_pb2 import Job
 from quiesce.v1.recovery_job_pb2 import PartReport, Recovery
 from quiesce_cli.json_forms import to_json_form
@@ -235,7 +233,7 @@ def test_a_script_is_undone_from_the_newest_statement(site: ArchivedSite, monkey
         undo_script(user="nobody")
     with pytest.raises(OutsideRecoveryWindow, match="The archive begins at"):
         undo_script(since_ms=1)
-    monkeypatch.setattr(undo_selection, "UNDO_STATEMENTS", 2)
+    monkeypatch.setattr(undo_selection, "UNDO_PERIOD_STATEMENTS", 2)
     with pytest.raises(InvalidRequest, match="more than 2 statements"):
         undo_script()
 
@@ -252,15 +250,6 @@ def test_undo_of_a_graph_reload_restores_unique_keys_in_steps(
     limit_writes(monkeypatch, 3)
     assert not site.undo(ids).part.atomic
     assert read_documents(site) == expected
-
-
-def test_schema_change_in_a_script_is_refused_or_listed_as_skipped(site: ArchivedSite) -> None:
-    ids = [site.run("UPDATE Person SET age = 0"), site.run("CREATE CLASS Note"), site.run("INSERT INTO Note SET n = 1")]
-    with pytest.raises(SchemaChangeNotUndone, match=f'{format_statement_id(ids[1])}.*on_conflict="skip"'):
-        site.undo(ids)
-    result = Job(recovery=Recovery(report=site.undo(ids, "skip"), request=site.last_request))
-    assert f"Skipped schema changes: {format_statement_id(ids[1])}" in describe_result(result)
-    assert (result.recovery.report.part.reverted, result.recovery.report.part.deleted) == (3, 1)
 
 
 def test_the_plan_shows_where_values_differ(site: ArchivedSite) -> None:

@@ -15,7 +15,6 @@ from quiesce.errors import (
     DatabaseReplacedSince,
     FailedAfterChange,
     NoLeader,
-    SchemaChangeNotUndone,
     UndoConflict,
     UnknownStatement,
 )
@@ -226,19 +225,6 @@ def test_undo_does_not_revert_a_later_drop(site: ArchivedSite) -> None:
     site.replica.apply_ok(entries.command(drop_database=DropDatabaseRequest(name=NAME)), entries.new_database())
     with pytest.raises(DatabaseReplacedSince):
         site.undo(wrong)
-
-
-def test_undo_of_a_schema_change_suggests_a_recovery_command(site: ArchivedSite) -> None:
-    drop = entries.command(drop_database=DropDatabaseRequest(name=NAME))
-    remedies = {
-        site.run("DROP INDEX Person.name"): "recover --before {} --database people --as people_before`",
-        site.run("DROP CLASS Knows UNSAFE"): "recover --before {} --database people --class Knows`",
-        site.run(lambda: site.replica.apply_ok(drop)): "recover --before {} --database people`",
-        site.run(lambda: site.replica.apply_ok(entries.new_database())): "databases drop people`",
-    }
-    for statement_id, remedy in remedies.items():
-        with pytest.raises(SchemaChangeNotUndone, match=remedy.format(format_statement_id(statement_id))):
-            site.undo(statement_id)
 
 
 def test_another_user_cannot_join_a_statement_by_its_id(site: ArchivedSite) -> None:

@@ -23,7 +23,7 @@ from quiesce_cli.terminal.source.routes import open_route
 from quiesce_core.repository.snapshots.names import is_valid_name
 
 
-def _parse_past_time_ms(text: str) -> int:
+def parse_past_time_ms(text: str) -> int:
     """Parse a time in the syntax of `--at`, or a duration before now such as `2h`, into Unix milliseconds."""
     with contextlib.suppress(ValueError):
         return max(clock_ms() - parse_duration_ms(text), 1)
@@ -32,10 +32,10 @@ def _parse_past_time_ms(text: str) -> int:
 
 def _parse_since(text: str) -> dict[str, int | str]:
     """Parse a past time or the name of a restore point into the corresponding filter."""
-    return {"since_restore_point": text} if is_valid_name(text) else {"since_ms": _parse_past_time_ms(text)}
+    return {"since_restore_point": text} if is_valid_name(text) else {"since_ms": parse_past_time_ms(text)}
 
 
-PAST_TIME = ParsedValue("time", _parse_past_time_ms)
+PAST_TIME = ParsedValue("time", parse_past_time_ms)
 
 
 @click.command(name="history")

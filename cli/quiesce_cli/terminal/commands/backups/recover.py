@@ -7,7 +7,7 @@ functions that confirm and display recoveries.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from shlex import quote
@@ -16,13 +16,13 @@ from typing import Any
 import click
 
 from quiesce.errors import NotApplied, RecordsConflict, Unavailable, UndoConflict
-from quiesce.records.changes import format_statement_ids
+from quiesce.records.changes import format_undone_statements
 from quiesce.records.recovery_target import format_point
 from quiesce.rpc.conversion import stream_protos
 from quiesce.text import format_amount, format_time
 from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING, Job, JobProgress
 from quiesce.v1.recoveries_pb2 import UploadResponse
-from quiesce.v1.recovery_job_pb2 import PlannedRecord, RecoveryReport
+from quiesce.v1.recovery_job_pb2 import PartChanges, PlannedRecord, PlannedSchemaChange, RecoveryReport
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.json_forms import format_enum, to_json_form
 from quiesce_cli.option_names import translate_arguments
@@ -43,6 +43,7 @@ from quiesce_cli.terminal.part_recovery import (
     changes_anything,
     describe_part,
     format_planned_record,
+    format_planned_schema_change,
     format_selection,
     format_source,
     parse_part_options,
@@ -161,7 +162,7 @@ def confirm_and_run(
         plan = _follow_events(output, dry_run_events, preview.show_changes)
     except NotApplied as error:
         # These errors refer to a list of records, which the coordinator only sends to users with the `read` right.
-        if isinstance(error, RecordsConflict | UndoConflict) and not preview.count:
+        if isinstance(error, RecordsConflict | UndoConflict) and not preview.has_shown_any:
             output.print_message(_READ_RIGHT_NOTICE)
         raise
 
@@ -170,7 +171,7 @@ def confirm_and_run(
     is_record_level = report.HasField("part")
     if plan.recovery.request.HasField("point") and not plan.recovery.request.HasField("undo"):
         print_point(output, plan.recovery.request.point)
-    if report.records and is_record_level and not preview.count:
+    if is_record_level and (report.records or report.part.schema_changes) and not preview.has_shown_any:
         output.print_message(_READ_RIGHT_NOTICE)
     if dry_run:
         output.print_result(plan, f"{describe_plan(plan)}\nDry run: nothing was changed.")
@@ -218,17 +219,27 @@ class _ChangePreview:
     def __init__(self, output: Output, limit: int) -> None:
         self._output = output
         self._limit = limit
-        self.count = 0
+        self._record_count = 0
+        self.has_shown_any = False
 
-    def show_changes(self, records: Iterable[PlannedRecord]) -> None:
-        for record in records:
-            self.count += 1
-            if not self._limit:
-                self._output.print_item("change", to_json_form(record), format_planned_record(record))
-            elif self.count <= self._limit and not self._output.structured:
-                self._output.print_message(format_planned_record(record))
-            elif self.count == self._limit + 1 and not self._output.structured:
+    def show_changes(self, changes: PartChanges) -> None:
+        # All schema changes are shown, because a single one can affect a whole class.
+        for change in changes.schema_changes:
+            self.has_shown_any = True
+            self._show("schema_change", change, format_planned_schema_change(change))
+        for record in changes.records:
+            self.has_shown_any = True
+            self._record_count += 1
+            if not self._limit or self._record_count <= self._limit:
+                self._show("change", record, format_planned_record(record))
+            elif self._record_count == self._limit + 1 and not self._output.structured:
                 self._output.print_message("There are more changes. Use `--dry-run` to see all of them.")
+
+    def _show(self, kind: str, change: PlannedRecord | PlannedSchemaChange, text: str) -> None:
+        if not self._limit:
+            self._output.print_item(kind, to_json_form(change), text)
+        elif not self._output.structured:
+            self._output.print_message(text)
 
 
 def follow_recovery(output: Output, events: Iterator[JobProgress]) -> None:
@@ -240,11 +251,11 @@ def follow_recovery(output: Output, events: Iterator[JobProgress]) -> None:
 def _follow_events(
     output: Output,
     events: Iterator[JobProgress],
-    on_changes: Callable[[Iterable[PlannedRecord]], None] = lambda _: None,
+    on_changes: Callable[[PartChanges], None] = lambda _: None,
 ) -> Job:
     """Show the progress of a recovery or dry run, and return the job's final state.
 
-    `on_changes` is called with each batch of planned record changes that the job reports.
+    `on_changes` is called with each batch of planned changes that the job reports.
     """
     job = Job()
     try:
@@ -254,7 +265,7 @@ def _follow_events(
             for event in events:
                 if event.HasField("changes"):
                     stages.complete()
-                    on_changes(event.changes.records)
+                    on_changes(event.changes)
                 if event.HasField("job"):
                     job = event.job
                 waits.show(event.progress.repository_wait)
@@ -333,7 +344,7 @@ def format_recovery(job: Job) -> str:
             "Repository": request.repository,
             "Database": request.database + (f", as {request.target_database}" if request.target_database else ""),
             "Part": format_selection(request.selection),
-            "Undo of": format_statement_ids(request.undo.resolved.ids),
+            "Undo of": format_undone_statements(request.undo.resolved),
             "Records": f"{job.recovery.report.records:,}" if job.recovery.HasField("report") else "",
             "Replaced": job.recovery.report.whole_database.replaced_database,
             "Attempts": job.attempts if job.attempts > 1 else "",

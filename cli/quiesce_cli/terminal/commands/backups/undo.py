@@ -3,29 +3,47 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import datetime
 from typing import Any
 
 import click
 
+from quiesce.records.recovery_target import looks_like_target
 from quiesce.rpc.conversion import stream_protos, to_datetime
 from quiesce.v1.jobs_pb2 import Job, JobProgress
 from quiesce_cli.terminal.clients import connect_coordinator, wait_for_coordinator
-from quiesce_cli.terminal.commands.backups.history import PAST_TIME
+from quiesce_cli.terminal.commands.backups.history import PAST_TIME, parse_past_time_ms
 from quiesce_cli.terminal.commands.backups.recover import confirm_and_run, follow_recovery
-from quiesce_cli.terminal.completion import complete_databases
+from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
 from quiesce_cli.terminal.options import (
     MutatingCommand,
+    ParsedValue,
     add_yes_option,
     coordinator_option,
     coordinator_repository_option,
 )
 from quiesce_cli.terminal.output import Output, pass_output
-from quiesce_cli.terminal.part_recovery import ON_CONFLICT, add_steps_option
+from quiesce_cli.terminal.part_recovery import NOT_ATOMIC, ON_CONFLICT, add_steps_option
+
+
+def _parse_since(text: str) -> datetime | str:
+    """Return the time that a string stands for or, if it does not look like a time, the string itself as a name."""
+    try:
+        return to_datetime(parse_past_time_ms(text)) or text
+    except ValueError:
+        if looks_like_target(text) or not text:
+            raise
+        return text
 
 
 @click.command(name="undo", cls=MutatingCommand)
 @click.argument("statements", nargs=-1, metavar="[STATEMENT]...")
-@click.option("--since", "since_ms", type=PAST_TIME, help="Undo all statements that ran since this time.")
+@click.option(
+    "--since",
+    type=ParsedValue("name|time", _parse_since),
+    shell_complete=complete_snapshots,
+    help="Undo all statements since this restore point, snapshot label, snapshot id or time.",
+)
 @click.option("--until", "until_ms", type=PAST_TIME, help="Only undo statements that ran up to this time.")
 @click.option(
     "--database",
@@ -52,7 +70,7 @@ def undo_statement(
     output: Output,
     /,
     statements: tuple[str, ...],
-    since_ms: int | None,
+    since: datetime | str | None,
     until_ms: int | None,
     database: str,
     coordinator: str,
@@ -60,25 +78,28 @@ def undo_statement(
     detach: bool,
     **options: Any,  # --user, --on-conflict, --allow-steps and --repository, passed unchanged to every job.
 ) -> None:
-    """Revert statements or transactions while keeping all later changes.
+    """Revert statements or a whole migration while keeping all later changes.
 
-    $ quiesce undo 5f0c2a9e41d7b386 --dry-run
+    $ quiesce undo --since before-migration --user migrator --database shop
 
-    STATEMENT is an id from `quiesce history`. To revert everything that a script did, use --user and --since instead.
+    STATEMENT is an id from `quiesce history`. To revert everything that a script did, use --since and --user instead.
+    With a name after --since, --database alone reverts the statements of all users.
+
     Changed fields are reset to their old values, deleted records are recreated, and inserted records are deleted.
+    Classes, properties and indexes return to their old definitions, and a dropped class returns with its records.
 
     The undo runs as a background job, so Ctrl-C does not cancel it. To revert an earlier undo, pass its id as
     STATEMENT. --since never reverts an undo.
     """
-    if not statements and since_ms is None:
+    if not statements and since is None:
         raise click.UsageError("Specify a STATEMENT id, or select statements with --user and --since.")
 
     # The coordinator runs an undo as a recovery job. Normally this command starts two jobs: a dry run that finds the
     # matching statements for the user to confirm, and then the real undo.
     recoveries = connect_coordinator(coordinator).recoveries
-    # `to_datetime(0)` is None, which leaves that bound unset.
+    # `to_datetime(0)` is None, which leaves the bound unset.
     filters: dict[str, Any] = {
-        "since": to_datetime(since_ms or 0),
+        "since": since,
         "until": to_datetime(until_ms or 0),
         "database": database,
     }
@@ -94,7 +115,7 @@ def undo_statement(
     can_skip_dry_run = has_yes_option and not (dry_run or detach)
     if can_skip_dry_run:
         job = wait_for_coordinator(output, lambda: recoveries.undo(*statements, **filters, **options))
-        follow_recovery(output, stream_protos(job.watch()))
+        follow_recovery(output, _warn_of_schema_changes(output, stream_protos(job.watch())))
         return
 
     def start_dry_run(change_limit: int) -> Iterator[JobProgress]:
@@ -105,10 +126,22 @@ def undo_statement(
     def start_confirmed_undo(finished_dry_run: Job) -> Iterator[JobProgress]:
         """Undo exactly the statements that the user confirmed. The filters might match more statements by now."""
         request = finished_dry_run.recovery.request
-        data_statement_ids = request.undo.resolved.ids
-        # Schema changes cannot be undone. They are passed so that the job reports them as skipped.
-        schema_statement_ids = request.undo.resolved.schema_ids
-        job = recoveries.undo(*data_statement_ids, *schema_statement_ids, database=request.database, **options)
+        resolved = request.undo.resolved
+        confirmed: dict[str, Any] = {
+            **filters,
+            "database": request.database,
+            "period": resolved.period if resolved.HasField("period") else None,
+        }
+        job = recoveries.undo(*statements, **confirmed, **options)
         return stream_protos(job.watch())
 
     confirm_and_run(output, start_dry_run, start_confirmed_undo, dry_run=dry_run, detach=detach)
+
+
+def _warn_of_schema_changes(output: Output, events: Iterator[JobProgress]) -> Iterator[JobProgress]:
+    """Yield the events of a job that had no dry run. If it reverts schema changes, first say that it is not atomic."""
+    first = next(events)
+    if first.job.recovery.request.undo.resolved.total.changes_schema:
+        output.print_message(NOT_ATOMIC)
+    yield first
+    yield from events
