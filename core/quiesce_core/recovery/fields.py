@@ -210,16 +210,28 @@ def diff_bodies(before: bytes, after: bytes, rid: str = "") -> Iterator[Differen
 
 def _differ_in_value(old: StoredField, new: StoredField) -> bool:
     """Return whether two fields with different bytes really differ. They may not, because SQL re-encodes records."""
-    # Fast path for scalars, because an UPDATE may have changed millions of records. It excludes arrays, objects and
-    # typed strings, where two spellings can mean the same value, such as "NaN" and "NaNd".
-    excluded_first_bytes = b'[{"' if old.types else b"[{"
-    if old.types == new.types and old.value[0] not in excluded_first_bytes:
-        with contextlib.suppress(msgspec.MsgspecError):
-            old_value = msgspec.json.decode(old.value)
-            new_value = msgspec.json.decode(new.value)
-            if type(old_value) is type(new_value) and old_value != new_value:
-                return True
+    if _differ_as_json(old, new):
+        return True
     return any(diff_bodies(_NO_FIELDS.encode_with({"value": old}), _NO_FIELDS.encode_with({"value": new})))
+
+
+def _differ_as_json(old: StoredField, new: StoredField) -> bool:
+    """Return True if plain JSON decoding proves that two fields differ. This is twenty times faster than a diff."""
+    try:
+        old_value = msgspec.json.decode(old.value)
+        new_value = msgspec.json.decode(new.value)
+    except msgspec.MsgspecError:
+        return False
+    if type(old_value) is not type(new_value) or old_value == new_value:
+        return False
+    # A type can give two spellings the same meaning, such as "NaN" and "NaNd", or two orders of a set.
+    has_types = bool(old.types or new.types)
+    if isinstance(old_value, list | dict):
+        # Embedded documents have their own types, in keys that begin with `@`.
+        return not (has_types or b'"@' in old.value or b'"@' in new.value)
+    if isinstance(old_value, str):
+        return not has_types
+    return isinstance(old_value, int) or old.types == new.types
 
 
 def _normalise_body(body: bytes) -> bytes:

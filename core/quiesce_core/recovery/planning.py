@@ -457,7 +457,9 @@ class _WritePlanner:
         is_new_or_moved = current is None or graph.find_ends(current) != ends
         if current is not None and is_new_or_moved:
             self._detach_edge(current, ends)
-        if graph.is_vertex(old) and (self._vertices.get(old.rid) or graph.may_differ_in_bags(current, old)):
+        # Decoding a vertex is slow, so skip it if its bags are right. Once it is decoded, `current` has outdated bags.
+        is_decoded = self._vertices.get(old.rid) is not None
+        if graph.is_vertex(old) and (is_decoded or graph.may_differ_in_bags(current, old)):
             vertex = MutableVertex(old, graph)
             vertex.replace_bags(self._get_vertex(old.rid))
             self._vertices[old.rid] = vertex
@@ -560,8 +562,11 @@ class _WritePlanner:
         for direction, end in ends.items():
             if end not in self._records:
                 return f"its end {end} is missing"
+            vertex = self._get_vertex(end)
+            if vertex is None or vertex.find_bag(direction, edge) is not None:
+                continue
             bag = self._choose_bag(edge, direction, end)
-            if (vertex := self._get_vertex(end)) is not None and not vertex.accepts_links(bag):
+            if not vertex.accepts_links(bag):
                 return f"field `{bag}` of its end {end} holds a value other than edges"
         return ""
 

@@ -215,12 +215,6 @@ class RecordTrace(msgspec.Struct, array_like=True, gc=False):
     fields: dict[str, _FieldTrace] = msgspec.field(default_factory=dict)
     links: dict[BagLink, _LinkTrace] = msgspec.field(default_factory=dict)
 
-    @property
-    def size_bytes(self) -> int:
-        """The size of the oldest and the newest body, as an estimate of the trace's size."""
-        oldest = self.first or self.current
-        return 0 if oldest is None else len(oldest.body) + len((self.latest or oldest).body)
-
     def add_writes(self, writes: Iterable[ArchivedWrite], graph: GraphSchema, snapshot_id: str) -> None:
         """Trace the next archived writes of the record, in log order.
 

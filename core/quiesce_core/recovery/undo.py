@@ -321,8 +321,7 @@ class _StatementTracer:
 
     def _edit_traces(self, ids: Iterable[RID], sheet: Worksheet) -> Iterator[tuple[RID, RecordTrace]]:
         """Yield the traces of these records for the caller to modify, and store them again in batches."""
-        stored_traces = ((rid, sheet.find_trace(rid) or RecordTrace(None)) for rid in ids)
-        for traces in batch_items(stored_traces, lambda item: item[1].size_bytes):
+        for traces in sheet.load_traces(ids):
             self._report_reading()
             yield from traces
             sheet.store_traces(traces)

@@ -88,7 +88,8 @@ class GraphSchema:
 
 def is_record_id(link: RID) -> bool:
     """Return whether a record can have this id. OrientDB writes `#-1:-1` for a link without a target."""
-    return 0 <= link.cluster <= MAX_CLUSTER_ID and 0 <= link.position <= MAX_POSITION
+    cluster, position = link.parts
+    return 0 <= cluster <= MAX_CLUSTER_ID and 0 <= position <= MAX_POSITION
 
 
 def may_have_links(record: RawRecord) -> bool:
@@ -208,7 +209,9 @@ def _order_links(bag: Counter[RID], preferred_order: list[RID]) -> list[RID]:
 
 
 def _list_bag_links(value: Any) -> list[RID]:
-    return list(filter(is_record_id, find_links(value)))
+    # Searching a value for nested links is slow, and a LINKBAG contains only links and nulls.
+    links = filter(None, value) if isinstance(value, LinkBag) else find_links(value)
+    return list(filter(is_record_id, links))
 
 
 def _build_bag(bag_type: type | None, links: list[RID]) -> object:

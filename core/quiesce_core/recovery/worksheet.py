@@ -138,13 +138,20 @@ class Worksheet:
 
     def find_trace(self, rid: RID) -> RecordTrace | None:
         """Return the trace of a record."""
-        row = self._execute("SELECT trace FROM traces WHERE id = ?", (_pack_id(rid),)).fetchone()
-        return None if row is None else _decode_trace(row[0])
+        encoded = self._find_encoded_trace(rid)
+        return _decode_trace(encoded) if encoded else None
+
+    def load_traces(self, ids: Iterable[RID]) -> Iterator[list[tuple[RID, RecordTrace]]]:
+        """Yield the traces of these records in batches, which may be stored again. A missing trace starts out empty."""
+        return _decode_traces((rid, self._find_encoded_trace(rid) or _EMPTY_TRACE) for rid in ids)
 
     def read_traces(self) -> Iterator[list[tuple[RID, RecordTrace]]]:
         """Yield all traces in batches."""
-        for rows in batch_items(self._execute("SELECT id, trace FROM traces"), lambda row: len(row[1])):
-            yield [(_unpack_id(key), _decode_trace(trace)) for key, trace in rows]
+        return _decode_traces((_unpack_id(key), trace) for key, trace in self._execute("SELECT id, trace FROM traces"))
+
+    def _find_encoded_trace(self, rid: RID) -> bytes | None:
+        row = self._execute("SELECT trace FROM traces WHERE id = ?", (_pack_id(rid),)).fetchone()
+        return None if row is None else row[0]
 
     def clear_traces(self) -> None:
         """Discard all traces, so that the draft can use their disk space."""
@@ -458,6 +465,12 @@ _encode = msgspec.msgpack.Encoder(enc_hook=_pack_id).encode
 _decode_record: Callable[[bytes], RawRecord | None] = _build_decoder(RawRecord | None)
 _decode_task: Callable[[bytes], RecordTask] = _build_decoder(RecordTask)
 _decode_trace: Callable[[bytes], RecordTrace] = _build_decoder(RecordTrace)
+_EMPTY_TRACE = _encode(RecordTrace(None))
+
+
+def _decode_traces(rows: Iterable[tuple[RID, bytes]]) -> Iterator[list[tuple[RID, RecordTrace]]]:
+    for batch in batch_items(rows, lambda row: len(row[1])):
+        yield [(rid, _decode_trace(trace)) for rid, trace in batch]
 
 
 def _pack_change(change: PlannedChange) -> tuple[object, ...]:

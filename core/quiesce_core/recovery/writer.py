@@ -1,6 +1,6 @@
 """Executes the tasks of a worksheet: first as a draft, which changes nothing, and then against the cluster.
 
-Both passes run the same planner on the same tasks, so a dry run predicts the real run.
+Both passes use the same planner on the same tasks, so a dry run predicts the real run.
 
 Writes use optimistic concurrency control: each write expects the versions from which it was planned. If another client
 modified one of its records first, the write is planned again, with fewer tasks unless the recovery is atomic. If the

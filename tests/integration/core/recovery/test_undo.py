@@ -206,6 +206,41 @@ def test_steps_get_smaller_while_clients_write_the_same_records(
     assert "visits" in site.read(ADA)
 
 
+def test_undo_in_steps_reads_each_record_only_once(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    wrong = site.run("UPDATE Person SET age = 0")
+    limit_writes(monkeypatch, 1)
+    read_ids: list[RID] = []
+    site.cluster.hooks["get"] = lambda _database, ids: read_ids.extend(ids)
+    site.undo(wrong)
+    assert [read_ids.count(rid) for rid in (ADA, BOB, CY)] == [1, 1, 1]
+    assert site.write_count == 3
+    assert read_ages(site) == [30, 30, 30]
+
+
+@pytest.mark.parametrize(
+    ("statement", "expected_ages"),
+    [
+        (f"UPDATE {BOB} SET visits = 1", {ADA: 30, BOB: 30, CY: 30}),
+        (f"UPDATE {BOB} SET age = 31", {ADA: 30, BOB: 31, CY: 30}),
+        (f"DELETE VERTEX {BOB}", {ADA: 30, CY: 30}),
+    ],
+)
+def test_a_write_after_the_draft_is_kept(
+    site: ArchivedSite, monkeypatch: pytest.MonkeyPatch, statement: str, expected_ages: dict[RID, int]
+) -> None:
+    def write_once() -> None:
+        site.after_write = lambda: None
+        site.sql(statement)
+
+    wrong = site.run("UPDATE Person SET age = 0")
+    limit_writes(monkeypatch, 1)
+    site.after_write = write_once
+    site.undo(wrong, "skip")
+    documents = read_documents(site)
+    assert {rid: document["age"] for rid, document in documents.items() if "age" in document} == expected_ages
+    assert ("visits" in documents.get(BOB, {})) == ("visits" in statement)
+
+
 def test_a_repeated_undo_does_not_bring_back_what_was_deleted_again(site: ArchivedSite) -> None:
     wrong = site.run("DELETE VERTEX Person")
     site.undo(wrong)
