@@ -28,7 +28,9 @@ def run_with_daemons(kind: str, run_seed: Callable[[Backend, int], Counter[str]]
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as resources:
         use_test_certificate(Path(directory, "certificates"))
         Daemon.launcher = resources.enter_context(contextlib.closing(Launcher()))
-        run_seeds(kind, run_seed, RealProcesses(Path(directory), resources, steps), arguments.real)
+        backend = RealProcesses(Path(directory), resources, steps)
+        run_seeds(kind, run_seed, backend, arguments.real)
+        print(f"The coordinator was killed {backend.coordinator_kills} times.")
 
 
 parser = argparse.ArgumentParser(description=__doc__)

@@ -253,6 +253,7 @@ class RealProcesses:
 
     def __init__(self, directory: Path, resources: contextlib.ExitStack, steps: Sequence[str] = (RECORD_STEP,)) -> None:
         self._steps = itertools.cycle(steps)
+        self.coordinator_kills = 0
         self._cluster = cluster = Cluster(directory, size=1)
         self._pause_file = directory / "paused"
         cluster.coordinator.add_startup_code(_SMALL_WRITES, directory / "startup")
@@ -342,6 +343,7 @@ class RealProcesses:
         [child] = self._cluster.coordinator.find_children("recovery")
         if self._random.random() < 0.5:
             self._cluster.coordinator.kill()
+            self.coordinator_kills += 1
         with contextlib.suppress(ProcessLookupError):
             os.kill(child, signal.SIGKILL)
 
