@@ -147,8 +147,8 @@ test-backup-histories: build group-test ## Compare each recovery point of genera
 	@$(BIN)/python -m tests.robustness.backup_histories --count $(or $(SEEDS),2000) $(if $(SEED),--seed $(SEED))
 
 .PHONY: test-undos
-test-undos: build group-test ## Compare generated undos and recoveries with a model; SEEDS=500 in one process, REAL=20 with daemons, SEED=7
-	@$(BIN)/python -m tests.robustness.undos $(if $(SEEDS),--count $(SEEDS)) $(if $(REAL),--real $(REAL)) $(if $(SEED),--seed $(SEED))
+test-undos: build group-test ## Compare generated undos, recoveries and migrations with a model; SEEDS=500 in one process, REAL=20 with daemons; SEED=7 ONLY=migrations
+	@$(BIN)/python -m tests.robustness.undos $(if $(SEEDS),--count $(SEEDS)) $(if $(REAL),--real $(REAL)) $(if $(ONLY),--only $(ONLY)) $(if $(SEED),--seed $(SEED))
 
 .PHONY: test-costly-requests
 test-costly-requests: build group-test ## Search for the requests that take the most processor time; MINUTES=2 SEED=7

@@ -2262,6 +2262,8 @@ class StatementSummary(Model[history_pb2.StatementSummary], message=history_pb2.
         changes_schema: ``bool``. Whether the statement created, altered, renamed or dropped the database.
         drops_records: ``bool``. Whether the statement dropped the database or any record clusters. The affected classes
             are listed in `classes`, but the dropped records are not counted.
+        irreversible: ``bool``. Whether the statement imported records, or created, renamed or dropped the database. No
+            undo can revert that.
         description: ``str``. A human-readable summary, such as "updated 3 Item (price)". Only GetHistory sets
             `description` and `fields`, because they require RIGHT_READ.
         fields: ``list[str]``. The changed fields that `description` mentions, such as "Item.price".
@@ -2281,6 +2283,7 @@ class StatementSummary(Model[history_pb2.StatementSummary], message=history_pb2.
     more_classes: int
     changes_schema: bool
     drops_records: bool
+    irreversible: bool
     description: str
     fields: list[str]
 

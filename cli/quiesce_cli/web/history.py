@@ -75,11 +75,11 @@ def _describe_history(history: GetHistoryResponse, repository: str) -> dict[str,
 
 
 def _format_undo(statement: StatementSummary, repository: str) -> str:
-    """Return the command that reverts a statement's changes to records, or "" if it changed only the schema."""
+    """Return the command that reverts a statement, or "" if there is none, as for an import."""
     words = [format_statement_id(statement.id), "--database", statement.database]
     if repository:
         words += ["--repository", repository]
-    if statement.drops_records:
-        classes = (word for name in statement.classes for word in ("--class", name))
-        return shlex.join(["quiesce", "recover", "--before", *words, *classes])
-    return "" if statement.changes_schema else shlex.join(["quiesce", "undo", *words])
+    if not statement.irreversible:
+        return shlex.join(["quiesce", "undo", *words])
+    # The only irreversible statement that drops records is the drop of the whole database.
+    return shlex.join(["quiesce", "recover", "--before", *words]) if statement.drops_records else ""

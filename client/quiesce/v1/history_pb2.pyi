@@ -42,6 +42,7 @@ class StatementSummary(_message.Message):
     MORE_CLASSES_FIELD_NUMBER: _builtins.int
     CHANGES_SCHEMA_FIELD_NUMBER: _builtins.int
     DROPS_RECORDS_FIELD_NUMBER: _builtins.int
+    IRREVERSIBLE_FIELD_NUMBER: _builtins.int
     DESCRIPTION_FIELD_NUMBER: _builtins.int
     FIELDS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
@@ -62,6 +63,8 @@ class StatementSummary(_message.Message):
     """Whether the statement dropped the database or any record clusters. The affected classes are listed in `classes`,
     but the dropped records are not counted.
     """
+    irreversible: _builtins.bool
+    """Whether the statement imported records, or created, renamed or dropped the database. No undo can revert that."""
     description: _builtins.str
     """A human-readable summary, such as "updated 3 Item (price)". Only GetHistory sets `description` and `fields`,
     because they require RIGHT_READ.
@@ -97,12 +100,13 @@ class StatementSummary(_message.Message):
         more_classes: _builtins.int = ...,
         changes_schema: _builtins.bool = ...,
         drops_records: _builtins.bool = ...,
+        irreversible: _builtins.bool = ...,
         description: _builtins.str = ...,
         fields: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "last", b"last"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes_schema", b"changes_schema", "classes", b"classes", "created", b"created", "database", b"database", "deleted", b"deleted", "description", b"description", "drops_records", b"drops_records", "fields", b"fields", "first", b"first", "first_ms", b"first_ms", "id", b"id", "last", b"last", "last_ms", b"last_ms", "more_classes", b"more_classes", "updated", b"updated", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes_schema", b"changes_schema", "classes", b"classes", "created", b"created", "database", b"database", "deleted", b"deleted", "description", b"description", "drops_records", b"drops_records", "fields", b"fields", "first", b"first", "first_ms", b"first_ms", "id", b"id", "irreversible", b"irreversible", "last", b"last", "last_ms", b"last_ms", "more_classes", b"more_classes", "updated", b"updated", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

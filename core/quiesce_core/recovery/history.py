@@ -309,6 +309,7 @@ def summarize_statement(statement: ArchivedStatement) -> StatementSummary:
         more_classes=len(names[HISTORY_NAMES:]),
         changes_schema=statement.changes_schema,
         drops_records=statement.drops_records,
+        irreversible=statement.is_irreversible,
     )
 
 

@@ -42,6 +42,7 @@ from quiesce_core.repository.archive.history import ChangeRange, ClusterHistory,
 from quiesce_core.repository.archive.search import (
     MAX_STATEMENT_PAUSE_MS,
     ArchivedStatement,
+    describe_irreversible,
     find_statements,
     scan_history_backwards,
     starts_undo,
@@ -336,7 +337,7 @@ class _Summary:
     def add_earlier_change(self, position: HistoryPosition, change: Change) -> None:
         self.names_by_database_id.setdefault(change.database_id, change.database)
         if change.HasField("schema"):
-            if _describe_irreversible(change):
+            if describe_irreversible(change):
                 self.irreversible = _PlacedChange(position, change)
                 return
             if not self.reverts_schema:
@@ -357,7 +358,7 @@ class _Summary:
 def _check_summary(history: ClusterHistory, request: RecoverRequest, summary: _Summary) -> ArchivedStatement:
     """Check that the selected statements can be undone, and return their total."""
     if summary.irreversible is not None:
-        reason = _describe_irreversible(summary.irreversible.change)
+        reason = describe_irreversible(summary.irreversible.change)
         raise _build_refusal(history, summary.irreversible, reason)
     if len(summary.names_by_database_id) > 1:
         names = ", ".join(f"`{name}`" for name in reversed(summary.names_by_database_id.values()))
@@ -380,22 +381,6 @@ def _check_summary(history: ClusterHistory, request: RecoverRequest, summary: _S
         raise UnknownStatement(statement="other than undos in this period", repository=history.repository.location)
     total.user = ", ".join(sorted(summary.users))
     return total
-
-
-def _describe_irreversible(change: Change) -> str:
-    """Return why a schema change cannot be undone, or an empty string if it can."""
-    schema = change.schema
-    if schema.created:
-        return "it created the database"
-    if schema.dropped:
-        return "it dropped the database"
-    if schema.published:
-        return "it imported or recovered the database"
-    if schema.former_name:
-        return "it renamed the database"
-    if schema.published_clusters:
-        return "it imported records"
-    return ""
 
 
 def _build_refusal(history: ClusterHistory, refused: _PlacedChange, reason: str, *hints: str) -> SchemaChangeNotUndone:

@@ -22,5 +22,6 @@ def test_commands_equal_the_model_despite_kills(tmp_path: Path) -> None:
 @pytest.mark.promise("P20", fault="the coordinator is killed between the schema changes of an undo")
 def test_undone_migration_equals_the_model_despite_kills(tmp_path: Path) -> None:
     with contextlib.ExitStack() as resources:
-        counts = run_migration(RealProcesses(tmp_path, resources, [SCHEMA_STEP]), seed=3)
-    assert counts["kill"]
+        backend = RealProcesses(tmp_path, resources, [SCHEMA_STEP])
+        run_migration(backend, seed=9)
+    assert backend.coordinator_kills

@@ -9,7 +9,7 @@ const StatementRow = ({ first_ms, user, description, command }) => html`<tr>
   <th scope="row"><${Time} unixMs=${first_ms} withSeconds withoutAge /></th>
   <td>${user || "–"}</td><td class="rest">${description}</td>
   <td class="rest">${command ? html`<${CopyableCommand} text=${command} />`
-    : html`<small>Schema changes cannot be undone.</small>`}</td></tr>`;
+    : html`<small>This statement cannot be undone.</small>`}</td></tr>`;
 
 /** List the archived statements of a database with their undo commands, filtered by user, size and time. */
 export function HistoryView({ route: [source], health }) {

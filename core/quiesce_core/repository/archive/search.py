@@ -88,6 +88,8 @@ class ArchivedStatement:
     schema_description: str = ""
     # Whether it dropped the database or record clusters. The affected classes are in `classes`, with a count of 0.
     drops_records: bool = False
+    # Whether it imported records, or created, renamed or dropped the database.
+    is_irreversible: bool = False
     # If it is an undo: the statements that it reverts.
     undoes: tuple[int, ...] = ()
     # If it is an undo of too many statements to list them.
@@ -135,6 +137,7 @@ class ArchivedStatement:
         self.writes += 1
         if change.HasField("schema"):
             self.changes_schema = True
+            self.is_irreversible |= bool(describe_irreversible(change))
             # An undo changes the schema in several steps.
             descriptions = filter(None, (describe_schema_change(change.schema), self.schema_description))
             self.schema_description = "; ".join(descriptions)
@@ -278,6 +281,22 @@ def scan_history_backwards(
             for change in file.changes:
                 if not change.hidden:
                     yield HistoryPosition(file.timeline_index, ChangePosition.from_message(change.position)), change
+
+
+def describe_irreversible(change: Change) -> str:
+    """Return why a change cannot be undone, or an empty string if it can."""
+    schema = change.schema
+    if schema.created:
+        return "it created the database"
+    if schema.dropped:
+        return "it dropped the database"
+    if schema.published:
+        return "it imported or recovered the database"
+    if schema.former_name:
+        return "it renamed the database"
+    if schema.published_clusters:
+        return "it imported records"
+    return ""
 
 
 def starts_undo(change: Change) -> bool:
