@@ -2,7 +2,7 @@
 
 The records keep their old ids, and no live record is ever deleted. The steps are:
 
-1. `part_schema.py` verifies that the snapshot is an earlier state of the live database.
+1. `schema/comparison.py` verifies that the snapshot is an earlier state of the live database.
 2. `selection.py` reads the old records into a *worksheet*, a temporary SQLite database, as one *task* each.
 3. `writer.py` computes a *draft* of all changes, using the rules in `planning.py`, and `checks.py` checks it. Changes
    that the nodes would reject are excluded, and the draft is rebuilt until it passes. A dry run stops here.
@@ -57,14 +57,20 @@ from quiesce.v1.recovery_job_pb2 import (
     RecoveryReport,
 )
 from quiesce_core.base.failpoints import hit_failpoint
-from quiesce_core.recovery import part_schema
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.checks import DraftChecker
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
 from quiesce_core.recovery.hidden import get_target_database
 from quiesce_core.recovery.planning import PlannedChange, PlanRules, RecordTask
-from quiesce_core.recovery.schema_tracing import SchemaTrace
-from quiesce_core.recovery.schema_undo import SchemaUndo
+from quiesce_core.recovery.schema.comparison import (
+    find_identity_problem,
+    find_lineage_problem,
+    find_owner_problem,
+    plan_missing_schema,
+    preview_schema,
+)
+from quiesce_core.recovery.schema.tracing import SchemaTrace
+from quiesce_core.recovery.schema.undo import SchemaUndo
 from quiesce_core.recovery.selection import PartSelector, check_selection
 from quiesce_core.recovery.undo_ids import derive_recovery_id, is_undo
 from quiesce_core.recovery.vertices import GraphSchema, list_link_targets
@@ -114,12 +120,12 @@ async def recover_part(
 
     members = (await client.admin.members()).proto
     lineage = Lineage.from_member_list(members)
-    _raise_if_other_database(request, part_schema.find_lineage_problem(manifest, lineage))
+    _raise_if_other_database(request, find_lineage_problem(manifest, lineage))
     try:
         live_schema = CompiledSchema(await client.raw.get_definition(name))
     except UnknownDatabase:
         raise PartOfOtherDatabase(database=request.database, detail=f"the cluster has no database `{name}`") from None
-    _raise_if_other_database(request, part_schema.find_identity_problem(old_schema, live_schema))
+    _raise_if_other_database(request, find_identity_problem(old_schema, live_schema))
 
     live = LiveDatabase(client, live_schema, derive_recovery_id(attempt.job_id))
     is_same_cluster = manifest.cluster_id == lineage.cluster_id
@@ -193,7 +199,7 @@ class PartRecovery:
         selector = PartSelector(source, self._live, self._sheet, self.rules, self._attempt)
         await selector.select_records(self._request.selection)
         await selector.add_related_records(self._request.selection.with_links)
-        problem = part_schema.find_owner_problem(self._old, self._live.schema, self._sheet.list_task_clusters())
+        problem = find_owner_problem(self._old, self._live.schema, self._sheet.list_task_clusters())
         _raise_if_other_database(self._request, problem)
 
     async def plan_schema_undo(self, trace: SchemaTrace) -> None:
@@ -208,7 +214,7 @@ class PartRecovery:
         if self._schema_undo is not None:
             return self._schema_undo.relaxed_schema
         if self._schema_changes:
-            return part_schema.preview_schema(self._live.schema, self._schema_changes)
+            return preview_schema(self._live.schema, self._schema_changes)
         return self._live.schema
 
     async def apply_tasks(self) -> RecoveryReport:
@@ -270,7 +276,7 @@ class PartRecovery:
         # A class that is selected as a whole is recreated even if it had no records.
         whole_classes = () if selection.where else selection.classes
         class_names = chain.from_iterable(map(old.get_subclass_names, whole_classes))
-        return part_schema.plan_missing_schema(old, self._live.schema, class_names, self._sheet.list_changed_clusters())
+        return plan_missing_schema(old, self._live.schema, class_names, self._sheet.list_changed_clusters())
 
     async def _count_dangling_links(self, changes: Sequence[PlannedChange]) -> int:
         """Return the number of links in the recovered records that will point to missing records."""

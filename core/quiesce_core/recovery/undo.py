@@ -5,9 +5,9 @@ to undo, which are called the *selected* statements. Then:
 
 1. The archive shows which records they wrote or dropped, and the recovery point before them provides the old versions.
 2. `tracing.py` follows each record to the end of the history, across promotions, and builds its tasks.
-   `schema_tracing.py` does the same for the database's definition.
+   `schema/tracing.py` does the same for the database's definition.
 3. `part.py` drafts, checks and writes these tasks, as in any partial recovery. If the statements changed the schema,
-   `schema_undo.py` relaxes the schema before the first write, and restores it after the last.
+   `schema/undo.py` relaxes the schema before the first write, and restores it after the last.
 
 All writes of an undo form one statement, which can itself be undone. If an undo is interrupted, running it again
 completes it. See docs/decisions/0126.
@@ -39,7 +39,7 @@ from quiesce.v1.recovery_job_pb2 import (
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.part import PartRecovery
 from quiesce_core.recovery.planning import PlanNote, PlanRules, RecordTask, Stage
-from quiesce_core.recovery.schema_tracing import SchemaTrace
+from quiesce_core.recovery.schema.tracing import SchemaTrace
 from quiesce_core.recovery.selection import iterate_in_thread
 from quiesce_core.recovery.tracing import ArchivedWrite, RecordTrace, VersionAuthor, count_links
 from quiesce_core.recovery.undo_ids import derive_undo_id

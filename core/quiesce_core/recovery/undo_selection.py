@@ -48,7 +48,7 @@ from quiesce_core.repository.archive.search import (
     starts_undo,
 )
 from quiesce_core.repository.archive.window import get_snapshot_position
-from quiesce_core.repository.snapshots.names import NamedPosition, resolve_name
+from quiesce_core.repository.snapshots.names import NamedRestorePoint, resolve_name
 from quiesce_core.repository.snapshots.targets import resolve_position
 from quiesce_core.snapshot.lineage import Lineage
 
@@ -225,15 +225,15 @@ def find_undo_start(history: ClusterHistory, name: str, database: str, lineage: 
         return build_coverage_error(name, database, detail)
 
     named = resolve_name(history.repository, name, lineage=lineage)
-    if isinstance(named, NamedPosition):
+    if isinstance(named, NamedRestorePoint):
         snapshot = None
-        timeline_id = named.timeline_id
+        timeline_id = named.timeline.id
         position = named.position
     else:
         snapshot = history.repository.read_manifest(named.snapshot_id)
         timeline_id = snapshot.timeline_id
         position = get_snapshot_position(snapshot)
-    start = history.find_position(TimelinePosition(timeline_id=timeline_id, position=position.to_message()))
+    start = history.decode_position(TimelinePosition(timeline_id=timeline_id, position=position.to_message()))
     if start is None:
         raise refuse("this cluster's archive does not continue that state")
 
@@ -272,8 +272,8 @@ def _build_period_filter(history: ClusterHistory, undo: UndoSelection) -> Callab
     else:
         return lambda _, change: undo.since_ms <= change.time_ms <= (undo.until_ms or change.time_ms)
 
-    after = history.find_position(period.after)
-    until = history.find_position(period.until)
+    after = history.decode_position(period.after)
+    until = history.decode_position(period.until)
     if after is None or until is None:
         raise InvalidRequest(detail="`period` is not a part of this cluster's history. Repeat the dry run")
     return lambda position, _: after < position <= until
@@ -287,12 +287,12 @@ def _check_undos_are_inside(
     If that undo was interrupted, this command would not complete it.
     """
     ids = {statement_id for statement_id, _ in keys} if undos else set()
-    start = history.find_position(period.after)
+    start = history.decode_position(period.after)
     for change in reversed(undos.values()):
         undone = format_statement_ids([undone_id for undone_id in change.undoes if undone_id not in ids])
         if change.HasField("undoes_period"):
             other = change.undoes_period
-            other_start = history.find_position(other.after)
+            other_start = history.decode_position(other.after)
             if other_start is None or start is None or other_start < start:
                 undone = "earlier statements"
             elif period.HasField("user") and not (other.HasField("user") and other.user == period.user):

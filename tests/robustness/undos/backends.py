@@ -36,7 +36,8 @@ from quiesce.v1.recovery_job_pb2 import RecoveryReport
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.json_forms import to_json_form
 from quiesce_core.base import failpoints
-from quiesce_core.recovery import schema_undo, undo_selection, worksheet, writer
+from quiesce_core.recovery import undo_selection, worksheet, writer
+from quiesce_core.recovery.schema import undo as schema_undo
 from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.targets import resolve_target

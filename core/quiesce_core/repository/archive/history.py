@@ -68,7 +68,7 @@ class ClusterHistory:
         """Whether the current primary has no archive in this repository, so that only its ancestors are known."""
         return self.timelines[-1].takeover is not None
 
-    def find_position(self, message: TimelinePosition) -> HistoryPosition | None:
+    def decode_position(self, message: TimelinePosition) -> HistoryPosition | None:
         """Return where a position is in this history, or None if it is in another timeline, or after a takeover."""
         position = ChangePosition.from_message(message.position)
         for index, timeline in enumerate(self.timelines):
@@ -77,7 +77,7 @@ class ClusterHistory:
         return None
 
     def encode_position(self, position: HistoryPosition) -> TimelinePosition:
-        """Return a position as a message. This is the inverse of `find_position`."""
+        """Return a position as a message. This is the inverse of `decode_position`."""
         timeline_id = self.timelines[position.timeline_index].id
         return TimelinePosition(timeline_id=timeline_id, position=position.position.to_message())
 

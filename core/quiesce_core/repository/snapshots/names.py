@@ -28,7 +28,7 @@ from quiesce.v1.recovery_target_pb2 import RestorePoint
 from quiesce_core.repository.archive.archive import list_archived_timelines
 from quiesce_core.repository.archive.archive_format import ArchivedRestorePoint
 from quiesce_core.repository.archive.lineage_rule import LineageRule, is_cluster_selected_by_id, select_cluster_scope
-from quiesce_core.repository.archive.window import RecoveryBase, Timeline, compute_window, get_snapshot_position
+from quiesce_core.repository.archive.window import RecoveryBase, Timeline, compute_window
 from quiesce_core.repository.removal import has_snapshot
 from quiesce_core.repository.repository import Repository
 from quiesce_core.snapshot.lineage import Lineage, build_id_selector, find_latest_snapshot, select_cluster_snapshots
@@ -53,17 +53,10 @@ class NamedSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class NamedPosition:
-    """The log position that a name stands for, and the timeline whose archive contains the changes after it."""
+class NamedRestorePoint:
+    """A restore point: its log position, its time in Unix milliseconds, and the nearest snapshot before it."""
 
-    timeline_id: str
     position: ChangePosition
-
-
-@dataclass(frozen=True, slots=True)
-class NamedRestorePoint(NamedPosition):
-    """A restore point, with its time in Unix milliseconds, and the nearest snapshot from which it can be restored."""
-
     time_ms: int
     timeline: Timeline
     base: RecoveryBase
@@ -158,7 +151,7 @@ def find_restore_point(
     if not archived:
         raise unknown_error
     matches = [
-        NamedRestorePoint(timeline.id, point.position, point.time_ms, timeline, base)
+        NamedRestorePoint(point.position, point.time_ms, timeline, base)
         for timeline, point in archived
         if (base := timeline.find_base(point.position)) is not None
     ]
@@ -210,7 +203,7 @@ def find_snapshot_id(
         UnknownSnapshot: the snapshot does not belong to `source_cluster`.
     """
     named = resolve_name(repository, name, source_cluster, lineage, is_visible=is_visible, missing_ids=missing_ids)
-    if isinstance(named, NamedPosition):
+    if isinstance(named, NamedRestorePoint):
         raise NotASnapshot(name=name, position=named.position)
     if source_cluster:
         read_cluster_manifest(repository, named.snapshot_id, source_cluster)
@@ -227,17 +220,6 @@ def find_snapshot(
 ) -> Manifest:
     """Like `find_snapshot_id`, but return the manifest. Raises UnknownSnapshot or DamagedObject if there is none."""
     return repository.read_manifest(find_snapshot_id(repository, name, source_cluster, lineage, is_visible=is_visible))
-
-
-def find_position(
-    repository: Repository, name: str, source_cluster: str = "", lineage: Lineage | None = None
-) -> NamedPosition:
-    """Like `resolve_name`, but return the log position of a snapshot instead of its id."""
-    named = resolve_name(repository, name, source_cluster, lineage)
-    if isinstance(named, NamedPosition):
-        return named
-    manifest = read_cluster_manifest(repository, named.snapshot_id, source_cluster)
-    return NamedPosition(manifest.timeline_id, get_snapshot_position(manifest))
 
 
 def check_name(name: str, kind: str) -> None:

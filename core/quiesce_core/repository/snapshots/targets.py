@@ -196,7 +196,7 @@ def _resolve_named_target(
     named = find_restore_point(repository, target.name, source_cluster, lineage)
     if base is None:
         return _resolve_restore_point(named, database)
-    if base.timeline_id != named.timeline_id:
+    if base.timeline_id != named.timeline.id:
         raise _build_window_error(repository, target, f"snapshot {base.snapshot_id} belongs to another timeline")
     return _describe_point(named.timeline.archive, base, named.position, named.time_ms)
 

@@ -8,12 +8,11 @@ import pytest
 
 from dev.harness.archives import START_MS, publish_empty_snapshot
 from quiesce.errors import AmbiguousLabel, InvalidRequest, LabelUncertain, UnknownSnapshot
-from quiesce.records.changes import ChangePosition
 from quiesce.text import format_time
 from quiesce.v1.node_pb2 import RestoreNodeRequest
 from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce_core.repository import Repository, open_repository
-from quiesce_core.repository.snapshots.names import NamedPosition, check_name, find_position, find_snapshot_id
+from quiesce_core.repository.snapshots.names import check_name, find_snapshot_id
 from quiesce_core.repository.snapshots.restore_plan import plan_restore
 from quiesce_core.repository.storage.storage import format_manifest_name
 
@@ -36,10 +35,9 @@ def repository(tmp_path: Path) -> Repository:
 @pytest.mark.parametrize("label", ["v1.2", "release/1.2", "2026-12-18-release", "ada@shop", "vor der Änderung", "abc"])
 def test_label_names_its_snapshot(repository: Repository, label: str) -> None:
     check_name(label, "label")
-    publish_empty_snapshot(repository, "shop", 3, label=label, timeline="shop_2")
+    publish_empty_snapshot(repository, "shop", 3, label=label)
 
     assert find_snapshot_id(repository, label) == "shop-3"
-    assert find_position(repository, label) == NamedPosition("shop_2", ChangePosition(3))
 
 
 @pytest.mark.parametrize("name", ["", "Before", "befor"])
@@ -59,7 +57,7 @@ def test_reserved_label_is_refused_and_does_not_name_an_old_snapshot(repository:
         assert find_snapshot_id(repository, label) == "shop-2"
     else:
         with pytest.raises(UnknownSnapshot):
-            find_position(repository, label)
+            find_snapshot_id(repository, label)
 
 
 def test_shared_label_lists_the_newest_snapshots_with_times_and_requesters(repository: Repository) -> None:

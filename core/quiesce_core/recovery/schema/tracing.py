@@ -2,7 +2,7 @@
 
 The archive stores the whole definition after each schema change. To keep other people's changes, a definition is split
 into *items*: its record clusters, classes, properties, indexes and preserved sections. Each item is traced like a field
-of a record in `tracing.py`, with one difference. An undo sets a field once, but it may change an item twice: it first
+of a record (`RecordTrace`), with one difference. An undo sets a field once, but it may change an item twice: it first
 removes a constraint, and restores the old constraint only after the records. So an earlier run of the undo has finished
 with an item only if it has reached the old value.
 """

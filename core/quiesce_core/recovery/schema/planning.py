@@ -20,9 +20,9 @@ from quiesce.records.schema import Schema
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, PropertyDefinition, RecordCluster
-from quiesce_core.recovery.part_schema import choose_cluster_name
 from quiesce_core.recovery.planning import describe_writer
-from quiesce_core.recovery.schema_tracing import (
+from quiesce_core.recovery.schema.comparison import choose_cluster_name
+from quiesce_core.recovery.schema.tracing import (
     Item,
     ItemKey,
     ItemKind,

@@ -27,8 +27,8 @@ from quiesce.v1.databases_pb2 import Database, PropertyDefinition
 from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_CONFLICT, RECORD_ACTION_REVERT, PlannedSchemaChange, RecordAction
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.attempt import RecoveryAttempt
-from quiesce_core.recovery.schema_planning import SchemaPlanner
-from quiesce_core.recovery.schema_tracing import ItemKey, ItemKind, SchemaTrace, split_definition
+from quiesce_core.recovery.schema.planning import SchemaPlanner
+from quiesce_core.recovery.schema.tracing import ItemKey, ItemKind, SchemaTrace, split_definition
 from quiesce_core.recovery.writer import LiveDatabase
 from quiesce_core.schema.changes import replace_definition
 from quiesce_core.schema.compiled_schema import CompiledSchema

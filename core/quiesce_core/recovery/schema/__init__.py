@@ -1,0 +1,5 @@
+"""The schema's part in a partial recovery and in an undo.
+
+`comparison.py` finds the classes that a recovery must recreate. An undo follows the definition through the archive in
+`tracing.py`, merges the result with the live definition in `planning.py`, and applies it in `undo.py`.
+"""
