@@ -25,6 +25,7 @@ from quiesce.v1 import (
     orientdb_files_pb2_grpc,
     policies_pb2_grpc,
     recoveries_pb2_grpc,
+    restore_points_pb2_grpc,
     retention_pb2_grpc,
     snapshot_records_pb2_grpc,
     snapshots_pb2_grpc,
@@ -303,7 +304,7 @@ class RunningCoordinator:
         jobs_pb2_grpc.add_JobsServicer_to_server(JobsService(jobs), server)
         backups = BackupsService(jobs, self._backups, restore_points.check_label)
         backups_pb2_grpc.add_BackupsServicer_to_server(backups, server)
-        backups_pb2_grpc.add_RestorePointsServicer_to_server(restore_points, server)
+        restore_points_pb2_grpc.add_RestorePointsServicer_to_server(restore_points, server)
         drills_pb2_grpc.add_DrillsServicer_to_server(DrillsService(jobs, self._scheduler), server)
         recoveries_pb2_grpc.add_RecoveriesServicer_to_server(RecoveriesService(jobs, self._recoveries), server)
         policies_pb2_grpc.add_PoliciesServicer_to_server(policies, server)

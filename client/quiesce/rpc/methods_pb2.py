@@ -18,6 +18,7 @@ from quiesce.v1 import records_pb2
 from quiesce.v1 import recoveries_pb2
 from quiesce.v1 import recovery_job_pb2
 from quiesce.v1 import recovery_target_pb2
+from quiesce.v1 import restore_points_pb2
 from quiesce.v1 import retention_pb2
 from quiesce.v1 import snapshot_records_pb2
 from quiesce.v1 import snapshots_pb2
@@ -97,12 +98,6 @@ class Backups:
     Preview = RpcMethod("quiesce.v1.Backups.Preview", backup_job_pb2.CreateBackupRequest, backups_pb2.BackupPreview)
 
 
-class RestorePoints:
-    Create = RpcMethod("quiesce.v1.RestorePoints.Create", backups_pb2.CreateRestorePointRequest, recovery_target_pb2.RestorePoint)
-    Wait = RpcMethod("quiesce.v1.RestorePoints.Wait", backups_pb2.WaitForArchiveRequest, recovery_target_pb2.RestorePoint)
-    List = RpcMethod("quiesce.v1.RestorePoints.List", backups_pb2.ListRestorePointsRequest, backups_pb2.ListRestorePointsResponse)
-
-
 class Retention:
     Plan = RpcMethod("quiesce.v1.Retention.Plan", retention_pb2.PlanRetentionRequest, retention_pb2.PlanRetentionResponse)
     Apply = RpcMethod("quiesce.v1.Retention.Apply", retention_pb2.ApplyRetentionRequest, retention_pb2.ApplyRetentionResponse)
@@ -156,6 +151,12 @@ class Query:
 class Recoveries:
     Run = RpcMethod("quiesce.v1.Recoveries.Run", recovery_job_pb2.RecoverRequest, jobs_pb2.JobProgress)
     Upload = RpcMethod("quiesce.v1.Recoveries.Upload", recoveries_pb2.UploadRequest, recoveries_pb2.UploadResponse)
+
+
+class RestorePoints:
+    Create = RpcMethod("quiesce.v1.RestorePoints.Create", restore_points_pb2.CreateRestorePointRequest, recovery_target_pb2.RestorePoint)
+    Wait = RpcMethod("quiesce.v1.RestorePoints.Wait", restore_points_pb2.WaitForArchiveRequest, recovery_target_pb2.RestorePoint)
+    List = RpcMethod("quiesce.v1.RestorePoints.List", restore_points_pb2.ListRestorePointsRequest, restore_points_pb2.ListRestorePointsResponse)
 
 
 class SnapshotRecords:

@@ -25,10 +25,9 @@ _sym_db = _symbol_database.Default()
 from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 from quiesce.v1 import backup_job_pb2 as quiesce_dot_v1_dot_backup__job__pb2
 from quiesce.v1 import jobs_pb2 as quiesce_dot_v1_dot_jobs__pb2
-from quiesce.v1 import recovery_target_pb2 as quiesce_dot_v1_dot_recovery__target__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quiesce/v1/backups.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x1bquiesce/v1/backup_job.proto\x1a\x15quiesce/v1/jobs.proto\x1a quiesce/v1/recovery_target.proto\"=\n\x19\x43reateRestorePointRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x17\n\x15WaitForArchiveRequest\"v\n\x18ListRestorePointsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x16\n\x0esource_cluster\x18\x02 \x01(\t\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\"f\n\x19ListRestorePointsResponse\x12\x30\n\x0erestore_points\x18\x01 \x03(\x0b\x32\x18.quiesce.v1.RestorePoint\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"@\n\rBackupPreview\x12/\n\ncandidates\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.BackupCandidate\"z\n\x0f\x42\x61\x63kupCandidate\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x10\n\x08\x65ligible\x18\x02 \x01(\x08\x12\r\n\x05leads\x18\x03 \x01(\x08\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x0f\n\x07\x64rained\x18\x05 \x01(\x08\x12\x14\n\x0c\x64rain_reason\x18\x06 \x01(\t2\xac\x01\n\x07\x42\x61\x63kups\x12Q\n\x06\x43reate\x12\x1f.quiesce.v1.CreateBackupRequest\x1a\x17.quiesce.v1.JobProgress\"\x0b\x90\x02\x02\xc8\xa5\x19\x07\xe0\xa5\x19\x01\x30\x01\x12N\n\x07Preview\x12\x1f.quiesce.v1.CreateBackupRequest\x1a\x19.quiesce.v1.BackupPreview\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x32\x8f\x02\n\rRestorePoints\x12R\n\x06\x43reate\x12%.quiesce.v1.CreateRestorePointRequest\x1a\x18.quiesce.v1.RestorePoint\"\x07\x90\x02\x02\xc8\xa5\x19\x07\x12L\n\x04Wait\x12!.quiesce.v1.WaitForArchiveRequest\x1a\x18.quiesce.v1.RestorePoint\"\x07\x90\x02\x01\xc8\xa5\x19\x04\x12\\\n\x04List\x12$.quiesce.v1.ListRestorePointsRequest\x1a%.quiesce.v1.ListRestorePointsResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x42>\n\nquiesce.v1B\x0c\x42\x61\x63kupsProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quiesce/v1/backups.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x1bquiesce/v1/backup_job.proto\x1a\x15quiesce/v1/jobs.proto\"@\n\rBackupPreview\x12/\n\ncandidates\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.BackupCandidate\"z\n\x0f\x42\x61\x63kupCandidate\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x10\n\x08\x65ligible\x18\x02 \x01(\x08\x12\r\n\x05leads\x18\x03 \x01(\x08\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x0f\n\x07\x64rained\x18\x05 \x01(\x08\x12\x14\n\x0c\x64rain_reason\x18\x06 \x01(\t2\xac\x01\n\x07\x42\x61\x63kups\x12Q\n\x06\x43reate\x12\x1f.quiesce.v1.CreateBackupRequest\x1a\x17.quiesce.v1.JobProgress\"\x0b\x90\x02\x02\xc8\xa5\x19\x07\xe0\xa5\x19\x01\x30\x01\x12N\n\x07Preview\x12\x1f.quiesce.v1.CreateBackupRequest\x1a\x19.quiesce.v1.BackupPreview\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x42>\n\nquiesce.v1B\x0c\x42\x61\x63kupsProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,26 +39,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_BACKUPS'].methods_by_name['Create']._serialized_options = b'\220\002\002\310\245\031\007\340\245\031\001'
   _globals['_BACKUPS'].methods_by_name['Preview']._loaded_options = None
   _globals['_BACKUPS'].methods_by_name['Preview']._serialized_options = b'\220\002\001\310\245\031\006'
-  _globals['_RESTOREPOINTS'].methods_by_name['Create']._loaded_options = None
-  _globals['_RESTOREPOINTS'].methods_by_name['Create']._serialized_options = b'\220\002\002\310\245\031\007'
-  _globals['_RESTOREPOINTS'].methods_by_name['Wait']._loaded_options = None
-  _globals['_RESTOREPOINTS'].methods_by_name['Wait']._serialized_options = b'\220\002\001\310\245\031\004'
-  _globals['_RESTOREPOINTS'].methods_by_name['List']._loaded_options = None
-  _globals['_RESTOREPOINTS'].methods_by_name['List']._serialized_options = b'\220\002\001\310\245\031\006'
-  _globals['_CREATERESTOREPOINTREQUEST']._serialized_start=151
-  _globals['_CREATERESTOREPOINTREQUEST']._serialized_end=212
-  _globals['_WAITFORARCHIVEREQUEST']._serialized_start=214
-  _globals['_WAITFORARCHIVEREQUEST']._serialized_end=237
-  _globals['_LISTRESTOREPOINTSREQUEST']._serialized_start=239
-  _globals['_LISTRESTOREPOINTSREQUEST']._serialized_end=357
-  _globals['_LISTRESTOREPOINTSRESPONSE']._serialized_start=359
-  _globals['_LISTRESTOREPOINTSRESPONSE']._serialized_end=461
-  _globals['_BACKUPPREVIEW']._serialized_start=463
-  _globals['_BACKUPPREVIEW']._serialized_end=527
-  _globals['_BACKUPCANDIDATE']._serialized_start=529
-  _globals['_BACKUPCANDIDATE']._serialized_end=651
-  _globals['_BACKUPS']._serialized_start=654
-  _globals['_BACKUPS']._serialized_end=826
-  _globals['_RESTOREPOINTS']._serialized_start=829
-  _globals['_RESTOREPOINTS']._serialized_end=1100
+  _globals['_BACKUPPREVIEW']._serialized_start=117
+  _globals['_BACKUPPREVIEW']._serialized_end=181
+  _globals['_BACKUPCANDIDATE']._serialized_start=183
+  _globals['_BACKUPCANDIDATE']._serialized_end=305
+  _globals['_BACKUPS']._serialized_start=308
+  _globals['_BACKUPS']._serialized_end=480
 # @@protoc_insertion_point(module_scope)

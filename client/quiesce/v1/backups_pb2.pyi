@@ -7,7 +7,6 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
-from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -18,101 +17,6 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
-
-@_typing.final
-class CreateRestorePointRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: _builtins.int
-    REQUEST_ID_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    """It follows the same rules as a label, and must not be in use by a restore point or as a label."""
-    request_id: _builtins.str
-    """An idempotency key. If the same user repeats it with the same name, the call returns the existing restore point."""
-    def __init__(
-        self,
-        *,
-        name: _builtins.str = ...,
-        request_id: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "request_id", b"request_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___CreateRestorePointRequest: _TypeAlias = CreateRestorePointRequest  # noqa: Y015
-
-@_typing.final
-class WaitForArchiveRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___WaitForArchiveRequest: _TypeAlias = WaitForArchiveRequest  # noqa: Y015
-
-@_typing.final
-class ListRestorePointsRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    REPOSITORY_FIELD_NUMBER: _builtins.int
-    SOURCE_CLUSTER_FIELD_NUMBER: _builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
-    MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
-    repository: _builtins.str
-    """A repository name from the coordinator's `repositories` setting. If empty, the main repository is used."""
-    source_cluster: _builtins.str
-    """A cluster name or id. If set, list the restore points of that cluster instead."""
-    page_token: _builtins.str
-    """`next_page_token` from the previous response."""
-    max_response_bytes: _builtins.int
-    """The maximum response size in bytes. Defaults to 4 MiB."""
-    def __init__(
-        self,
-        *,
-        repository: _builtins.str = ...,
-        source_cluster: _builtins.str = ...,
-        page_token: _builtins.str = ...,
-        max_response_bytes: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_response_bytes", b"max_response_bytes", "page_token", b"page_token", "repository", b"repository", "source_cluster", b"source_cluster"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ListRestorePointsRequest: _TypeAlias = ListRestorePointsRequest  # noqa: Y015
-
-@_typing.final
-class ListRestorePointsResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    RESTORE_POINTS_FIELD_NUMBER: _builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
-    next_page_token: _builtins.str
-    """Empty on the last page."""
-    @_builtins.property
-    def restore_points(self) -> _containers.RepeatedCompositeFieldContainer[_recovery_target_pb2.RestorePoint]: ...
-    def __init__(
-        self,
-        *,
-        restore_points: _abc.Iterable[_recovery_target_pb2.RestorePoint] | None = ...,
-        next_page_token: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "restore_points", b"restore_points"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ListRestorePointsResponse: _TypeAlias = ListRestorePointsResponse  # noqa: Y015
 
 @_typing.final
 class BackupPreview(_message.Message):

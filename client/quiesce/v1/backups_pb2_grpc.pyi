@@ -8,7 +8,6 @@ from grpc import aio as _aio
 from quiesce.v1 import backup_job_pb2 as _backup_job_pb2
 from quiesce.v1 import backups_pb2 as _backups_pb2
 from quiesce.v1 import jobs_pb2 as _jobs_pb2
-from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -98,85 +97,3 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
         """Returns which replica a backup would use now, and why. Fails if Create would reject the request."""
 
 def add_BackupsServicer_to_server(servicer: BackupsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
-
-class RestorePointsStub:
-    """Names log positions in the archive of continuous backup. Offered by every coordinator.
-
-    Create and Wait fail with NO_CONTINUOUS_BACKUP or CONTINUOUS_BACKUP_PAUSED if nothing is being archived, and with
-    POSITION_NOT_RESTORABLE unless a base snapshot and an unbroken archive reach the position. While the repository is
-    unreachable, they keep trying, and fail with NOT_ARCHIVED_IN_TIME shortly before their deadline.
-    """
-
-    @_typing.overload
-    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
-    @_typing.overload
-    def __new__(cls, channel: _aio.Channel) -> RestorePointsAsyncStub: ...
-    Create: _grpc.UnaryUnaryMultiCallable[_backups_pb2.CreateRestorePointRequest, _recovery_target_pb2.RestorePoint]
-    """Names the current log position, which follows every write that was acknowledged before this call. Returns once
-    the position and its name are in the archive. It reads no records, and does not wait for a running backup.
-    """
-    Wait: _grpc.UnaryUnaryMultiCallable[_backups_pb2.WaitForArchiveRequest, _recovery_target_pb2.RestorePoint]
-    """Returns once every write that was acknowledged before this call can be restored from the policy's repository. It
-    waits for the regular upload, which happens every two seconds, but not for copies of the repository.
-    """
-    List: _grpc.UnaryUnaryMultiCallable[_backups_pb2.ListRestorePointsRequest, _backups_pb2.ListRestorePointsResponse]
-    """Lists the restore points of the cluster and its ancestors that a repository can restore, oldest first."""
-
-@_typing.type_check_only
-class RestorePointsAsyncStub(RestorePointsStub):
-    """Names log positions in the archive of continuous backup. Offered by every coordinator.
-
-    Create and Wait fail with NO_CONTINUOUS_BACKUP or CONTINUOUS_BACKUP_PAUSED if nothing is being archived, and with
-    POSITION_NOT_RESTORABLE unless a base snapshot and an unbroken archive reach the position. While the repository is
-    unreachable, they keep trying, and fail with NOT_ARCHIVED_IN_TIME shortly before their deadline.
-    """
-
-    def __init__(self, channel: _aio.Channel) -> None: ...
-    Create: _aio.UnaryUnaryMultiCallable[_backups_pb2.CreateRestorePointRequest, _recovery_target_pb2.RestorePoint]  # type: ignore[assignment]
-    """Names the current log position, which follows every write that was acknowledged before this call. Returns once
-    the position and its name are in the archive. It reads no records, and does not wait for a running backup.
-    """
-    Wait: _aio.UnaryUnaryMultiCallable[_backups_pb2.WaitForArchiveRequest, _recovery_target_pb2.RestorePoint]  # type: ignore[assignment]
-    """Returns once every write that was acknowledged before this call can be restored from the policy's repository. It
-    waits for the regular upload, which happens every two seconds, but not for copies of the repository.
-    """
-    List: _aio.UnaryUnaryMultiCallable[_backups_pb2.ListRestorePointsRequest, _backups_pb2.ListRestorePointsResponse]  # type: ignore[assignment]
-    """Lists the restore points of the cluster and its ancestors that a repository can restore, oldest first."""
-
-class RestorePointsServicer(metaclass=_abc_1.ABCMeta):
-    """Names log positions in the archive of continuous backup. Offered by every coordinator.
-
-    Create and Wait fail with NO_CONTINUOUS_BACKUP or CONTINUOUS_BACKUP_PAUSED if nothing is being archived, and with
-    POSITION_NOT_RESTORABLE unless a base snapshot and an unbroken archive reach the position. While the repository is
-    unreachable, they keep trying, and fail with NOT_ARCHIVED_IN_TIME shortly before their deadline.
-    """
-
-    @_abc_1.abstractmethod
-    def Create(
-        self,
-        request: _backups_pb2.CreateRestorePointRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_recovery_target_pb2.RestorePoint, _abc.Awaitable[_recovery_target_pb2.RestorePoint]]:
-        """Names the current log position, which follows every write that was acknowledged before this call. Returns once
-        the position and its name are in the archive. It reads no records, and does not wait for a running backup.
-        """
-
-    @_abc_1.abstractmethod
-    def Wait(
-        self,
-        request: _backups_pb2.WaitForArchiveRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_recovery_target_pb2.RestorePoint, _abc.Awaitable[_recovery_target_pb2.RestorePoint]]:
-        """Returns once every write that was acknowledged before this call can be restored from the policy's repository. It
-        waits for the regular upload, which happens every two seconds, but not for copies of the repository.
-        """
-
-    @_abc_1.abstractmethod
-    def List(
-        self,
-        request: _backups_pb2.ListRestorePointsRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_backups_pb2.ListRestorePointsResponse, _abc.Awaitable[_backups_pb2.ListRestorePointsResponse]]:
-        """Lists the restore points of the cluster and its ancestors that a repository can restore, oldest first."""
-
-def add_RestorePointsServicer_to_server(servicer: RestorePointsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

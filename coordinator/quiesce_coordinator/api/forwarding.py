@@ -37,10 +37,10 @@ from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import SILENCE_KEY, Idempotency, RpcCall
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
-from quiesce.v1.backups_pb2 import CreateRestorePointRequest
 from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.jobs_pb2 import Job, JobProgress, ListJobsResponse
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
+from quiesce.v1.restore_points_pb2 import CreateRestorePointRequest
 from quiesce_coordinator.api.jobs import stream_job
 from quiesce_coordinator.cluster_state.leadership import TTL_MS, LeaderLease, Leadership
 from quiesce_coordinator.jobs.manager import JobManager

@@ -38,17 +38,17 @@ from quiesce.errors import (
 from quiesce.limits import REQUEST_ID_CHARACTERS, RESTORE_POINTS, RESTORE_POINTS_PER_MINUTE
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_exact_duration, format_time
-from quiesce.v1 import backups_pb2, backups_pb2_grpc
-from quiesce.v1.backups_pb2 import (
+from quiesce.v1 import restore_points_pb2, restore_points_pb2_grpc
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY
+from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, Job
+from quiesce.v1.policies_pb2 import PolicySpec
+from quiesce.v1.recovery_target_pb2 import RestorePoint
+from quiesce.v1.restore_points_pb2 import (
     CreateRestorePointRequest,
     ListRestorePointsRequest,
     ListRestorePointsResponse,
     WaitForArchiveRequest,
 )
-from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY
-from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, Job
-from quiesce.v1.policies_pb2 import PolicySpec
-from quiesce.v1.recovery_target_pb2 import RestorePoint
 from quiesce_coordinator.api.jobs import get_caller_name
 from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_coordinator.policies.policies import find_continuous_policy
@@ -68,7 +68,7 @@ from quiesce_core.server.calls import Context, get_caller_timeout_s
 from quiesce_core.server.system_cache import share_validation
 from quiesce_core.snapshot.manifest import Manifest
 
-RESTORE_POINTS_SERVICE = backups_pb2.DESCRIPTOR.services_by_name["RestorePoints"].full_name
+RESTORE_POINTS_SERVICE = restore_points_pb2.DESCRIPTOR.services_by_name["RestorePoints"].full_name
 Result = TypeVar("Result")
 # How often a waiting call tries an unusable repository again, and checks that this coordinator still leads.
 _RETRY_S = 1.0
@@ -139,8 +139,8 @@ class _Window:
         return RestorePoint(cluster_id=base.snapshot.cluster_id, position=base.end.to_message(), time_ms=base.end_ms)
 
 
-class RestorePointsService(backups_pb2_grpc.RestorePointsServicer):
-    """Implements `RestorePoints` of backups.proto."""
+class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
+    """Implements `RestorePoints` of restore_points.proto."""
 
     def __init__(
         self, context: UpkeepContext, jobs: JobManager, queue: WorkQueue, monitor: RepositoryMonitor, link: ArchiverLink

@@ -57,6 +57,9 @@ def test_name_works_wherever_a_time_does(shop: Shop) -> None:
     until(lambda: read_report(shop.cluster).archive.restore_points, 30, "the status shows the restore point")
     assert shop.read_tags("--at", "marked") == shop.read_tags("--snapshot", "marked") == "a"
     refused(shop.try_run("snapshots", "diff", "marked", "--database", "shop"), errors.DatabasesDiffer)
+    shop.run("undo", "--since", "marked", "--database", "shop", "--yes")
+    assert shop.read_tags() == "a"
+    shop.insert("c", wait=False)
     shop.run("recover", "marked", "--database", "shop", "--replace", "--yes")
     assert shop.read_tags() == "a"
     refused(shop.try_run("snapshots", "pin", "marked", "--reason", "audit"), errors.NotASnapshot)

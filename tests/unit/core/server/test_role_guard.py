@@ -22,6 +22,7 @@ SNAPSHOTS = {f"Snapshots/{name}" for name in ("AcceptLoss", "HandOver", "Delete"
 BACKUPS = SNAPSHOTS | {
     "Drills/Run",
     "Recoveries/Run",
+    "RestorePoints/Create",
     "Retention/Apply",
     "Retention/Collect",
     "Standby/Expect",

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import heapq
+from datetime import datetime
 from typing import Any
 
 import click
 
 from quiesce.records.changes import ChangePosition, format_statement_id
-from quiesce.records.recovery_target import parse_time_ms
+from quiesce.records.recovery_target import looks_like_target, parse_time_ms, to_time_ms
+from quiesce.rpc.conversion import to_datetime
 from quiesce.text import clock_ms, format_time, parse_duration_ms
 from quiesce.v1.history_pb2 import GetHistoryResponse, RecordVersion, StatementSummary
 from quiesce_cli.json_forms import format_enum
@@ -20,22 +22,27 @@ from quiesce_cli.terminal.part_recovery import RECORD_ID, format_field_changes
 from quiesce_cli.terminal.source.options import add_source_options
 from quiesce_cli.terminal.source.point import Source
 from quiesce_cli.terminal.source.routes import open_route
-from quiesce_core.repository.snapshots.names import is_valid_name
 
 
-def parse_past_time_ms(text: str) -> int:
+def _parse_past_time_ms(text: str) -> int:
     """Parse a time in the syntax of `--at`, or a duration before now such as `2h`, into Unix milliseconds."""
     with contextlib.suppress(ValueError):
         return max(clock_ms() - parse_duration_ms(text), 1)
     return parse_time_ms(text)
 
 
-def _parse_since(text: str) -> dict[str, int | str]:
-    """Parse a past time or the name of a restore point into the corresponding filter."""
-    return {"since_restore_point": text} if is_valid_name(text) else {"since_ms": parse_past_time_ms(text)}
+def _parse_since(text: str) -> datetime | str:
+    """Return the time that a string stands for or, if it does not look like a time, the string itself as a name."""
+    try:
+        return to_datetime(_parse_past_time_ms(text)) or text
+    except ValueError:
+        if looks_like_target(text) or not text:
+            raise
+        return text
 
 
-PAST_TIME = ParsedValue("time", parse_past_time_ms)
+PAST_TIME = ParsedValue("time", _parse_past_time_ms)
+NAME_OR_PAST_TIME = ParsedValue("name|time", _parse_since)
 
 
 @click.command(name="history")
@@ -48,7 +55,7 @@ PAST_TIME = ParsedValue("time", parse_past_time_ms)
 )
 @click.option(
     "--since",
-    type=ParsedValue("time", _parse_since),
+    type=NAME_OR_PAST_TIME,
     help='Only show changes since this restore point or time, for example 09:30 or "2 hours ago".',
 )
 @click.option("--until", "until_ms", type=PAST_TIME, help="Only show changes made up to this time.")
@@ -66,7 +73,7 @@ PAST_TIME = ParsedValue("time", parse_past_time_ms)
 @add_source_options
 @add_source_cluster_option
 @pass_output
-def show_history(output: Output, /, source: Source, since: dict[str, int | str] | None, **options: Any) -> None:
+def show_history(output: Output, /, source: Source, since: datetime | str | None, **options: Any) -> None:
     """List the statements that changed a database, in chronological order.
 
     $ quiesce history --database shop --since 09:45 --min-records 100
@@ -75,7 +82,11 @@ def show_history(output: Output, /, source: Source, since: dict[str, int | str] 
     as it was before the statement, pass the id to the --before option of commands such as `quiesce recover`.
     Restore points are listed between the statements.
     """
-    filters = {name: value for name, value in options.items() if value is not None} | (since or {})
+    filters = {name: value for name, value in options.items() if value is not None}
+    if isinstance(since, str):
+        filters["since_restore_point"] = since
+    else:
+        filters["since_ms"] = to_time_ms("since", since)
     history = open_route(source).read_history(**filters)
     for warning in history.warnings:
         output.print_message(f"Warning: {warning}")

@@ -8,16 +8,14 @@ from typing import Any
 
 import click
 
-from quiesce.records.recovery_target import looks_like_target
 from quiesce.rpc.conversion import stream_protos, to_datetime
 from quiesce.v1.jobs_pb2 import Job, JobProgress
 from quiesce_cli.terminal.clients import connect_coordinator, wait_for_coordinator
-from quiesce_cli.terminal.commands.backups.history import PAST_TIME, parse_past_time_ms
+from quiesce_cli.terminal.commands.backups.history import NAME_OR_PAST_TIME, PAST_TIME
 from quiesce_cli.terminal.commands.backups.recover import confirm_and_run, follow_recovery
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
 from quiesce_cli.terminal.options import (
     MutatingCommand,
-    ParsedValue,
     add_yes_option,
     coordinator_option,
     coordinator_repository_option,
@@ -26,21 +24,11 @@ from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_cli.terminal.part_recovery import NOT_ATOMIC, ON_CONFLICT, add_steps_option
 
 
-def _parse_since(text: str) -> datetime | str:
-    """Return the time that a string stands for or, if it does not look like a time, the string itself as a name."""
-    try:
-        return to_datetime(parse_past_time_ms(text)) or text
-    except ValueError:
-        if looks_like_target(text) or not text:
-            raise
-        return text
-
-
 @click.command(name="undo", cls=MutatingCommand)
 @click.argument("statements", nargs=-1, metavar="[STATEMENT]...")
 @click.option(
     "--since",
-    type=ParsedValue("name|time", _parse_since),
+    type=NAME_OR_PAST_TIME,
     shell_complete=complete_snapshots,
     help="Undo all statements since this restore point, snapshot label, snapshot id or time.",
 )
