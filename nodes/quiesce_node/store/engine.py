@@ -732,8 +732,12 @@ def _build_options(cache: Cache | None, workspace_bytes: int, *, large_memtable:
     options.set_db_write_buffer_size(memtable_bytes)
     options.set_max_total_wal_size(2 * memtable_bytes)
 
-    # With these sizes, a compaction uses at most about half of the workspace.
-    options.set_target_file_size_base(workspace_bytes // 16)
+    # A compaction rewrites every table that overlaps its input. A table that holds a whole level would span from the
+    # `system` database to the records of a bulk load, and so overlap everything in between. Tables therefore start at a
+    # quarter of the first level, and double with each level, so that a large store does not get too many files.
+    options.set_target_file_size_base(workspace_bytes // 128)
+    options.set_target_file_size_multiplier(2)
+    # Apart from the tables at its two ends, a compaction uses at most half of the workspace.
     options.set_max_compaction_bytes(workspace_bytes // 2)
     # Each level 0 compaction rewrites the entire next level, unless all new keys are adjacent. Keeping that level as
     # small as level 0, as RocksDB's tuning guide recommends, halved the write amplification of large loads.
