@@ -2473,8 +2473,12 @@ class WholeDatabaseReport(Model[recovery_job_pb2.WholeDatabaseReport], message=r
         replaced_records: ``int``. The number of records in the replaced database.
         missing_indexes: ``list[str]``. Indexes that are missing from the snapshot, because their build was still
             running or had failed.
+        can_undo_instead: ``bool``. Set only in a dry run: an undo could revert the changes instead. The replaced
+            database is a later state of the recovered one, and an unbroken archive leads from the recovery point to the
+            present.
     """
 
     replaced_database: str
     replaced_records: int
     missing_indexes: list[str]
+    can_undo_instead: bool

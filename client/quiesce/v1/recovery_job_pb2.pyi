@@ -541,10 +541,15 @@ class WholeDatabaseReport(_message.Message):
     REPLACED_DATABASE_FIELD_NUMBER: _builtins.int
     REPLACED_RECORDS_FIELD_NUMBER: _builtins.int
     MISSING_INDEXES_FIELD_NUMBER: _builtins.int
+    CAN_UNDO_INSTEAD_FIELD_NUMBER: _builtins.int
     replaced_database: _builtins.str
     """The new name of the replaced database, or its current name in a dry run. Empty if no database is replaced."""
     replaced_records: _builtins.int
     """The number of records in the replaced database."""
+    can_undo_instead: _builtins.bool
+    """Set only in a dry run: an undo could revert the changes instead. The replaced database is a later state of the
+    recovered one, and an unbroken archive leads from the recovery point to the present.
+    """
     @_builtins.property
     def missing_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Indexes that are missing from the snapshot, because their build was still running or had failed."""
@@ -555,10 +560,11 @@ class WholeDatabaseReport(_message.Message):
         replaced_database: _builtins.str = ...,
         replaced_records: _builtins.int = ...,
         missing_indexes: _abc.Iterable[_builtins.str] | None = ...,
+        can_undo_instead: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["missing_indexes", b"missing_indexes", "replaced_database", b"replaced_database", "replaced_records", b"replaced_records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_undo_instead", b"can_undo_instead", "missing_indexes", b"missing_indexes", "replaced_database", b"replaced_database", "replaced_records", b"replaced_records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -40,7 +40,8 @@ from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.recovery.history import read_history
-from quiesce_core.recovery.undo_selection import ClusterState, build_coverage_error, resolve_undo
+from quiesce_core.recovery.undo_ids import UNDO_LEVEL
+from quiesce_core.recovery.undo_selection import ClusterState, build_coverage_error, find_undo_start, resolve_undo
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.history import ClusterHistory, open_history
@@ -58,6 +59,8 @@ _POLL_S = 0.25
 _ARCHIVER_START_S = 105
 # The last write of a statement is not marked, so a statement is considered finished after this long without a write.
 _QUIET_S = 2.0
+# How long a stuck archiver or a slow repository may delay a recovery, just to find out whether an undo would do.
+_HINT_TIMEOUT_S = 5.0
 
 
 class StatementSearch:
@@ -238,6 +241,26 @@ class StatementSearch:
                 # The ids of a very large selection are not listed.
                 statement = format_statement_id(resolved.ids[-1]) if resolved.ids else "at the end of the selection"
                 raise StatementRunning(statement=statement)
+
+    async def can_undo_since(self, repository: RepositoryHandle, snapshot_id: str) -> bool:
+        """Return whether an undo could revert records and schema changes since a snapshot. No changes are read.
+
+        The answer is only used for a hint, so it is False after any error, or if the repository is slow.
+        """
+        try:
+            async with asyncio.timeout(_HINT_TIMEOUT_S):
+                members = (await self._client.admin.members()).proto
+                if members.level.level < UNDO_LEVEL:
+                    return False
+                timeline_id = await self._lineage_checker.check_archive(repository)
+                await self._wait_for_archive(repository, timeline_id)
+                lineage = Lineage.from_member_list(members)
+                await self._search(
+                    repository, timeline_id, lambda history: find_undo_start(history, snapshot_id, "", lineage)
+                )
+        except (QuiesceError, TimeoutError):
+            return False
+        return True
 
     async def wait_after_takeover(self, repository: RepositoryHandle) -> None:
         """Wait until all writes so far are archived, allowing extra time for the archiver to restart.

@@ -78,13 +78,17 @@ async def recover_database(
 
     # A dry run needs this too, because the constructor raises if the source database is missing or incomplete.
     copy = await asyncio.to_thread(_DatabaseCopy, client, point, request, attempt)
+    is_own_lineage = Lineage.from_member_list(members).includes(point.manifest)
     if not request.dry_run:
         await copy.fill_hidden_database()
-        await copy.publish(is_own_lineage=Lineage.from_member_list(members).includes(point.manifest))
+        await copy.publish(is_own_lineage=is_own_lineage)
         # Publishing renamed the replaced database, if there was one.
         existing = await _find_database(client, format_replaced_name(target, attempt.job_id))
 
     report = build_report(target, copy.record_count, existing)
+    if request.dry_run and is_own_lineage and existing is not None and target == request.database:
+        # The coordinator clears this again unless the archive covers the time since the recovery point.
+        report.whole_database.can_undo_instead = existing.id == copy.source_id
     unbuilt_indexes = point.manifest.source.unbuilt_indexes
     report.whole_database.missing_indexes.extend(
         index.name for index in unbuilt_indexes if index.database == request.database
@@ -121,6 +125,7 @@ class _DatabaseCopy:
         # The record count and checksum of the segments read so far, by record cluster.
         self._tallies: dict[int, RecordTally] = {}
         self.record_count = count_records(self._definition)
+        self.source_id = self._definition.id
 
     async def fill_hidden_database(self) -> None:
         """Create the hidden database, and load its schema, its records and the owners of its DICTIONARY keys."""

@@ -14,7 +14,7 @@ from quiesce.limits import RECOVERY_MEMORY_BYTES, RECOVERY_S
 from quiesce.records import RID
 from quiesce.text import format_duration
 from quiesce.v1.jobs_pb2 import JOB_STATE_UNSPECIFIED, Job, JobProgress
-from quiesce.v1.recovery_job_pb2 import RecoverRequest
+from quiesce.v1.recovery_job_pb2 import RecoverRequest, Recovery
 from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from quiesce_coordinator.jobs.recovery.uploads import SnapshotUploads
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
@@ -113,6 +113,9 @@ class RecoveryProcesses:
         is_partial = request.HasField("selection")
         if point is not None:
             request.point.CopyFrom(point)
+            if not request.HasField("at"):
+                # The name is a restore point. Keep it, because `snapshot_id` becomes the id of its base snapshot.
+                request.at.name = snapshot_id
         elif is_own_latest and manifest.cluster_id != lineage.cluster_id and not is_partial:
             # The snapshot comes from a cluster that this one was restored from, which may have taken newer ones since.
             manifest = await self._choose_latest_of_ancestor(repository, lineage, manifest)
@@ -177,6 +180,8 @@ class RecoveryProcesses:
                 kill_task = asyncio.create_task(_kill_when_set(child, stop))
                 resources.callback(kill_task.cancel)
                 async for event in child:
+                    if event.job.recovery.report.whole_database.can_undo_instead:
+                        await self._check_undo_is_covered(job.recovery.request, event.job.recovery)
                     yield event
                     if event.job.state != JOB_STATE_UNSPECIFIED:
                         return
@@ -184,6 +189,13 @@ class RecoveryProcesses:
                         raise RecoveryTooLarge(limit=format_duration(RECOVERY_S))
             except ChildFailed as failure:
                 raise RecoveryInterrupted(detail=failure) from failure
+
+    async def _check_undo_is_covered(self, request: RecoverRequest, result: Recovery) -> None:
+        """Clear `can_undo_instead` in the result of a dry run, unless the archive has all changes since its point."""
+        repository = self._repositories.get(request.repository)
+        # The archive is unbroken between a recovery point and its base snapshot, so it is enough to check the snapshot.
+        is_covered = await self._statements.can_undo_since(repository, result.request.snapshot_id)
+        result.report.whole_database.can_undo_instead = is_covered
 
     @contextlib.asynccontextmanager
     async def _hold_source(self, job: Job) -> AsyncIterator[RecoverySource]:

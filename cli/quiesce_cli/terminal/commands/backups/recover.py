@@ -7,10 +7,10 @@ functions that confirm and display recoveries.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from shlex import quote
 from typing import Any
 
 import click
@@ -19,10 +19,10 @@ from quiesce.errors import NotApplied, RecordsConflict, Unavailable, UndoConflic
 from quiesce.records.changes import format_undone_statements
 from quiesce.records.recovery_target import format_point
 from quiesce.rpc.conversion import stream_protos
-from quiesce.text import format_amount, format_time
+from quiesce.text import clock_ms, format_amount, format_exact_time, format_time
 from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING, Job, JobProgress
 from quiesce.v1.recoveries_pb2 import UploadResponse
-from quiesce.v1.recovery_job_pb2 import PartChanges, PlannedRecord, PlannedSchemaChange, RecoveryReport
+from quiesce.v1.recovery_job_pb2 import PartChanges, PlannedRecord, PlannedSchemaChange, RecoverRequest, RecoveryReport
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.json_forms import format_enum, to_json_form
 from quiesce_cli.option_names import translate_arguments
@@ -293,7 +293,24 @@ def describe_plan(plan: Job) -> str:
     if report.whole_database.replaced_database:
         records = format_amount(report.whole_database.replaced_records, "records")
         text += f" The existing `{report.database}` contains {records}, and will be kept under another name."
+    if report.whole_database.can_undo_instead and (command := _format_undo_command(plan.recovery.request)):
+        text += f" To revert only the changes since then, which is usually much faster, run `{command}` instead."
     return "\n".join([text, *_describe_missing_indexes(report)])
+
+
+def _format_undo_command(request: RecoverRequest) -> str:
+    """Return the undo that leads back to the state of a recovery, or "" if `--since` cannot express that state."""
+    if request.at.time_ms:
+        # The recovery point includes the changes of its own millisecond.
+        period = ["--since", format_exact_time(request.at.time_ms + 1), "--until", format_exact_time(clock_ms())]
+    elif request.at.name:
+        period = ["--since", request.at.name]
+    elif not request.HasField("point"):
+        period = ["--since", request.snapshot_id]
+    else:
+        return ""
+    repository = ["--repository", request.repository] if request.repository else []
+    return shlex.join(["quiesce", "undo", *period, "--database", request.database, *repository])
 
 
 def describe_result(job: Job) -> str:
@@ -303,7 +320,7 @@ def describe_result(job: Job) -> str:
         return describe_part(job, lists_skipped=True)
     lines = [f"Recovered {_describe_source(job)} as database `{report.database}`."]
     if replaced := report.whole_database.replaced_database:
-        lines.append(f"The replaced database was kept. To delete it: quiesce databases drop {quote(replaced)}")
+        lines.append(f"The replaced database was kept. To delete it: quiesce databases drop {shlex.quote(replaced)}")
     lines += _describe_missing_indexes(report)
     lines.append(
         "Take a new snapshot now, so that you can recover individual records into this database later: quiesce backup"
