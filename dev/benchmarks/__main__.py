@@ -23,6 +23,7 @@ from dev.benchmarks.etcd.cluster import require_etcd
 from dev.benchmarks.go_programs import build_load_generator
 from dev.benchmarks.measure import (
     TRIAL,
+    Findings,
     Plan,
     ProgramMissing,
     fresh_directory,
@@ -71,7 +72,7 @@ def main(
     profile: bool,
     publish: bool,
 ) -> None:
-    """Measure NAMES and print their rows. Without NAMES, measure all cases, in about 75 minutes.
+    """Measure NAMES and print their rows. Without NAMES, measure all cases, in about 90 minutes.
 
     Each result is saved when its case ends. Without --publish, the page is written into the directory.
     """
@@ -147,7 +148,8 @@ def _measure(name: str, plan: Plan, versions: dict[str, str], directory: Path) -
     noise_before = machine_noise(directory)
     ticks_before = read_processor_ticks()
     with fresh_directory(directory) as fresh:
-        findings = asyncio.run(case.measure(plan, fresh))
+        measurement = case.measure(plan, fresh)
+        findings = measurement if isinstance(measurement, Findings) else asyncio.run(measurement)
     conditions = {
         "versions": {peer: versions[peer] for peer in case.peers if peer in versions},
         "sizes": {field: size for field, size in asdict(plan).items() if isinstance(size, int | float)},

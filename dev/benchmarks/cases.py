@@ -20,6 +20,7 @@ from dev.benchmarks import (
     sql_statements,
 )
 from dev.benchmarks.summary import NAMES, Case, Row
+from dev.benchmarks.way_back import operations
 
 
 def _compare_costs(text: str, fact: str, peer: str, goal: float | None = None) -> Row:
@@ -154,6 +155,61 @@ _SCATTERED_CHANGES = Case(
 )
 
 
+def _compare_sizes(text: str, fact: str, max_growth: float) -> Row:
+    text += " among {preloaded_records} records"
+    return Row(text, f"large {fact}", f"small {fact}", "among {undo_records}", 1 / max_growth)
+
+
+_RESTORE_POINTS = Case(
+    "restore-points",
+    "Marking the state before a change",
+    operations.measure_marks,
+    minutes=2,
+    rows=[
+        _compare_sizes("Restore point after 100 changes", "mark_s", 1.5),
+        Row(
+            "Restore point after 100 changes among {preloaded_records} records",
+            "large mark_s",
+            "tiny mark_s",
+            "snapshot of 10",
+            1 / 1.5,
+        ),
+    ],
+)
+
+_SMALL_UNDO = Case(
+    "small-undo",
+    "Undo of a small migration",
+    operations.measure_small_undo,
+    minutes=2,
+    rows=[_compare_sizes("A property and 100 changes", "undo_s", 2)],
+)
+
+_LIVE_DIFF = Case(
+    "live-diff",
+    "Diff with the live database",
+    operations.measure_live_diff,
+    minutes=2,
+    rows=[_compare_sizes("100 changes", "diff_s", 3)],
+)
+
+_LARGE_UNDO = Case(
+    "large-undo",
+    "Undo of a large statement",
+    operations.measure_large_undo,
+    minutes=3,
+    rows=[Row("Undo of an UPDATE of {undo_records} records", "large undo_s", "large update_s", "the UPDATE", 1 / 2)],
+)
+
+_RECOVER = Case(
+    "recover",
+    "Recovery of a whole database",
+    operations.measure_recovery,
+    minutes=6,
+    rows=[Row("`recover` of {huge_records} records", "recover load_s", "import load_s", "`import`", 1 / 1.2)],
+)
+
+
 def _list_link_rows(transfer: str) -> list[Row]:
     rows = []
     for text, fact in ((f"Backup of {transfer}", "backup_s"), (f"Restore of {transfer}", "restore_s")):
@@ -262,6 +318,11 @@ CASES = [
     _BACKUP_LATENCY,
     _SCATTERED_CHANGES,
     _FAST_LINK,
+    _RESTORE_POINTS,
+    _SMALL_UNDO,
+    _LIVE_DIFF,
+    _LARGE_UNDO,
+    _RECOVER,
     _REQUESTS,
     _SECURE_REQUESTS,
     _BATCHES,

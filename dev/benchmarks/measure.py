@@ -39,6 +39,9 @@ class Plan:
     huge_records: int = 2_000_000
     # Under the limits of the case `drain`, a backup takes several times as long.
     drain_records: int = 200_000
+    # Restore points, undo and diff are compared between these two sizes. The smaller is also that of the large undo.
+    undo_records: int = 200_000
+    preloaded_records: int = 20_000_000
     # The records that single requests read.
     request_records: int = 10_000
     rounds: int = 5
@@ -60,7 +63,7 @@ class Plan:
 TRIAL = Plan(
     records=4_000, small_records=1_000, drain_records=40_000, rounds=2, long_rounds=2, load_s=1, cycles=2,
     series_backups=2, series_records=3_000, fast_link_mb=20, medium_records=2_000, huge_records=4_000,
-    request_records=1_000,
+    request_records=1_000, undo_records=1_000, preloaded_records=4_000,
 )  # fmt: skip
 
 

@@ -41,7 +41,7 @@ def draw_goals(cases: Sequence[Case], results: Results) -> str:
         for row in case.rows:
             if row.goal and (estimate := estimate_row(row, result)):
                 y += _LINE_HEIGHT
-                label = f"{format_sizes(row.text, result)} / {row.reference}".replace("`", "")
+                label = format_sizes(f"{row.text} / {row.reference}", result).replace("`", "")
                 parts += [draw_text(26, y, label), *_draw_ratio(estimate, row.goal, y)]
     return draw_document(_TITLE, _WIDTH, y + _LINE_HEIGHT, [draw_text(14, 45, _LEGEND), *_draw_axis(y + 10), *parts])
 

@@ -23,13 +23,15 @@ def build_random_body(number: int) -> bytes:
     return _encode(number, random.Random(number).randbytes(RECORD_BYTES // 2).hex().encode())
 
 
-def choose_changes(records: int, share: float, source: random.Random) -> dict[int, bytes]:
-    """Return new bodies for a random share of the records, by number.
+def build_changed_body(number: int, source: random.Random) -> bytes:
+    """Return a document with a new text. A delta could copy a known text from a neighbour, and would be too small."""
+    return _encode(number, _compose_text(source))
 
-    Each has a new text. A delta could copy a known text from a neighbour, and would be too small.
-    """
+
+def choose_changes(records: int, share: float, source: random.Random) -> dict[int, bytes]:
+    """Return new bodies for a random share of the records, by number."""
     numbers = source.sample(range(records), round(records * share))
-    return {number: _encode(number, _compose_text(source)) for number in numbers}
+    return {number: build_changed_body(number, source) for number in numbers}
 
 
 def _encode(number: int, text: bytes, class_name: str = CLASS) -> bytes:

@@ -39,7 +39,7 @@ class Row:
     # Names of samples. Each ends with its unit, such as `_s`, `_ms`, `_bytes` or `rate`.
     ours: str
     theirs: str
-    # What the table calls `theirs`.
+    # What the table calls `theirs`. It may name sizes too.
     reference: str
     # The lowest ratio that meets the goal.
     goal: float | None = None
@@ -56,7 +56,7 @@ class Case:
 
     name: str
     title: str
-    measure: Callable[[Plan, Path], Coroutine[None, None, Findings]]
+    measure: Callable[[Plan, Path], Findings | Coroutine[None, None, Findings]]
     _: KW_ONLY
     rows: Sequence[Row]
     # An estimate for two idle cores.
@@ -125,13 +125,14 @@ def _describe_run(result: Result | None) -> str:
 
 def _render_row(row: Row, estimate: Estimate | None, result: Result) -> list[str]:
     text = format_sizes(row.text, result)
+    reference = format_sizes(row.reference, result)
     goal = format_ratio(row.goal) if row.goal else ""
     if estimate is None:
-        return [text, "", row.reference, "", goal, "not measured"]
+        return [text, "", reference, "", goal, "not measured"]
     ours, theirs = (format_median(name, result) for name in (row.ours, row.theirs))
     interval = " to ".join(map(format_ratio, estimate.interval or ())) or "too few rounds"
     ratio = f"**{format_ratio(estimate.value)}** ({interval})"
-    return [text, ours, f"{row.reference}: {theirs}", ratio, goal, _describe_outcome(row, estimate, result)]
+    return [text, ours, f"{reference}: {theirs}", ratio, goal, _describe_outcome(row, estimate, result)]
 
 
 def format_median(name: str, result: Result) -> str:

@@ -273,7 +273,8 @@ class Cluster(RunningCluster):
         self.members = {node: self.assign_address(node) for node in range(1, size + 1)}
         listen = [f"127.0.0.1:{port}" for port in coordinator_ports]
         self.coordinator_address = ",".join(listen)
-        identity = {"cluster-name": uuid.uuid4().hex, "members": self._members_text()}
+        self.name = uuid.uuid4().hex
+        identity = {"cluster-name": self.name, "members": self._members_text()}
         arguments = ["--await-restore"] if await_restore else _flags(identity)
         self.nodes = {node: self._create_node(node, arguments) for node in self.members}
         places = ",".join(f"{name}={directory / name}" for name in repositories)

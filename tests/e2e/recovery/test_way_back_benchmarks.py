@@ -1,0 +1,30 @@
+"""The benchmarks in dev/benchmarks/way_back run at a tiny size, and print a ratio for each of their goals."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from dev.harness.paths import ROOT
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        "small-undo",
+        pytest.param("recover", marks=pytest.mark.long),
+        pytest.param("restore-points", marks=pytest.mark.long),
+        pytest.param("live-diff", marks=pytest.mark.long),
+        pytest.param("large-undo", marks=pytest.mark.long),
+    ],
+)
+def test_benchmark_measures_all_its_goals(case: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "dev.benchmarks", case, "--trial", "--rounds", "1", "--directory", str(tmp_path)]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    assert ", 0 not measured" in result.stdout
