@@ -2365,11 +2365,13 @@ class UndoSelection(Model[recovery_job_pb2.UndoSelection], message=recovery_job_
         statement_ids: ``list[str]``. At most 10,000, in any order.
         user: ``str | None``. Only the statements of this user.
         since: ``datetime | None``. Selects every statement that wrote at or after this time. Statements are selected in
-            full. Requires either `user`, or both a database and `until`.
+            full. Requires either `user`, or both a database and an end.
         since_name: ``str``. Selects every write after a restore point, or after a snapshot that is named by its label
             or id. Requires `user` or a database.
         until: ``datetime | None``. With `since` or `since_name`: only the statements that had begun by this time.
             Defaults to now.
+        until_name: ``str``. Overrides `until`: only the statements that had begun before this restore point or
+            snapshot.
         period: ``StatementPeriod | None``. To undo exactly the statements that a dry run has shown, repeat its request
             with its `resolved.period`.
         resolved: ``ResolvedUndo | None``. The selected statements. The coordinator sets this field once per job.
@@ -2381,6 +2383,7 @@ class UndoSelection(Model[recovery_job_pb2.UndoSelection], message=recovery_job_
     since: datetime | None
     since_name: str
     until: datetime | None
+    until_name: str
     period: StatementPeriod | None
     resolved: ResolvedUndo | None
 

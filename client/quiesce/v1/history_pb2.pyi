@@ -129,6 +129,7 @@ class GetHistoryRequest(_message.Message):
     RECORD_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     SINCE_RESTORE_POINT_FIELD_NUMBER: _builtins.int
+    UNTIL_RESTORE_POINT_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     """A repository name from the coordinator's `repositories` setting, such as `default`. Paths and URLs that are not
     configured there are rejected. If empty, the main repository is used.
@@ -149,6 +150,8 @@ class GetHistoryRequest(_message.Message):
     """The maximum number of results, starting with the newest. Defaults to 20, and cannot exceed 10,000."""
     since_restore_point: _builtins.str
     """Instead of `since_ms`: return only what follows this restore point. It is the last item of `restore_points`."""
+    until_restore_point: _builtins.str
+    """Instead of `until_ms`: return only what precedes this restore point. It is the first item of `restore_points`."""
     @_builtins.property
     def record(self) -> _records_pb2.RecordId:
         """Return the versions of this record instead of statements. Cannot be combined with `class_name` or `min_records`."""
@@ -167,10 +170,11 @@ class GetHistoryRequest(_message.Message):
         record: _records_pb2.RecordId | None = ...,
         limit: _builtins.int = ...,
         since_restore_point: _builtins.str = ...,
+        until_restore_point: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["record", b"record"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_name", b"class_name", "database", b"database", "limit", b"limit", "max_response_bytes", b"max_response_bytes", "min_records", b"min_records", "record", b"record", "repository", b"repository", "since_ms", b"since_ms", "since_restore_point", b"since_restore_point", "until_ms", b"until_ms", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_name", b"class_name", "database", b"database", "limit", b"limit", "max_response_bytes", b"max_response_bytes", "min_records", b"min_records", "record", b"record", "repository", b"repository", "since_ms", b"since_ms", "since_restore_point", b"since_restore_point", "until_ms", b"until_ms", "until_restore_point", b"until_restore_point", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

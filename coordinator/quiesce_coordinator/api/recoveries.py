@@ -188,19 +188,20 @@ def _validate_undo(request: RecoverRequest) -> None:
     """Check that an undo selects its statements either by id or by a period. Raises InvalidRequest."""
     undo = request.undo
     has_one_selector = sum(map(bool, (undo.statement_ids, undo.since_ms, undo.since_name))) == 1
-    if not has_one_selector or (undo.statement_ids and (undo.until_ms or undo.HasField("period"))):
+    has_end = undo.until_ms or undo.until_name
+    if not has_one_selector or (undo.statement_ids and (has_end or undo.HasField("period"))):
         raise InvalidRequest(detail="an undo needs either statement ids, or `since=` with an optional `until=`")
     # Without an end time, repeating the command would also undo everything the application wrote in between.
-    if undo.since_ms and not (undo.user or (request.database and undo.until_ms)):
+    if undo.since_ms and not (undo.user or (request.database and has_end)):
         raise InvalidRequest(
-            detail="`since=` with a time requires `user=`. To undo statements by all users, use `database=` and "
+            detail="`since=` requires `user=` if it is a time. To undo statements by all users, use `database=` and "
             "`until=` instead"
         )
     if undo.since_name and not (undo.user or request.database):
         raise InvalidRequest(
             detail="`since=` requires `user=`, or `database=` to undo the statements of all users in that database"
         )
-    if 0 < undo.until_ms < undo.since_ms:
+    if 0 < undo.until_ms < undo.since_ms and not undo.until_name:
         raise InvalidRequest(detail="`since=` is later than `until=`")
     if (count := len(undo.statement_ids)) > UNDO_STATEMENTS:
         raise InvalidRequest(

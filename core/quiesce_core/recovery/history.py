@@ -20,6 +20,7 @@ from quiesce.text import format_time
 from quiesce.v1 import changes_pb2
 from quiesce.v1.changes_pb2 import Change, ClusterChange
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, RecordVersion, StatementSummary
+from quiesce.v1.recovery_target_pb2 import RestorePoint
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
 from quiesce_core.recovery.versions import RecordReplay, is_link_change
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
@@ -100,15 +101,15 @@ def read_history(history: ClusterHistory, request: GetHistoryRequest) -> GetHist
         InvalidRequest: the options are invalid or contradict each other.
         NoArchive: the repository contains no archived changes of the cluster.
         DatabaseNotInHistory: the database appears in no snapshot and in no statement.
-        UnknownTarget, OutsideRecoveryWindow: `since_restore_point` does not exist, or no longer does.
+        UnknownTarget, OutsideRecoveryWindow: a restore point does not exist, or no longer does.
         DamagedObject: a file is damaged, and no repository check has detected that yet.
     """
     _check_request(request)
     if not any(timeline.coverage.unbroken_spans for timeline in history.timelines):
         raise NoArchive(repository=history.repository.location)
 
-    if request.since_restore_point:
-        return _read_since_restore_point(history, request)
+    if request.since_restore_point or request.until_restore_point:
+        return _read_between_restore_points(history, request)
 
     response = GetHistoryResponse(warnings=describe_gaps(history, request))
     if history.ends_at_promotion:
@@ -125,32 +126,54 @@ def read_history(history: ClusterHistory, request: GetHistoryRequest) -> GetHist
     return response
 
 
-def _read_since_restore_point(history: ClusterHistory, request: GetHistoryRequest) -> GetHistoryResponse:
-    """Read the history from the time of a restore point, and drop what precedes the point within that millisecond."""
-    name = request.since_restore_point
+def _read_between_restore_points(history: ClusterHistory, request: GetHistoryRequest) -> GetHistoryResponse:
+    """Read the history by the times of the restore points, and drop what lies beyond them within those milliseconds."""
+    since = _find_restore_point(history, request.since_restore_point)
+    until = _find_restore_point(history, request.until_restore_point)
+    time_request = copy.deepcopy(request)
+    time_request.since_restore_point = time_request.until_restore_point = ""
+    time_request.since_ms = since.time_ms if since else request.since_ms
+    time_request.until_ms = until.time_ms if until else request.until_ms
+    response = read_history(history, time_request)
+
+    def is_early(time_ms: int, position: changes_pb2.ChangePosition) -> bool:
+        return since is not None and not _follows_point(since, time_ms, position)
+
+    def is_late(time_ms: int, position: changes_pb2.ChangePosition) -> bool:
+        return until is not None and _follows_point(until, time_ms, position)
+
+    statements = [row for row in response.statements if not is_early(row.last_ms, row.last)]
+    versions = [row for row in response.versions if not is_early(row.time_ms, row.position)]
+    has_reached_since = len(statements) < len(response.statements) or len(versions) < len(response.versions)
+    points_between = (
+        point
+        for point in response.restore_points
+        if point != until and not is_early(point.time_ms, point.position) and not is_late(point.time_ms, point.position)
+    )
+    return GetHistoryResponse(
+        statements=(row for row in statements if not is_late(row.first_ms, row.first)),
+        versions=(row for row in versions if not is_late(row.time_ms, row.position)),
+        restore_points=(point for point in (until, *points_between, since) if point is not None),
+        more=response.more and not has_reached_since,
+        warnings=response.warnings,
+    )
+
+
+def _follows_point(point: RestorePoint, time_ms: int, position: changes_pb2.ChangePosition) -> bool:
+    point_position = ChangePosition.from_message(point.position)
+    return (time_ms, ChangePosition.from_message(position)) > (point.time_ms, point_position)
+
+
+def _find_restore_point(history: ClusterHistory, name: str) -> RestorePoint | None:
+    """Return the restore point with this name, or None if the name is empty."""
+    if not name:
+        return None
     snapshots = [snapshot for timeline in history.timelines for snapshot in timeline.snapshots]
     if not snapshots:
         raise UnknownTarget(name=name, repository=history.repository.location)
-    named = find_restore_point(history.repository, name, build_id_selector(snapshots[-1].cluster_id))
-    point = next(point for point in named.timeline.list_restore_points() if point.name == name)
-
-    def is_later(time_ms: int, position: changes_pb2.ChangePosition) -> bool:
-        return (time_ms, ChangePosition.from_message(position)) > (point.time_ms, point.position)
-
-    time_request = copy.deepcopy(request)
-    time_request.ClearField("since_restore_point")
-    time_request.since_ms = point.time_ms
-    response = read_history(history, time_request)
-    statements = [statement for statement in response.statements if is_later(statement.last_ms, statement.last)]
-    versions = [version for version in response.versions if is_later(version.time_ms, version.position)]
-    later_points = [other for other in response.restore_points if is_later(other.time_ms, other.position)]
-    has_dropped_entries = len(statements) < len(response.statements) or len(versions) < len(response.versions)
-    return GetHistoryResponse(
-        statements=statements,
-        versions=versions,
-        restore_points=[*later_points, named.timeline.describe_restore_point(point)],
-        more=response.more and not has_dropped_entries,
-        warnings=response.warnings,
+    timeline = find_restore_point(history.repository, name, build_id_selector(snapshots[-1].cluster_id)).timeline
+    return timeline.describe_restore_point(
+        next(point for point in timeline.list_restore_points() if point.name == name)
     )
 
 
@@ -210,6 +233,8 @@ def _check_request(request: GetHistoryRequest) -> None:
         raise InvalidRequest(detail=f"the limit must be at most {HISTORY_ENTRIES:,}, but is {request.limit:,}")
     if request.since_ms and request.since_restore_point:
         raise InvalidRequest(detail="`since_ms` and `since_restore_point` cannot be used together")
+    if request.until_ms and request.until_restore_point:
+        raise InvalidRequest(detail="`until_ms` and `until_restore_point` cannot be used together")
     if 0 < request.until_ms < request.since_ms:
         raise InvalidRequest(detail="`since=` is later than `until=`")
     if request.HasField("record") and (request.class_name or request.min_records):

@@ -177,7 +177,10 @@ def _select_period(
     else:
         start = None
         _check_time_is_covered(history, undo.since_ms)
-    is_in_period = _build_period_filter(history, undo)
+    end = find_undo_start(history, undo.until_name, request.database, lineage) if undo.until_name else None
+    if start is not None and end is not None and end < start:
+        raise InvalidRequest(detail="`since=` is later than `until=`")
+    is_in_period = _build_period_filter(history, undo, end)
 
     keys: set[_StatementKey] = set()
     undos: dict[_StatementKey, Change] = {}
@@ -263,12 +266,16 @@ def _check_time_is_covered(history: ClusterHistory, since_ms: int) -> None:
         raise OutsideRecoveryWindow(repository=location, target="the state at `since=`", detail=detail)
 
 
-def _build_period_filter(history: ClusterHistory, undo: UndoSelection) -> Callable[[HistoryPosition, Change], bool]:
+def _build_period_filter(
+    history: ClusterHistory, undo: UndoSelection, end: HistoryPosition | None
+) -> Callable[[HistoryPosition, Change], bool]:
     """Return a function that tells whether a change is in the period. Positions from an earlier search come first."""
     if undo.resolved.HasField("period"):
         period = undo.resolved.period
     elif undo.HasField("period"):
         period = undo.period
+    elif end is not None:
+        return lambda position, change: undo.since_ms <= change.time_ms and position <= end
     else:
         return lambda _, change: undo.since_ms <= change.time_ms <= (undo.until_ms or change.time_ms)
 

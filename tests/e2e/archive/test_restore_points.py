@@ -51,15 +51,19 @@ def test_name_works_wherever_a_time_does(shop: Shop) -> None:
         later_history = shop.run("history", "--database", "shop", "--since", "marked", *source)
         assert "tag_b" in later_history
         assert "tag_a" not in later_history
+        earlier_history = shop.run("history", "--database", "shop", "--until", "marked", *source)
+        assert "tag_a" in earlier_history
+        assert "tag_b" not in earlier_history
         refused(shop.try_run("snapshots", "save", "marked", "file.snapshot", *source), errors.NotASnapshot)
     refused(shop.try_run("snapshots", "show", "marked"), errors.NotASnapshot)
     assert "marked" in shop.run("restore-points", "list")
     until(lambda: read_report(shop.cluster).archive.restore_points, 30, "the status shows the restore point")
     assert shop.read_tags("--at", "marked") == shop.read_tags("--snapshot", "marked") == "a"
     refused(shop.try_run("snapshots", "diff", "marked", "--database", "shop"), errors.DatabasesDiffer)
-    shop.run("undo", "--since", "marked", "--database", "shop", "--yes")
-    assert shop.read_tags() == "a"
+    shop.run("restore-points", "create", "later")
     shop.insert("c", wait=False)
+    shop.run("undo", "--since", "marked", "--until", "later", "--database", "shop", "--yes")
+    assert shop.read_tags() == "ac"
     shop.run("recover", "marked", "--database", "shop", "--replace", "--yes")
     assert shop.read_tags() == "a"
     refused(shop.try_run("snapshots", "pin", "marked", "--reason", "audit"), errors.NotASnapshot)

@@ -124,7 +124,10 @@ class ArchivedSite(Site):
     ) -> RecoveryReport:
         if flush:
             self.flush()
-        selection = {name: options.pop(name, None) for name in ("user", "since_ms", "since_name", "until_ms", "period")}
+        selection = {
+            name: options.pop(name, None)
+            for name in ("user", "since_ms", "since_name", "until_ms", "until_name", "period")
+        }
         undo = UndoSelection(statement_ids=[ids] if isinstance(ids, int) else ids, **selection)
         request = RecoverRequest(undo=undo, **options)
         request.on_conflict = OnConflict.Value(f"ON_CONFLICT_{on_conflict.upper()}")

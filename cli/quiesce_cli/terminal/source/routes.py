@@ -16,7 +16,8 @@ from quiesce import models
 from quiesce.errors import DamagedObject, UnknownSnapshot
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
-from quiesce.rpc.conversion import to_datetime, to_protos
+from quiesce.records.recovery_target import to_time_ms
+from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget, RestorePoint
@@ -156,7 +157,13 @@ class DirectRoute:
         return collect_garbage(self.repository, clock_ms(), grace_ms=grace_ms, dry_run=dry_run).to_message()
 
     def read_history(self, record: RID | None = None, **filters: Any) -> GetHistoryResponse:
-        """Return the statements or record versions that match `filters`, which are `GetHistoryRequest` fields."""
+        """Return the statements or record versions that match `filters`, which are arguments of `get_history`."""
+        for bound in ("since", "until"):
+            value = filters.pop(bound, None)
+            if isinstance(value, str):
+                filters[f"{bound}_restore_point"] = value
+            else:
+                filters[f"{bound}_ms"] = to_time_ms(bound, value)
         request = GetHistoryRequest(record=None if record is None else record.to_proto(), **filters)
         return read_history(open_only_history(self.repository, self._source.source_cluster), request)
 
@@ -215,14 +222,11 @@ class CoordinatorRoute:
         grace_s = None if grace_ms is None else grace_ms / 1000
         return self._client.retention.collect(repository=self._name, dry_run=dry_run, grace=grace_s).proto
 
-    def read_history(
-        self, *, since_restore_point: str = "", since_ms: int | None = None, until_ms: int | None = None, **filters: Any
-    ) -> GetHistoryResponse:
+    def read_history(self, **filters: Any) -> GetHistoryResponse:
         """Return statements or record versions, after waiting for all acknowledged writes to be archived."""
         if self._source_cluster:
             raise click.UsageError(
                 "--source-cluster requires --repository with an address, because a coordinator only shows the history "
                 "of its own cluster."
             )
-        filters |= {"since": since_restore_point or to_datetime(since_ms or 0), "until": to_datetime(until_ms or 0)}
         return self._client.snapshot_records.get_history(repository=self._name, **filters).proto

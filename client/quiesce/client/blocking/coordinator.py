@@ -823,7 +823,7 @@ class SnapshotRecords(base.SnapshotRecordsBase):
         *,
         record: RID | str | None = None,
         since: datetime | str | None = None,
-        until: datetime | None = None,
+        until: datetime | str | None = None,
         user: str = "",
         class_name: str = "",
         min_records: int = 0,
@@ -836,7 +836,7 @@ class SnapshotRecords(base.SnapshotRecordsBase):
             database: the name that the database had at the time.
             record: return the versions of this record instead of statements.
             since: include only changes since this time, or after the restore point with this name.
-            until: include only changes up to this time.
+            until: include only changes up to this time, or before the restore point with this name.
             user: include only changes made by this user.
             class_name: include only statements that changed records of this class.
             min_records: include only statements that changed at least this many records.
@@ -1472,7 +1472,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
         self,
         *statements: int | str,
         since: datetime | str | None = None,
-        until: datetime | None = None,
+        until: datetime | str | None = None,
         database: str = "",
         user: str | None = None,
         period: StatementPeriod | None = None,
@@ -1490,7 +1490,8 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
             *statements: the ids of the statements to undo, as listed by `snapshot_records.get_history`.
             since: if no ids are given, undo all statements by `user` or in `database` since this time. A string is the
                 name of a restore point, or the label or id of a snapshot.
-            until: the end of that period. It defaults to now. If `since` is a time, `user` is then required.
+            until: the end of that period, as a time or a name. It defaults to now. If `since` is a time, `user` is then
+                required.
             database: consider only statements in this database.
             user: consider only statements by this user.
             period: to undo exactly the statements that a dry run with `since` has shown, repeat its arguments, and pass

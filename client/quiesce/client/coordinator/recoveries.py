@@ -141,7 +141,7 @@ class AsyncRecoveries(AsyncJobClient):
         self,
         *statements: int | str,
         since: datetime | str | None = None,
-        until: datetime | None = None,
+        until: datetime | str | None = None,
         database: str = "",
         user: str | None = None,
         period: StatementPeriod | None = None,
@@ -159,7 +159,8 @@ class AsyncRecoveries(AsyncJobClient):
             *statements: the ids of the statements to undo, as listed by `snapshot_records.get_history`.
             since: if no ids are given, undo all statements by `user` or in `database` since this time. A string is the
                 name of a restore point, or the label or id of a snapshot.
-            until: the end of that period. It defaults to now. If `since` is a time, `user` is then required.
+            until: the end of that period, as a time or a name. It defaults to now. If `since` is a time, `user` is then
+                required.
             database: consider only statements in this database.
             user: consider only statements by this user.
             period: to undo exactly the statements that a dry run with `since` has shown, repeat its arguments, and pass
@@ -196,7 +197,9 @@ class AsyncRecoveries(AsyncJobClient):
                 since_ms=0 if isinstance(since, str) else to_time_ms("since", since),
                 since_name=since if isinstance(since, str) else "",
                 period=period,
-                until_ms=to_time_ms("until", until),
+                # Version 0.6.0 ignores `until_name`, and would undo too much. This early time makes it refuse instead.
+                until_ms=1 if isinstance(until, str) else to_time_ms("until", until),
+                until_name=until if isinstance(until, str) else "",
             ),
             database=database,
             repository=repository,

@@ -160,7 +160,7 @@ class AsyncSnapshotRecords(ServiceClient):
         *,
         record: RID | str | None = None,
         since: datetime | str | None = None,
-        until: datetime | None = None,
+        until: datetime | str | None = None,
         user: str = "",
         class_name: str = "",
         min_records: int = 0,
@@ -173,7 +173,7 @@ class AsyncSnapshotRecords(ServiceClient):
             database: the name that the database had at the time.
             record: return the versions of this record instead of statements.
             since: include only changes since this time, or after the restore point with this name.
-            until: include only changes up to this time.
+            until: include only changes up to this time, or before the restore point with this name.
             user: include only changes made by this user.
             class_name: include only statements that changed records of this class.
             min_records: include only statements that changed at least this many records.
@@ -198,7 +198,8 @@ class AsyncSnapshotRecords(ServiceClient):
             record=None if record is None else arguments.check_record_id("record", record).to_proto(),
             since_ms=0 if isinstance(since, str) else to_time_ms("since", since),
             since_restore_point=since if isinstance(since, str) else "",
-            until_ms=to_time_ms("until", until),
+            until_ms=0 if isinstance(until, str) else to_time_ms("until", until),
+            until_restore_point=until if isinstance(until, str) else "",
             user=user,
             class_name=class_name,
             min_records=min_records,
@@ -207,9 +208,9 @@ class AsyncSnapshotRecords(ServiceClient):
             max_response_bytes=MESSAGE_BYTES,
         )
         history = await self._stream_result(call)
-        if call.request.since_restore_point and not history.restore_points:
-            # Version 0.6.0 ignores the field, and would return older statements too.
-            raise InvalidRequest(detail="this coordinator is too old to know restore points. Pass a time as `since=`")
+        if (call.request.since_restore_point or call.request.until_restore_point) and not history.restore_points:
+            # Version 0.6.0 ignores these fields, and would return other statements too.
+            raise InvalidRequest(detail="this coordinator is too old to know restore points. Pass a time instead")
         return models.GetHistoryResponse.from_proto(history)
 
 

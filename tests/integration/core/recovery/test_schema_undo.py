@@ -249,6 +249,17 @@ def test_large_selection_is_identified_by_its_period_even_across_a_promotion(
         site.undo([], since_name=later_name, database=NAME)
 
 
+def test_until_ends_exactly_at_a_name(site: ArchivedSite) -> None:
+    start = mark(site)
+    run_as(site, "migrator", f"UPDATE {ADA} SET age = 0")
+    end = mark(site)
+    run_as(site, "migrator", f"UPDATE {BOB} SET age = 0")
+    with pytest.raises(InvalidRequest, match="later than"):
+        undo_migration(site, end, until_name=start)
+    undo_migration(site, start, until_name=end)
+    assert read_ages(site) == [30, 0, 30]
+
+
 def test_since_refuses_without_an_unbroken_archive_and_recommends_recover(site: ArchivedSite) -> None:
     name = mark(site)
     site.flush()

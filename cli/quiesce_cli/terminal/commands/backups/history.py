@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from quiesce.records.changes import ChangePosition, format_statement_id
-from quiesce.records.recovery_target import looks_like_target, parse_time_ms, to_time_ms
+from quiesce.records.recovery_target import looks_like_target, parse_time_ms
 from quiesce.rpc.conversion import to_datetime
 from quiesce.text import clock_ms, format_time, parse_duration_ms
 from quiesce.v1.history_pb2 import GetHistoryResponse, RecordVersion, StatementSummary
@@ -31,7 +31,7 @@ def _parse_past_time_ms(text: str) -> int:
     return parse_time_ms(text)
 
 
-def _parse_since(text: str) -> datetime | str:
+def _parse_name_or_time(text: str) -> datetime | str:
     """Return the time that a string stands for or, if it does not look like a time, the string itself as a name."""
     try:
         return to_datetime(_parse_past_time_ms(text)) or text
@@ -41,8 +41,7 @@ def _parse_since(text: str) -> datetime | str:
         return text
 
 
-PAST_TIME = ParsedValue("time", _parse_past_time_ms)
-NAME_OR_PAST_TIME = ParsedValue("name|time", _parse_since)
+NAME_OR_PAST_TIME = ParsedValue("name|time", _parse_name_or_time)
 
 
 @click.command(name="history")
@@ -58,7 +57,7 @@ NAME_OR_PAST_TIME = ParsedValue("name|time", _parse_since)
     type=NAME_OR_PAST_TIME,
     help='Only show changes since this restore point or time, for example 09:30 or "2 hours ago".',
 )
-@click.option("--until", "until_ms", type=PAST_TIME, help="Only show changes made up to this time.")
+@click.option("--until", type=NAME_OR_PAST_TIME, help="Only show changes made up to this restore point or time.")
 @click.option("--user", metavar="NAME", help="Only show changes made by this user.")
 @click.option("--class", "class_name", metavar="NAME", help="Only show statements that changed this class.")
 @click.option("--min-records", type=COUNT, metavar="N", help="Only show statements that changed at least N records.")
@@ -73,7 +72,7 @@ NAME_OR_PAST_TIME = ParsedValue("name|time", _parse_since)
 @add_source_options
 @add_source_cluster_option
 @pass_output
-def show_history(output: Output, /, source: Source, since: datetime | str | None, **options: Any) -> None:
+def show_history(output: Output, /, source: Source, **options: Any) -> None:
     """List the statements that changed a database, in chronological order.
 
     $ quiesce history --database shop --since 09:45 --min-records 100
@@ -83,10 +82,6 @@ def show_history(output: Output, /, source: Source, since: datetime | str | None
     Restore points are listed between the statements.
     """
     filters = {name: value for name, value in options.items() if value is not None}
-    if isinstance(since, str):
-        filters["since_restore_point"] = since
-    else:
-        filters["since_ms"] = to_time_ms("since", since)
     history = open_route(source).read_history(**filters)
     for warning in history.warnings:
         output.print_message(f"Warning: {warning}")

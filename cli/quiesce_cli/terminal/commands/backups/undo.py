@@ -8,10 +8,10 @@ from typing import Any
 
 import click
 
-from quiesce.rpc.conversion import stream_protos, to_datetime
+from quiesce.rpc.conversion import stream_protos
 from quiesce.v1.jobs_pb2 import Job, JobProgress
 from quiesce_cli.terminal.clients import connect_coordinator, wait_for_coordinator
-from quiesce_cli.terminal.commands.backups.history import NAME_OR_PAST_TIME, PAST_TIME
+from quiesce_cli.terminal.commands.backups.history import NAME_OR_PAST_TIME
 from quiesce_cli.terminal.commands.backups.recover import confirm_and_run, follow_recovery
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
 from quiesce_cli.terminal.options import (
@@ -32,7 +32,12 @@ from quiesce_cli.terminal.part_recovery import NOT_ATOMIC, ON_CONFLICT, add_step
     shell_complete=complete_snapshots,
     help="Undo all statements since this restore point, snapshot label, snapshot id or time.",
 )
-@click.option("--until", "until_ms", type=PAST_TIME, help="Only undo statements that ran up to this time.")
+@click.option(
+    "--until",
+    type=NAME_OR_PAST_TIME,
+    shell_complete=complete_snapshots,
+    help="Only undo statements that ran up to this name or time.",
+)
 @click.option(
     "--database",
     default="",
@@ -59,7 +64,7 @@ def undo_statement(
     /,
     statements: tuple[str, ...],
     since: datetime | str | None,
-    until_ms: int | None,
+    until: datetime | str | None,
     database: str,
     coordinator: str,
     dry_run: bool,
@@ -85,12 +90,7 @@ def undo_statement(
     # The coordinator runs an undo as a recovery job. Normally this command starts two jobs: a dry run that finds the
     # matching statements for the user to confirm, and then the real undo.
     recoveries = connect_coordinator(coordinator).recoveries
-    # `to_datetime(0)` is None, which leaves the bound unset.
-    filters: dict[str, Any] = {
-        "since": since,
-        "until": to_datetime(until_ms or 0),
-        "database": database,
-    }
+    filters: dict[str, Any] = {"since": since, "until": until, "database": database}
 
     # The job, and with it the progress, starts only after the coordinator has found the statements. That can take long
     # if the archiver is behind, or if an id is unknown and the whole archive has to be searched.
