@@ -17,7 +17,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Any, TypeVar
 
 import msgspec
@@ -45,10 +45,13 @@ from quiesce_core.snapshot.pages import PAGE_POSITIONS
 Item = TypeVar("Item")
 # Big-endian, so that packed record ids sort in id order.
 _ID = struct.Struct(">HQ")
-_IDS_PER_QUERY = 500
+# With up to nine columns, this stays within the 999 parameters that older versions of SQLite allow.
+_ROWS_PER_STATEMENT = 100
 _PAGE_BYTES = 16_384
 # Notes are truncated to this length, because field names can be long, and the cluster stores notes with the job.
 _DETAIL_CHARACTERS = 300
+# A relink never replaces the action that a record already has.
+_UPDATE_ACTION = f"action = CASE excluded.action WHEN {RECORD_ACTION_RELINK} THEN action ELSE excluded.action END"
 _TABLES = """
 PRAGMA journal_mode = OFF;
 PRAGMA temp_store = FILE;
@@ -134,7 +137,7 @@ class Worksheet:
     def store_traces(self, traces: Iterable[tuple[RID, RecordTrace]]) -> None:
         """Add traces, or replace them."""
         rows = [(_pack_id(rid), _encode(trace)) for rid, trace in traces]
-        self._execute_many("INSERT OR REPLACE INTO traces VALUES (?, ?)", rows)
+        self._write_rows("INSERT OR REPLACE INTO traces VALUES {}", rows)
 
     def find_trace(self, rid: RID) -> RecordTrace | None:
         """Return the trace of a record."""
@@ -177,8 +180,8 @@ class Worksheet:
 
     def add_record_tasks(self, records: Iterable[tuple[RecordTask, int, Stage]]) -> None:
         """Add record tasks, each given as `(task, depth, stage)`. A record that already has a task keeps it."""
-        self._execute_many(
-            "INSERT OR IGNORE INTO record_tasks VALUES (?, ?, ?, ?, ?)",
+        self._write_rows(
+            "INSERT OR IGNORE INTO record_tasks VALUES {}",
             [
                 (_pack_id(task.record.rid), int(task.selected), depth, int(stage), _encode(task))
                 for task, depth, stage in records
@@ -234,9 +237,11 @@ class Worksheet:
         """Like `mark_needed`, for the tasks of these records."""
         keys = [(_pack_id(rid),) for rid in ids]
         if needed:
-            self._execute_many("INSERT OR IGNORE INTO needed SELECT id, stage, 0 FROM record_tasks WHERE id = ?", keys)
+            self._write_rows(
+                "INSERT OR IGNORE INTO needed SELECT id, stage, 0 FROM record_tasks WHERE id IN ({})", keys
+            )
         else:
-            self._execute_many("DELETE FROM needed WHERE id = ?", keys)
+            self._write_rows("DELETE FROM needed WHERE id IN ({})", keys)
 
     def clear_needed(self) -> None:
         """Mark all tasks as needing no write."""
@@ -286,20 +291,18 @@ class Worksheet:
 
         A record that is already in the draft keeps its original `before` state. A relink never replaces its action.
         """
-        self._execute_many(
-            "INSERT INTO changes VALUES (?, ?, ?, ?, ?) ON CONFLICT (id)"
-            " DO UPDATE SET may_link = excluded.may_link, after = excluded.after,"
-            " action = CASE excluded.action WHEN ? THEN action ELSE excluded.action END",
-            [(*_pack_change(change), RECORD_ACTION_RELINK) for change in plan.changes],
+        self._write_rows(
+            "INSERT INTO changes VALUES {} ON CONFLICT (id)"  # noqa: S608
+            f" DO UPDATE SET may_link = excluded.may_link, after = excluded.after, {_UPDATE_ACTION}",
+            list(map(_pack_change, plan.changes)),
         )
         self.add_notes(plan.notes, is_draft=True)
 
     def add_written(self, plan: WritePlan) -> None:
         """Record a write that the cluster applied."""
-        self._execute_many(
-            "INSERT INTO written VALUES (?1, ?2) ON CONFLICT (id) DO UPDATE SET action = ?2 WHERE ?3",
-            ((_pack_id(rid), action, action != RECORD_ACTION_RELINK) for rid, action, _, _ in plan.changes),
-        )
+        rows = [(_pack_id(rid), action) for rid, action, _, _ in plan.changes]
+        statement = "INSERT INTO written VALUES {} ON CONFLICT (id) DO UPDATE SET " + _UPDATE_ACTION  # noqa: S608
+        self._write_rows(statement, rows)
         self.add_notes(plan.notes)
 
     def add_notes(self, notes: Iterable[PlanNote], *, is_draft: bool = False) -> None:
@@ -324,7 +327,7 @@ class Worksheet:
 
     def read_changed_records(self, ids: Iterable[RID]) -> Iterator[tuple[RID, RawRecord | None]]:
         """Yield the id and new state of each of these records that is in the draft. The state of a deletion is None."""
-        for keys in batch_items((_pack_id(rid) for rid in ids), max_count=_IDS_PER_QUERY):
+        for keys in batch_items((_pack_id(rid) for rid in ids), max_count=_ROWS_PER_STATEMENT):
             placeholders = ",".join("?" * len(keys))
             query = f"SELECT id, after FROM changes WHERE id IN ({placeholders})"  # noqa: S608
             for key, after in self._execute(query, keys):
@@ -413,6 +416,18 @@ class Worksheet:
             # Overestimate the size, because a key can be six times as long when it is encoded as JSON.
             for batch in batch_items(claims, lambda claim: 8 * len(claim[0])):
                 yield index_name, batch
+
+    def _write_rows(self, statement: str, rows: Sequence[Sequence[object]]) -> None:
+        """Run a statement in which `{}` stands for a VALUES list. This is faster than one statement for each row."""
+        if not rows:
+            return
+        placeholders = "(" + ",".join("?" * len(rows[0])) + ")"
+        multi_row_statement = statement.format(",".join([placeholders] * _ROWS_PER_STATEMENT))
+        remainder_start = len(rows) - len(rows) % _ROWS_PER_STATEMENT
+        for start in range(0, remainder_start, _ROWS_PER_STATEMENT):
+            self._execute(multi_row_statement, list(chain.from_iterable(rows[start : start + _ROWS_PER_STATEMENT])))
+        # A statement for each length would waste memory, because cached statements keep their last parameters.
+        self._execute_many(statement.format(placeholders), rows[remainder_start:])
 
     def _count(self, query: str, *values: object) -> int:
         return int(self._execute(query, values).fetchone()[0])

@@ -206,6 +206,14 @@ def test_steps_get_smaller_while_clients_write_the_same_records(
     assert "visits" in site.read(ADA)
 
 
+def test_undo_reverts_each_of_hundreds_of_records(site: ArchivedSite) -> None:
+    site.write([create({"name": str(number), "age": number}, class_name="Person") for number in range(250)])
+    before = read_documents(site)
+    wrong = site.run("UPDATE Person SET age = -1")
+    assert site.undo(wrong).part.reverted == 253
+    assert read_documents(site) == before
+
+
 def test_undo_in_steps_reads_each_record_only_once(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
     wrong = site.run("UPDATE Person SET age = 0")
     limit_writes(monkeypatch, 1)
