@@ -204,7 +204,7 @@ REQUEST_BYTES_BY_METHOD = {
     "/quiesce.v1.Databases/AlterSchema": DEFINITION_BYTES + MEBIBYTE,
     "/quiesce.internal.v1.DatabaseRecovery/SetKeyOwners": DEFINITION_BYTES,
     "/quiesce.internal.v1.DatabaseRecovery/PublishRecovered": DEFINITION_BYTES,
-    "/quiesce.internal.v1.DatabaseRecovery/ReplaceDefinition": DEFINITION_BYTES + MEBIBYTE,
+    "/quiesce.internal.v1.DatabaseRecovery/ReplaceDefinition": 2 * DEFINITION_BYTES + MEBIBYTE,
     "/quiesce.v1.OrientDbFiles/Import": WINDOW_BYTES + MEBIBYTE,
     "/quiesce.v1.Recoveries/Upload": WINDOW_BYTES + MEBIBYTE,
     "/quiesce.v1.Query/Select": MEBIBYTE,

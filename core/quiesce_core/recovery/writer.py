@@ -123,7 +123,7 @@ class LiveDatabase:
         """
         request = ReplaceDefinitionRequest(
             database=self.schema.name,
-            expected_digest=_remove_counters(self.schema.definition).digest,
+            expected_definition=_remove_counters(self.schema.definition),
             definition=definition,
             statement_id=self.statement_id,
             **self._undo_fields,
@@ -472,13 +472,13 @@ class PartWriter:
                     yield record
 
 
-def _remove_counters(definition: Database) -> CompiledSchema:
+def _remove_counters(definition: Database) -> Database:
     """Return a definition as the nodes store it. They add the counters only to their responses."""
     stored = copy.deepcopy(definition)
     for cluster in stored.clusters:
         cluster.ClearField("records")
         cluster.ClearField("next_position")
-    return CompiledSchema(stored)
+    return stored
 
 
 def _check_attempts_left(error: QuiesceError, failures: int, max_attempts: int, *, atomic: bool) -> None:

@@ -188,7 +188,7 @@ def replace_database_definition(working: WorkingState, request: ReplaceDefinitio
         QuiesceError: see `alter_schema`.
     """
     old_schema = working.get_schema(request.database)
-    if request.expected_digest != old_schema.digest:
+    if request.expected_definition != old_schema.definition:
         raise DefinitionOutdated(database=old_schema.name, detail="its schema was changed")
     next_cluster, next_index = working.get_next_ids(old_schema.id)
     result = replace_definition(

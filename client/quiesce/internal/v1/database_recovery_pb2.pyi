@@ -175,16 +175,20 @@ class ReplaceDefinitionRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DATABASE_FIELD_NUMBER: _builtins.int
-    EXPECTED_DIGEST_FIELD_NUMBER: _builtins.int
+    EXPECTED_DEFINITION_FIELD_NUMBER: _builtins.int
     DEFINITION_FIELD_NUMBER: _builtins.int
     STATEMENT_ID_FIELD_NUMBER: _builtins.int
     UNDOES_FIELD_NUMBER: _builtins.int
     UNDOES_PERIOD_FIELD_NUMBER: _builtins.int
     database: _builtins.str
-    expected_digest: _builtins.bytes
-    """The SHA-256 hash of the current definition, serialized deterministically and without counters."""
     statement_id: _builtins.int
     """As in WriteRequest."""
+    @_builtins.property
+    def expected_definition(self) -> _databases_pb2.Database:
+        """The current definition without counters. The nodes compare its fields.
+        A hash would not do, because versions of protobuf may encode the same map differently.
+        """
+
     @_builtins.property
     def definition(self) -> _databases_pb2.Database:
         """Only its record clusters, classes, indexes and preserved sections are used. An index with an id is the existing
@@ -199,15 +203,15 @@ class ReplaceDefinitionRequest(_message.Message):
         self,
         *,
         database: _builtins.str = ...,
-        expected_digest: _builtins.bytes = ...,
+        expected_definition: _databases_pb2.Database | None = ...,
         definition: _databases_pb2.Database | None = ...,
         statement_id: _builtins.int = ...,
         undoes: _abc.Iterable[_builtins.int] | None = ...,
         undoes_period: _changes_pb2.StatementPeriod | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "undoes_period", b"undoes_period"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "expected_definition", b"expected_definition", "undoes_period", b"undoes_period"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "definition", b"definition", "expected_digest", b"expected_digest", "statement_id", b"statement_id", "undoes", b"undoes", "undoes_period", b"undoes_period"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "definition", b"definition", "expected_definition", b"expected_definition", "statement_id", b"statement_id", "undoes", b"undoes", "undoes_period", b"undoes_period"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
