@@ -378,7 +378,8 @@ class UnknownSnapshot(QuiesceError, status=Status.NOT_FOUND):
     """The repository has no snapshot with this id or label."""
 
     template = (
-        "There is no snapshot {snapshot_id} in repository {repository}. Run `quiesce snapshots` to list the snapshots."
+        "There is no snapshot {snapshot_id} in repository {repository}. To list the names, run `quiesce snapshots` or "
+        "`quiesce restore-points list`."
     )
 
 

@@ -386,7 +386,8 @@ def _check_summary(history: ClusterHistory, request: RecoverRequest, summary: _S
         raise _build_refusal(history, summary.first_skipped, reason, *hints)
     if total is None:
         raise UnknownStatement(statement="other than undos in this period", repository=history.repository.location)
-    total.user = ", ".join(sorted(summary.users))
+    # The cluster itself, which finishes an index build, has no user name.
+    total.user = ", ".join(sorted(summary.users - {""}))
     return total
 
 

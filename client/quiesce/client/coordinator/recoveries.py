@@ -10,6 +10,7 @@ from typing import Literal
 from quiesce import models
 from quiesce.client.coordinator.calls import stream_models
 from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
+from quiesce.errors import InvalidRequest
 from quiesce.records import RID, arguments
 from quiesce.records.changes import parse_statement_id
 from quiesce.records.recovery_target import to_target, to_time_ms
@@ -188,7 +189,11 @@ class AsyncRecoveries(AsyncJobClient):
             >>> coordinator.recoveries.undo(mistake.id).wait().recovery.report.records
             2
         """
-        ids = [parse_statement_id(statement) if isinstance(statement, str) else statement for statement in statements]
+        try:
+            ids = [parse_statement_id(given) if isinstance(given, str) else given for given in statements]
+        except InvalidRequest as error:
+            hint = "To undo everything since a restore point or a label, pass its name with `since=`"
+            raise InvalidRequest(detail=f"{error.fields['detail']}. {hint}") from None
         call = rpc.Recoveries.Run(
             undo=arguments.build_message(
                 UndoSelection,
