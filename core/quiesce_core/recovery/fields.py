@@ -216,7 +216,7 @@ def _differ_in_value(old: StoredField, new: StoredField) -> bool:
 
 
 def _differ_as_json(old: StoredField, new: StoredField) -> bool:
-    """Return True if plain JSON decoding proves that two fields differ. This is twenty times faster than a diff."""
+    """Return True if plain JSON decoding proves that two fields differ. This is much faster than a diff."""
     try:
         old_value = msgspec.json.decode(old.value)
         new_value = msgspec.json.decode(new.value)

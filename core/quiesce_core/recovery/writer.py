@@ -6,8 +6,8 @@ Writes use optimistic concurrency control: each write expects the versions from 
 modified one of its records first, the write is planned again, with fewer tasks unless the recovery is atomic. If the
 nodes reject a write for a reason that the draft did not foresee, the remaining tasks need a new draft.
 
-If the drafted changes do not depend on each other, as in the undo of an UPDATE, they are written as they are until a
-write fails. All other writes are planned from freshly read records.
+If a recovery takes several steps and its drafted changes do not depend on each other, as in the undo of an UPDATE, the
+draft is written as it is until a write fails. All other writes are planned from freshly read records.
 
 A popular vertex may gain edges faster than a write can be planned. A vertex that changed between two attempts is
 therefore marked as *busy*. The nodes then merge the planned difference into it without checking its version. See
@@ -249,9 +249,10 @@ class PartWriter:
     async def write_changes(self, *, atomic: bool, max_attempts: int) -> None:
         """Write all remaining tasks to the cluster, and record the progress in the worksheet.
 
-        Each write (a step) covers one or more indivisible groups of tasks. The step size is halved when a write is
-        too large or loses a race with another client, and grows by a quarter after each success. With `atomic`, all
-        tasks form a single group.
+        If possible, the draft is written as it is. The tasks that remain are planned again, one write (a step) at a
+        time. A step covers one or more indivisible groups of tasks. The step size is halved when a write is too large
+        or loses a race with another client, and grows by a quarter after each success. With `atomic`, all tasks form a
+        single group.
 
         Raises:
             AtomicWriteContended, RecoveryContended: a step with only one group lost `max_attempts` races.
