@@ -197,7 +197,7 @@ _LARGE_UNDO = Case(
     "large-undo",
     "Undo of a large statement",
     operations.measure_large_undo,
-    minutes=3,
+    minutes=4,
     rows=[Row("Undo of an UPDATE of {undo_records} records", "large undo_s", "large update_s", "the UPDATE", 1 / 2)],
 )
 
@@ -205,7 +205,7 @@ _RECOVER = Case(
     "recover",
     "Recovery of a whole database",
     operations.measure_recovery,
-    minutes=6,
+    minutes=7,
     rows=[Row("`recover` of {huge_records} records", "recover load_s", "import load_s", "`import`", 1 / 1.2)],
 )
 

@@ -1,6 +1,6 @@
 """Starts a cluster that already contains many records, without sending a write.
 
-The store is bulk-loaded as in a restore, which takes half a minute for 20 million records instead of a quarter hour.
+The store is bulk-loaded as in a restore, which is about ten times as fast as writing through the log.
 """
 
 from __future__ import annotations
