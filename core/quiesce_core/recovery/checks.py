@@ -259,10 +259,15 @@ class DraftChecker:
             holders_per_key = await self._live.client.database(live.name).lookup(index_name, keys)
             answers = list(zip(claims, holders_per_key, strict=True))
             for (_, rid), holders in answers:
-                if holders:
+                # An undo can take a subclass out of the index before it writes, which releases the keys of its records.
+                if holders and self._is_in_index(holders[0].rid, index_name):
                     self._refuse_claim(rid, index_name, holders[0].rid)
             # Retry the keys whose result was cut off. This terminates, because a response never omits all records.
             claims = [claim for claim, holders in answers if holders.truncated and not holders]
+
+    def _is_in_index(self, rid: RID, index_name: str) -> bool:
+        plan = self._schema.get_cluster_plan(rid.cluster)
+        return plan is not None and any(index.name == index_name for index in plan.indexes)
 
 
 def find_strong_components(successors: Mapping[RID, Sequence[RID]]) -> Iterator[list[RID]]:

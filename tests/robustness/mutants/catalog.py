@@ -728,8 +728,8 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "undo-by-time-reverts-itself",
         breaks="a repeated undo with a relative time brings the mistake back",
         kill="pytest tests/integration/core/recovery/test_undo_selection.py -k by_time",
-        where="quiesce_core.recovery.undo_selection:resolve_undo",
-        changes={"_leave_out_undos(statements)": "statements"},
+        where="quiesce_core.recovery.undo_selection:_select_period",
+        changes={"keys - undos.keys()": "keys"},
     ),
     Mutant(
         "undo-reverts-whole-records",

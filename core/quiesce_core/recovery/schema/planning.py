@@ -78,7 +78,12 @@ class SchemaPlanner:
 
         # Each round turns at least one more revert into a conflict, so the loop terminates.
         while True:
-            reverted = {key: revert.original for key, revert in self.reverts.items() if key not in self.conflicts}
+            # If a later statement has set an item to its old value, it is no conflict, but it must not be relaxed.
+            reverted = {
+                key: revert.original
+                for key, revert in self.reverts.items()
+                if key not in self.conflicts and not revert.writer
+            }
             final_items = {key: item for key, item in {**self._live_items, **reverted}.items() if item is not None}
             if self._add_conflicts(self._find_structure_problems(reverted, final_items)):
                 continue
@@ -184,6 +189,12 @@ class SchemaPlanner:
         for cluster in find_graph_moves(old, new, filled_clusters):
             owner = old.owners[cluster].name
             detail = f"the records of class {owner} would enter or leave the graph, which could leave dangling edges"
+            class_revert = self.reverts.get(build_class_key(owner))
+            if class_revert is not None and class_revert.original and None in class_revert.selected_values:
+                detail = (
+                    f"class {owner} was created again as another kind of class (document, vertex or edge). Undo its "
+                    "CREATE CLASS and the later statements by their ids, and then run this command again"
+                )
             for definition in old.list_class_and_superclasses(owner):
                 if _get_position_in_graph(definition) != _get_position_in_graph(new.find_class(definition.name)):
                     yield build_class_key(definition.name), detail

@@ -252,4 +252,6 @@ def _explain_index_failure(reason: str, fields: Mapping[str, str]) -> str:
     """Return why an index cannot be built. The error's own message contains values, which the user may not read."""
     if reason == DuplicateKey.reason:
         return f"{fields['rid']} and {fields['other']} have the same key in the unique index `{fields['index']}`"
+    if reason == InvalidDocument.reason:
+        return f"the values of {fields['where']} are not valid keys"
     return f"the records cannot be indexed ({reason})"

@@ -324,3 +324,25 @@ def test_below_level_5_schema_changes_are_refused_or_skipped(tmp_path: Path, mon
         Job(recovery=Recovery(report=report, request=site.last_request))
     )
     assert report.part.deleted == 2
+
+
+def test_class_that_was_created_again_as_a_vertex_class_takes_two_undos(site: ArchivedSite) -> None:
+    site.sql("CREATE CLASS Note", "INSERT INTO Note SET n = 1")
+    name = mark(site)
+    marked = read_state(site)
+    run_as(site, "migrator", "DROP CLASS Note", "CREATE CLASS Note EXTENDS V", "CREATE VERTEX Note SET n = 2")
+    with pytest.raises(UndoSchemaConflict, match="Undo its CREATE CLASS and the later statements"):
+        undo_migration(site, name)
+
+    site.undo([statement.id for statement in site.history(limit=2).statements])
+    undo_migration(site, name)
+    assert read_state(site) == marked
+
+
+def test_index_that_cannot_return_names_the_record(site: ArchivedSite) -> None:
+    site.sql("CREATE CLASS Note", "CREATE PROPERTY Note.n INTEGER", "CREATE INDEX Note.n NOTUNIQUE")
+    name = mark(site)
+    run_as(site, "migrator", "DROP PROPERTY Note.n FORCE")
+    run_as(site, "app", "INSERT INTO Note SET n = 'many'")
+    with pytest.raises(FailedAfterChange, match=r"the values of .*#8:0.* are not valid keys"):
+        undo_migration(site, name)
