@@ -205,6 +205,7 @@ class RecoveryUnfinished(QuiesceError, status=Status.ABORTED, exit_code=ExitCode
 
     template = (
         "Recovery {job_id} did not finish: {detail}. It may have written some or all of its records. To finish the "
-        "recovery, run it again with the same snapshot. To finish an undo, select the same statements again. You can "
-        "look these up with `quiesce jobs show {job_id}`."
+        "recovery, run it again with the same snapshot. To finish an undo, select the same statements again. Until "
+        "then, an undo of schema changes can leave constraints and indexes missing. You can look up the "
+        "request with `quiesce jobs show {job_id}`."
     )
