@@ -23,6 +23,9 @@ from quiesce_core.recovery.fields import StoredField, list_different_fields, spl
 
 OPPOSITE_DIRECTIONS = {"out": "in", "in": "out"}
 
+# An undo appends this to the name of a class that it will drop, if the name is needed for a class of another kind.
+UNDONE_CLASS_SUFFIX = "_being_undone"
+
 
 class GraphSchema:
     """Classifies records as vertices and edges, using the union of several schema versions of one database."""
@@ -40,7 +43,7 @@ class GraphSchema:
         self.vertex_clusters.update(schema.list_cluster_ids("V"))
         self._known_labels |= schema.get_subclass_names("E")
         for cluster in schema.list_cluster_ids("E"):
-            class_name = schema.owners[cluster].name
+            class_name = schema.owners[cluster].name.removesuffix(UNDONE_CLASS_SUFFIX)
             self.edge_labels[cluster] = "" if class_name == "E" else class_name
 
     def is_vertex(self, record: RawRecord) -> bool:

@@ -176,10 +176,10 @@ class MigrationModel:
         """Yield the constraints that stay in force, and that a record which the undo has to write would violate."""
         current_records = group_records(before)
         for rid, fields in group_records(cells).items():
-            is_relinked = ("class", fields.get("@class")) in cells and "V" in _list_lineage(cells, fields["@class"])
+            is_relinked = ("class", fields.get("@class")) in cells and "V" in list_lineage(cells, fields["@class"])
             if fields == current_records.get(rid) and not is_relinked:
                 continue
-            for class_name in _list_lineage(cells, fields.get("@class")):
+            for class_name in list_lineage(cells, fields.get("@class")):
                 for cell, declared in cells.items():
                     is_lifted = cell in self._touched_by_migration and cell not in self.later_work
                     if cell[:2] == ("property", class_name) and not is_lifted:
@@ -199,7 +199,7 @@ def _violates(declared: dict[str, Any], value: Any, old_value: Any) -> bool:
     return bool(size < int(declared.get("min", -1)))
 
 
-def _list_lineage(cells: Cells, class_name: str | None) -> list[str]:
+def list_lineage(cells: Cells, class_name: str | None) -> list[str]:
     lineage = [class_name] if class_name else []
     for name in lineage:
         lineage += [
@@ -233,9 +233,7 @@ def _find_duplicate_keys(cells: Cells) -> Iterator[str]:
     records = group_records(cells).values()
     for cell, index in cells.items():
         if cell[0] == "index" and index["type"] == "UNIQUE":
-            members = [
-                fields for fields in records if index["class_name"] in _list_lineage(cells, fields.get("@class"))
-            ]
+            members = [fields for fields in records if index["class_name"] in list_lineage(cells, fields.get("@class"))]
             keys = [fields.get(index["fields"][0]["name"]) for fields in members]
             keys = [str(key) for key in keys if key is not None or not index.get("nulls_ignored")]
             if len(set(keys)) < len(keys):

@@ -19,13 +19,17 @@ from tests.robustness.undos.migration_model import (
     derive_bags,
     find_differences,
     group_records,
+    list_lineage,
 )
 
 MIGRATOR, APPLICATION = USERS
-# A name always stands for the same kind of class, because an undo refuses to turn existing documents into edges.
-_DOCUMENTS = ("Item", "Book", "Memo", "Draft", "Base")
-_VERTICES = ("Person", "City", "Team")
-_EDGES = ("Knows", "Visited", "Joined")
+_KINDS = ("document", "vertex", "edge")
+# A class changes its kind only if it is replaced, because an undo refuses to turn existing documents into edges.
+_USUAL_KINDS = {
+    **dict.fromkeys(("Item", "Book", "Memo", "Draft", "Base"), "document"),
+    **dict.fromkeys(("Person", "City", "Team"), "vertex"),
+    **dict.fromkeys(("Knows", "Visited", "Joined"), "edge"),
+}
 _SCHEMA = (
     "CREATE CLASS Item",
     "CREATE CLASS Book EXTENDS Item",
@@ -44,15 +48,22 @@ _SCHEMA = (
     "CREATE INDEX Person.n DICTIONARY",
 )
 _FIELDS = ("code", "n", "text")
-_RECORD_KINDS = ("insert", "insert", "connect", "update", "update", "delete")
-_SCHEMA_KINDS = ("create_class", "create_property", "alter_property", "drop_property", "create_index", "drop_index")
-_MIGRATION_KINDS = (
-    *_RECORD_KINDS,
-    *_SCHEMA_KINDS,
+_RECORD_STATEMENTS = ("insert", "insert", "connect", "update", "update", "delete")
+_SCHEMA_STATEMENTS = (
+    "create_class",
+    "create_property",
+    "alter_property",
+    "drop_property",
+    "create_index",
+    "drop_index",
+)
+_MIGRATION_STATEMENTS = (
+    *_RECORD_STATEMENTS,
+    *_SCHEMA_STATEMENTS,
     *("create_class", "drop_class", "drop_class", "replace_class", "alter_class", "change_clusters"),
     *("rewrite", "rewrite", "empty_class", "lift_constraint", "rebuild_index"),
 )
-_APPLICATION_KINDS = (*_RECORD_KINDS * 2, *("visit",) * 8, *_SCHEMA_KINDS)
+_APPLICATION_STATEMENTS = (*_RECORD_STATEMENTS * 2, *("visit",) * 8, *_SCHEMA_STATEMENTS)
 
 
 def run_migration(backend: Backend, seed: int) -> Counter[str]:
@@ -67,6 +78,11 @@ def run_migration(backend: Backend, seed: int) -> Counter[str]:
     return migration.counts
 
 
+def _find_kind(state: State, class_name: str) -> str:
+    lineage = list_lineage(state.cells, class_name)
+    return "vertex" if "V" in lineage else "edge" if "E" in lineage else "document"
+
+
 class _Statements:
     """Draws SQL for a state. The cluster may reject it. A method raises IndexError if the state lacks what it needs."""
 
@@ -75,11 +91,13 @@ class _Statements:
         self._choose = random.choice
         self._unique_value = unique_value
         self._records = group_records(state.cells)
+        self._kinds = {name: _find_kind(state, name) for name in _USUAL_KINDS if ("class", name) in state.cells}
 
-    def _choose_class(self, names: tuple[str, ...] = (*_DOCUMENTS, *_VERTICES, *_EDGES)) -> str:
-        return self._choose([name for name in names if ("class", name) in self._state.cells])
+    def _choose_class(self, *kinds: str) -> str:
+        return self._choose([name for name, kind in self._kinds.items() if kind in (kinds or _KINDS)])
 
-    def _choose_record(self, names: tuple[str, ...] = (*_DOCUMENTS, *_VERTICES, *_EDGES)) -> RID:
+    def _choose_record(self, *kinds: str) -> RID:
+        names = [name for name, kind in self._kinds.items() if kind in (kinds or _KINDS)]
         return self._choose(sorted(rid for rid, fields in self._records.items() if fields.get("@class") in names))
 
     def _choose_property(self) -> str:
@@ -94,12 +112,14 @@ class _Statements:
         return ", ".join(f"{name} = {self._draw_value(name)}" for name in _FIELDS)
 
     def insert(self) -> list[str]:
-        name = self._choose_class((*_DOCUMENTS, *_VERTICES))
-        return [f"{'CREATE VERTEX' if name in _VERTICES else 'INSERT INTO'} {name} SET {self._draw_assignments()}"]
+        name = self._choose_class("document", "vertex")
+        return [
+            f"{'CREATE VERTEX' if self._kinds[name] == 'vertex' else 'INSERT INTO'} {name} SET {self._draw_assignments()}"
+        ]
 
     def connect(self) -> list[str]:
-        ends = f"FROM {self._choose_record(_VERTICES)} TO {self._choose_record(_VERTICES)}"
-        return [f"CREATE EDGE {self._choose_class(_EDGES)} {ends} SET {self._draw_assignments()}"]
+        ends = f"FROM {self._choose_record('vertex')} TO {self._choose_record('vertex')}"
+        return [f"CREATE EDGE {self._choose_class('edge')} {ends} SET {self._draw_assignments()}"]
 
     def update(self) -> list[str]:
         name = self._choose(_FIELDS)
@@ -109,7 +129,7 @@ class _Statements:
         return [f"UPDATE {self._choose_record()} SET seen = {self._unique_value}"]
 
     def _delete(self, class_name: str, subject: object) -> list[str]:
-        keyword = "VERTEX" if class_name in _VERTICES else "EDGE" if class_name in _EDGES else "FROM"
+        keyword = {"vertex": "VERTEX", "edge": "EDGE"}.get(self._kinds[class_name], "FROM")
         return [f"DELETE {keyword} {subject}"]
 
     def delete(self) -> list[str]:
@@ -124,17 +144,18 @@ class _Statements:
         change = self._choose(["SET n = n + 1", "SET code = code + 1", "SET text = 'new'", "REMOVE n", "SET n = 'x'"])
         return [f"UPDATE {self._choose_class()} {change}"]
 
-    def create_class(self, name: str = "") -> list[str]:
-        name = name or self._choose([*_DOCUMENTS, *_VERTICES, *_EDGES])
-        if name in _DOCUMENTS:
-            parent = self._choose(["", "", " ABSTRACT", f" EXTENDS {self._choose(_DOCUMENTS)}"])
+    def create_class(self, name: str = "", kind: str = "") -> list[str]:
+        name = name or self._choose(list(_USUAL_KINDS))
+        kind = kind or _USUAL_KINDS[name]
+        if kind == "document":
+            parent = self._choose(["", "", " ABSTRACT", f" EXTENDS {self._choose_class('document')}"])
             fill = f"INSERT INTO {name}"
-        elif name in _VERTICES:
-            parent = f" EXTENDS {self._choose(['V', 'V', 'Person'])}"
+        elif kind == "vertex":
+            parent = f" EXTENDS {self._choose(['V', 'V', self._choose_class('vertex')])}"
             fill = f"CREATE VERTEX {name}"
         else:
             parent = " EXTENDS E"
-            fill = f"CREATE EDGE {name} FROM {self._choose_record(_VERTICES)} TO {self._choose_record(_VERTICES)}"
+            fill = f"CREATE EDGE {name} FROM {self._choose_record('vertex')} TO {self._choose_record('vertex')}"
         return [f"CREATE CLASS {name}{parent}", f"{fill} SET {self._draw_assignments()}"]
 
     def drop_class(self) -> list[str]:
@@ -142,14 +163,14 @@ class _Statements:
 
     def replace_class(self) -> list[str]:
         name = self._choose_class()
-        return [f"DROP CLASS {name} UNSAFE", *self.create_class(name)]
+        return [f"DROP CLASS {name} UNSAFE", *self.create_class(name, self._choose([self._kinds[name], *_KINDS]))]
 
     def alter_class(self) -> list[str]:
-        parent = self._choose_class(_DOCUMENTS)
+        parent = self._choose_class("document")
         change = self._choose(
             [f"SUPERCLASS +{parent}", "SUPERCLASS NULL", "STRICTMODE TRUE", "CUSTOM a=b", "ABSTRACT FALSE"]
         )
-        return [f"ALTER CLASS {self._choose_class(_DOCUMENTS)} {change}"]
+        return [f"ALTER CLASS {self._choose_class('document')} {change}"]
 
     def change_clusters(self) -> list[str]:
         name = f"extra{self._unique_value}"
@@ -160,7 +181,7 @@ class _Statements:
                 if cell[0] == "cluster" and cell[1] > 5
             ]
         )
-        owner = self._choose_class(_DOCUMENTS)
+        owner = self._choose_class("document")
         addition = [
             f"CREATE CLUSTER {name}",
             f"ALTER CLASS {owner} ADDCLUSTER {name}",
@@ -226,9 +247,9 @@ class Migration:
         has_application = random.random() < 0.6
         while self._model.predict().cells == self._model.current.cells:
             for _ in range(random.randint(2, 12)):
-                self._run_statements(MIGRATOR, random.choice(_MIGRATION_KINDS))
+                self._run_statements(MIGRATOR, random.choice(_MIGRATION_STATEMENTS))
                 if has_application and random.random() < 0.4:
-                    self._run_statements(APPLICATION, random.choice(_APPLICATION_KINDS))
+                    self._run_statements(APPLICATION, random.choice(_APPLICATION_STATEMENTS))
 
         if has_application:
             self._undo_beside_application(mark)

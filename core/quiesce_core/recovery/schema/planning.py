@@ -26,11 +26,13 @@ from quiesce_core.recovery.schema.tracing import (
     Item,
     ItemKey,
     ItemKind,
+    ItemRevert,
     Items,
     SchemaTrace,
     build_class_key,
     split_definition,
 )
+from quiesce_core.recovery.vertices import UNDONE_CLASS_SUFFIX
 from quiesce_core.schema.changes import KEY_ATTRIBUTES, find_graph_moves
 
 # An item that cannot be reverted, and why. The reason completes the sentence "The undo cannot …, because".
@@ -189,12 +191,6 @@ class SchemaPlanner:
         for cluster in find_graph_moves(old, new, filled_clusters):
             owner = old.owners[cluster].name
             detail = f"the records of class {owner} would enter or leave the graph, which could leave dangling edges"
-            class_revert = self.reverts.get(build_class_key(owner))
-            if class_revert is not None and class_revert.original and None in class_revert.selected_values:
-                detail = (
-                    f"class {owner} was created again as another kind of class (document, vertex or edge). Undo its "
-                    "CREATE CLASS and the later statements by their ids, and then run this command again"
-                )
             for definition in old.list_class_and_superclasses(owner):
                 if _get_position_in_graph(definition) != _get_position_in_graph(new.find_class(definition.name)):
                     yield build_class_key(definition.name), detail
@@ -214,6 +210,9 @@ class SchemaPlanner:
             match key.kind:
                 case ItemKind.CLUSTER if current is None:
                     items[key] = RecordCluster(id=old.id, name=choose_cluster_name(old, used_names))
+                case ItemKind.CLASS if self._must_step_aside(current, old, final):
+                    items[key] = self._relax_class(None, old, final)
+                    self._move_class_aside(current, items)
                 case ItemKind.CLASS:
                     items[key] = self._relax_class(current, old, final)
                 case ItemKind.PROPERTY if old is not None:
@@ -221,6 +220,23 @@ class SchemaPlanner:
                 case ItemKind.PROPERTY | ItemKind.INDEX if not is_in_dropped_class:
                     items.pop(key, None)
         return items
+
+    def _must_step_aside(self, current: ClassDefinition | None, old: ClassDefinition | None, final: Schema) -> bool:
+        """Return whether a class has replaced one of another kind (document, vertex or edge) under the same name."""
+        if current is None or old is None or any(cluster in final.clusters for cluster in current.cluster_ids):
+            return False
+        is_other_kind = any(
+            self._live.is_subclass(old.name, root) != final.is_subclass(old.name, root) for root in "VE"
+        )
+        return is_other_kind and self._live.find_class(current.name + UNDONE_CLASS_SUFFIX) is None
+
+    def _move_class_aside(self, current: ClassDefinition, items: Items) -> None:
+        """Give the records of a class that will be dropped a temporary class, in which they keep their kind."""
+        temporary = copy.deepcopy(current)
+        temporary.name += UNDONE_CLASS_SUFFIX
+        key = build_class_key(temporary.name)
+        items[key] = temporary
+        self.reverts.setdefault(key, ItemRevert(original=None, expected=[None], writer=0, selected_values=[]))
 
     def _relax_class(self, current: ClassDefinition | None, old: ClassDefinition | None, final: Schema) -> Item:
         """Return a class with the record clusters of both versions, and only the superclasses that they share."""

@@ -166,7 +166,8 @@ class SchemaTrace:
         for key in {**old_items, **self._items}:
             old = old_items.get(key)
             new = self._items.get(key)
-            if old != new and (author.is_selected or key in self._traces):
+            # An interrupted run of the undo may have added a temporary class.
+            if old != new and (author.is_selected or author.is_earlier_undo or key in self._traces):
                 # Copy the items, because a reference to a submessage would keep the whole definition in memory.
                 self._traces.setdefault(key, _ItemTrace()).add_change(*copy.deepcopy((old, new)), author)
 

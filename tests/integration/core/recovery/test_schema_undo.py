@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -326,17 +327,46 @@ def test_below_level_5_schema_changes_are_refused_or_skipped(tmp_path: Path, mon
     assert report.part.deleted == 2
 
 
-def test_class_that_was_created_again_as_a_vertex_class_takes_two_undos(site: ArchivedSite) -> None:
-    site.sql("CREATE CLASS Note", "INSERT INTO Note SET n = 1")
+def create_notes(kind: str) -> list[str]:
+    """Return the statements that create a class of documents, vertices or edges, with a record and an index."""
+    statements = {
+        "document": ["CREATE CLASS Note", "INSERT INTO Note SET n = 1"],
+        "vertex": [
+            "CREATE CLASS Note EXTENDS V",
+            "CREATE VERTEX Note SET n = 2",
+            f"CREATE EDGE Knows FROM {ADA} TO (SELECT FROM Note)",
+        ],
+        "edge": ["CREATE CLASS Note EXTENDS E", f"CREATE EDGE Note FROM {ADA} TO {BOB} SET n = 3"],
+    }
+    return [*statements[kind], "CREATE PROPERTY Note.n INTEGER", "CREATE INDEX Note.n UNIQUE"]
+
+
+@pytest.mark.parametrize("interrupted_call", ["", "write", "replace_definition"])
+@pytest.mark.parametrize(("old_kind", "new_kind"), list(permutations(["document", "vertex", "edge"], 2)))
+def test_class_returns_although_its_name_was_given_to_another_kind_of_class(
+    site: ArchivedSite, old_kind: str, new_kind: str, interrupted_call: str
+) -> None:
+    def interrupt(*_arguments: object) -> None:
+        if site.schema.find_class("Note_being_undone"):
+            raise InterruptedError
+
+    site.sql(*create_notes(old_kind))
     name = mark(site)
     marked = read_state(site)
-    run_as(site, "migrator", "DROP CLASS Note", "CREATE CLASS Note EXTENDS V", "CREATE VERTEX Note SET n = 2")
-    with pytest.raises(UndoSchemaConflict, match="Undo its CREATE CLASS and the later statements"):
-        undo_migration(site, name)
+    run_as(site, "migrator", "DROP CLASS Note UNSAFE", *create_notes(new_kind))
+    if interrupted_call:
+        site.cluster.hooks[interrupted_call] = interrupt
+        with pytest.raises(InterruptedError):
+            undo_migration(site, name)
+        site.cluster.hooks.clear()
 
-    site.undo([statement.id for statement in site.history(limit=2).statements])
-    undo_migration(site, name)
+    undo_id = undo_migration(site, name).statement_id
     assert read_state(site) == marked
+    assert not site.find_problems()
+    if old_kind == "document" and not interrupted_call:
+        site.undo(undo_id)
+        assert site.schema.is_subclass("Note", new_kind[0].upper())
+        assert not site.find_problems()
 
 
 def test_index_that_cannot_return_names_the_record(site: ArchivedSite) -> None:
@@ -346,3 +376,24 @@ def test_index_that_cannot_return_names_the_record(site: ArchivedSite) -> None:
     run_as(site, "app", "INSERT INTO Note SET n = 'many'")
     with pytest.raises(FailedAfterChange, match=r"the values of .*#8:0.* are not valid keys"):
         undo_migration(site, name)
+
+
+def test_property_that_someone_else_has_put_back_is_left_alone(site: ArchivedSite) -> None:
+    site.sql("CREATE PROPERTY Person.age INTEGER")
+    name = mark(site)
+    marked = read_state(site)
+    run_as(site, "migrator", "DROP PROPERTY Person.age", "UPDATE Person SET age = 0")
+    run_as(site, "app", "CREATE PROPERTY Person.age INTEGER")
+    undo_migration(site, name)
+    assert read_state(site) == marked
+
+
+def test_key_is_free_if_its_holder_is_in_a_subclass_that_the_undo_drops(site: ArchivedSite) -> None:
+    site.sql("CREATE CLASS Item", "CREATE PROPERTY Item.code INTEGER", "CREATE INDEX Item.code UNIQUE")
+    site.sql("CREATE CLASS Book", "INSERT INTO Item SET code = 1")
+    name = mark(site)
+    marked = read_state(site)
+    run_as(site, "migrator", "DELETE FROM Item", "DROP CLASS Book", "CREATE CLASS Book EXTENDS Item")
+    run_as(site, "migrator", "INSERT INTO Book SET code = 1")
+    undo_migration(site, name)
+    assert read_state(site) == marked
