@@ -113,9 +113,8 @@ class _Statements:
 
     def insert(self) -> list[str]:
         name = self._choose_class("document", "vertex")
-        return [
-            f"{'CREATE VERTEX' if self._kinds[name] == 'vertex' else 'INSERT INTO'} {name} SET {self._draw_assignments()}"
-        ]
+        verb = "CREATE VERTEX" if self._kinds[name] == "vertex" else "INSERT INTO"
+        return [f"{verb} {name} SET {self._draw_assignments()}"]
 
     def connect(self) -> list[str]:
         ends = f"FROM {self._choose_record('vertex')} TO {self._choose_record('vertex')}"

@@ -12,7 +12,7 @@ from quiesce.text import format_time
 from quiesce.v1.node_pb2 import RestoreNodeRequest
 from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce_core.repository import Repository, open_repository
-from quiesce_core.repository.snapshots.names import check_name, find_snapshot_id
+from quiesce_core.repository.snapshots.names import check_name, find_snapshot, find_snapshot_id
 from quiesce_core.repository.snapshots.restore_plan import plan_restore
 from quiesce_core.repository.storage.storage import format_manifest_name
 
@@ -57,7 +57,7 @@ def test_reserved_label_is_refused_and_does_not_name_an_old_snapshot(repository:
         assert find_snapshot_id(repository, label) == "shop-2"
     else:
         with pytest.raises(UnknownSnapshot):
-            find_snapshot_id(repository, label)
+            find_snapshot(repository, label)
 
 
 def test_shared_label_lists_the_newest_snapshots_with_times_and_requesters(repository: Repository) -> None:
