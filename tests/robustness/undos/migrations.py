@@ -381,6 +381,9 @@ class Migration:
         """Set a field of a record that exists before and after the undo. This is never a conflict."""
         rid = self._random.choice([*sorted(group_records(before).keys() & group_records(predicted).keys()), None])
         value = next(self._unique_values)
+        if any(cell[0] == "property" and cell[2] != "text" and before[cell]["type"] == "STRING" for cell in before):
+            # The UPDATE would also convert the record's numbers to the new type of their property.
+            return
         try:
             self._backend.execute(APPLICATION, f"UPDATE {rid} SET beside = {value}")
         except QuiesceError:
