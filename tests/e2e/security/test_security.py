@@ -36,6 +36,7 @@ OF_COORDINATOR = (
     "Retention",
     "Drills",
     "Recoveries",
+    "RestorePoints",
     "OrientDbFiles",
     "Conditions",
     "Standby",
