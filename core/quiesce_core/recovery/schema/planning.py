@@ -210,9 +210,9 @@ class SchemaPlanner:
             match key.kind:
                 case ItemKind.CLUSTER if current is None:
                     items[key] = RecordCluster(id=old.id, name=choose_cluster_name(old, used_names))
-                case ItemKind.CLASS if self._must_step_aside(current, old, final):
+                case ItemKind.CLASS if self._needs_temporary_class(current, old, final):
                     items[key] = self._relax_class(None, old, final)
-                    self._move_class_aside(current, items)
+                    self._add_temporary_class(current, items)
                 case ItemKind.CLASS:
                     items[key] = self._relax_class(current, old, final)
                 case ItemKind.PROPERTY if old is not None:
@@ -221,7 +221,9 @@ class SchemaPlanner:
                     items.pop(key, None)
         return items
 
-    def _must_step_aside(self, current: ClassDefinition | None, old: ClassDefinition | None, final: Schema) -> bool:
+    def _needs_temporary_class(
+        self, current: ClassDefinition | None, old: ClassDefinition | None, final: Schema
+    ) -> bool:
         """Return whether a class has replaced one of another kind (document, vertex or edge) under the same name."""
         if current is None or old is None or any(cluster in final.clusters for cluster in current.cluster_ids):
             return False
@@ -230,7 +232,7 @@ class SchemaPlanner:
         )
         return is_other_kind and self._live.find_class(current.name + UNDONE_CLASS_SUFFIX) is None
 
-    def _move_class_aside(self, current: ClassDefinition, items: Items) -> None:
+    def _add_temporary_class(self, current: Item, items: dict[ItemKey, Item]) -> None:
         """Give the records of a class that will be dropped a temporary class, in which they keep their kind."""
         temporary = copy.deepcopy(current)
         temporary.name += UNDONE_CLASS_SUFFIX
