@@ -8,7 +8,13 @@ from enum import StrEnum
 from pathlib import Path
 from random import Random
 
-from quiesce_node.raft.log import APPEND_RECORD, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, decode_append
+from quiesce_node.raft.log import (
+    APPEND_RECORD,
+    RECORD_HEADER_BYTES,
+    SEGMENT_HEADER_BYTES,
+    decode_append,
+    parse_segment_name,
+)
 from quiesce_node.raft.segment_parser import parse_segment
 
 
@@ -215,7 +221,7 @@ def find_irreplaceable_extents(data: Path, applied_index: int) -> list[Extent]:
     """
     extents = []
     paths = sorted(data.glob("raft/*.log"))
-    for path in paths:
+    for path in reversed(paths):
         content = path.read_bytes()
         records = parse_segment(content, is_last=True).records
         for record in records:
@@ -225,4 +231,9 @@ def find_irreplaceable_extents(data: Path, applied_index: int) -> list[Extent]:
                 end = record.offset + RECORD_HEADER_BYTES + len(record.payload)
                 extents.append(Extent(path, record.offset, content[record.offset : end]))
                 extents.append(Extent(path, 0, content[:SEGMENT_HEADER_BYTES]))
+        segment = parse_segment_name(path)
+        assert segment is not None
+        if segment.first_index <= applied_index + 1:
+            # The older segments contain no unapplied entry, and may still have the damage of an earlier case.
+            break
     return extents

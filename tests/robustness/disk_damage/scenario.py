@@ -1,7 +1,8 @@
 """Runs cases one after the other on one cluster, and then checks its archive.
 
 All cases damage the same node, the victim. Each case ends with a new store, or with a restart and a scrub pass without
-findings, so that no hidden damage is left for the next case.
+findings, so that no hidden damage to the store is left for the next case. Damage to applied entries of the log can
+remain, because a node reads those only for a follower, or in the log's own scrub every ten minutes.
 """
 
 from __future__ import annotations
