@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from quiesce import clocks
@@ -258,7 +258,7 @@ class AsyncRawClient:
         database = await self.calls.call_leader(call, timeout_s, may_move=True)
         has_other_changes = len(call.request.changes) > 1
         with wrap_errors_after_change("The schema was changed, except for an index", has_changed=has_other_changes):
-            return await self._wait_for_index_builds(database, changes, timeout_s)
+            return await self._finish_index_creation(database, changes, timeout_s)
 
     async def ensure_schema_change(self, database: str, change: SchemaChange, timeout_s: float | None) -> None:
         """Create a class, property or index, and succeed if it already exists with the requested definition."""
@@ -278,7 +278,51 @@ class AsyncRawClient:
                 definition = await self.get_definition(database)
             if not schema.is_applied(change, definition):
                 raise
-        await self._wait_for_index_builds(definition, [change], timeout_s)
+        await self._finish_index_creation(definition, [change], timeout_s)
+
+    async def wait_for_index_builds(
+        self,
+        database: databases_pb2.Database,
+        index_names: Collection[str],
+        *,
+        stall_timeout_s: float,
+        on_progress: Callable[[], object] = lambda: None,
+    ) -> databases_pb2.Database:
+        """Wait until each of the named indexes is built or dropped, or until one of the builds fails.
+
+        This polls, because the nodes announce the state of a build only in the definition.
+
+        Args:
+            database: a definition that was read after the indexes were created.
+            index_names: the indexes to wait for.
+            stall_timeout_s: the longest time that the builds may make no progress.
+            on_progress: called whenever the builds have advanced.
+
+        Returns:
+            The last definition that was read. An index whose build has failed has the reason in `build.failure`.
+
+        Raises:
+            OutcomeUnknown: the builds made no progress for `stall_timeout_s`.
+        """
+        last_count = -1
+        last_progress_s = clocks.monotonic()
+        while True:
+            unbuilt = _list_unbuilt_indexes(database, index_names)
+            if not unbuilt or any(index.build.failure for index in unbuilt):
+                return database
+
+            progress_count = sum(index.build.records + index.build.entries for index in unbuilt)
+            if progress_count != last_count:
+                last_count = progress_count
+                last_progress_s = clocks.monotonic()
+                on_progress()
+            elif clocks.monotonic() - last_progress_s > stall_timeout_s:
+                name = unbuilt[0].name
+                detail = f"index `{name}` is still being built, and made no progress for {stall_timeout_s:g} s"
+                raise OutcomeUnknown(detail=detail)
+
+            await asyncio.sleep(_INDEX_BUILD_POLL_S)
+            database = await self.get_definition(database.name)
 
     async def open_view(self, database: str, options: StatementOptions) -> NodeView:
         """Open a view, which holds a consistent state of a database on one node for all reads of a statement.
@@ -337,10 +381,10 @@ class AsyncRawClient:
             async for batch in batches:
                 yield batch
 
-    async def _wait_for_index_builds(
+    async def _finish_index_creation(
         self, database: databases_pb2.Database, changes: Iterable[SchemaChange], timeout_s: float | None
     ) -> databases_pb2.Database:
-        """Poll the schema until the indexes that `changes` creates are built, and return the final definition.
+        """Wait until the indexes that `changes` creates are built, and return the final definition.
 
         If a build fails, drop its index and raise the error of the build.
 
@@ -348,39 +392,32 @@ class AsyncRawClient:
             OutcomeUnknown: the builds made no progress for `timeout_s`.
             InvalidSchemaChange: an index was dropped during its build.
         """
-        index_names = {change.create_index.name for change in changes if change.HasField("create_index")}
+        created_names = {change.create_index.name for change in changes if change.HasField("create_index")}
+        building_names = {index.name for index in _list_unbuilt_indexes(database, created_names)}
+        if not building_names:
+            return database
+
         stall_timeout_s = self.calls.timeout_s if timeout_s is None else timeout_s
-        last_count = -1
-        last_progress_s = clocks.monotonic()
-        while True:
-            building = [index for index in database.indexes if index.name in index_names and index.HasField("build")]
-            if not building:
-                return database
+        with wrap_errors_after_change(f"Index `{min(building_names)}` was created and is being built"):
+            database = await self.wait_for_index_builds(database, building_names, stall_timeout_s=stall_timeout_s)
 
-            for index in building:
-                if index.build.failure:
-                    leftover = f"Index `{index.name}` was created but cannot be built, and must be dropped"
-                    with wrap_errors_after_change(leftover):
-                        await self.alter_schema(database.name, [SchemaChange(drop_index=index.name)])
-                    raise build_error_from_reason(index.build.failure, dict(index.build.fields))
+        if dropped_names := building_names - {index.name for index in database.indexes}:
+            detail = f"index `{min(dropped_names)}` was dropped while it was being built"
+            raise InvalidSchemaChange(database=database.name, detail=detail)
+        for index in _list_unbuilt_indexes(database, building_names):
+            if index.build.failure:
+                leftover = f"Index `{index.name}` was created but cannot be built, and must be dropped"
+                with wrap_errors_after_change(leftover):
+                    await self.alter_schema(database.name, [SchemaChange(drop_index=index.name)])
+                raise build_error_from_reason(index.build.failure, dict(index.build.fields))
+        return database
 
-            progress_count = sum(index.build.records + index.build.entries for index in building)
-            if progress_count != last_count:
-                last_count = progress_count
-                last_progress_s = clocks.monotonic()
-            elif clocks.monotonic() - last_progress_s > stall_timeout_s:
-                detail = (
-                    f"index `{building[0].name}` is still being built, and made no progress for {stall_timeout_s:g} s"
-                )
-                raise OutcomeUnknown(detail=detail)
 
-            await asyncio.sleep(_INDEX_BUILD_POLL_S)
-            with wrap_errors_after_change(f"Index `{building[0].name}` was created and is being built"):
-                database = await self.get_definition(database.name)
-            dropped_names = {index.name for index in building} - {index.name for index in database.indexes}
-            if dropped_names:
-                detail = f"index `{min(dropped_names)}` was dropped while it was being built"
-                raise InvalidSchemaChange(database=database.name, detail=detail)
+def _list_unbuilt_indexes(
+    database: databases_pb2.Database, names: Collection[str]
+) -> list[databases_pb2.IndexDefinition]:
+    """Return the named indexes whose build is still running, or has failed."""
+    return [index for index in database.indexes if index.name in names and index.HasField("build")]
 
 
 def unpack_records(batch: bytes) -> Iterator[RawRecord]:

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
 from pathlib import Path
@@ -1446,6 +1446,36 @@ class RawClient(base.RawClientBase):
     def ensure_schema_change(self, database: str, change: SchemaChange, timeout_s: float | None) -> None:
         """Create a class, property or index, and succeed if it already exists with the requested definition."""
         self._thread.run(self._async_client.ensure_schema_change(database, change, timeout_s))
+
+    def wait_for_index_builds(
+        self,
+        database: databases_pb2.Database,
+        index_names: Collection[str],
+        *,
+        stall_timeout_s: float,
+        on_progress: Callable[[], object] = lambda: None,
+    ) -> databases_pb2.Database:
+        """Wait until each of the named indexes is built or dropped, or until one of the builds fails.
+
+        This polls, because the nodes announce the state of a build only in the definition.
+
+        Args:
+            database: a definition that was read after the indexes were created.
+            index_names: the indexes to wait for.
+            stall_timeout_s: the longest time that the builds may make no progress.
+            on_progress: called whenever the builds have advanced.
+
+        Returns:
+            The last definition that was read. An index whose build has failed has the reason in `build.failure`.
+
+        Raises:
+            OutcomeUnknown: the builds made no progress for `stall_timeout_s`.
+        """
+        return self._thread.run(
+            self._async_client.wait_for_index_builds(
+                database, index_names, stall_timeout_s=stall_timeout_s, on_progress=on_progress
+            )
+        )
 
     def open_view(self, database: str) -> AbstractContextManager[DatabaseView]:
         """Open a view, which holds a consistent state of a database on one node for all reads of a statement.
