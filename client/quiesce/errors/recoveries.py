@@ -50,13 +50,22 @@ class RecordsConflict(NotApplied, status=Status.ABORTED):
 
 
 class UndoConflict(NotApplied, status=Status.ABORTED):
-    """The undo conflicts with later changes."""
+    """The undo conflicts with later changes. The subclasses stand for conflicts with other causes or remedies."""
 
     template = (
         "The undo conflicts with later changes in {records}. The first conflict is at {rid}: {detail}. Nothing was "
         "changed. Use `dry_run=True` to list the conflicts, and undo the later statements first. Alternatively, use "
         '`on_conflict="skip"` to revert everything else, or `on_conflict="overwrite"` to also overwrite the newer '
         "values."
+    )
+
+
+class UndoWriteRejected(UndoConflict):
+    """The old state of a record cannot be written, because it violates a constraint or exceeds a limit."""
+
+    template = (
+        "The undo cannot restore the old state of {rid}: {detail}. There are conflicts in {records}. Nothing was "
+        'changed. Use `dry_run=True` to list the conflicts, or `on_conflict="skip"` to revert everything else.'
     )
 
 
@@ -67,6 +76,17 @@ class UndoSchemaConflict(UndoConflict):
         "The undo cannot {change}, because {detail}. Conflicts in the schema: {count}. Nothing was changed. Use "
         "`dry_run=True` to list the conflicts, and undo the later statements first. Alternatively, use "
         '`on_conflict="skip"` to revert everything else.'
+    )
+
+
+class UndoBreaksGraph(UndoSchemaConflict):
+    """The undo would move the records of a class into or out of the graph, which could leave dangling edges."""
+
+    template = (
+        "The undo cannot {change}, because {detail}. That could leave dangling edges, so ALTER CLASS refuses it too. "
+        'Conflicts in the schema: {count}. Nothing was changed. Use `on_conflict="skip"` to keep the class as it is '
+        "and revert everything else. To get the old class back, recover the whole database: see "
+        "`quiesce recover --help`."
     )
 
 

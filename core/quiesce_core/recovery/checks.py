@@ -21,7 +21,7 @@ from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.unicode import to_lower_case
 from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_RELINK, RECORD_ACTION_REVERT
 from quiesce_core.recovery.attempt import RecoveryAttempt
-from quiesce_core.recovery.planning import Obstacles, PlannedChange, PlanRules
+from quiesce_core.recovery.planning import Obstacle, Obstacles, PlannedChange, PlanRules
 from quiesce_core.recovery.vertices import MutableVertex
 from quiesce_core.recovery.worksheet import Worksheet
 from quiesce_core.recovery.writer import LiveDatabase
@@ -60,7 +60,9 @@ class DraftChecker:
         for changes in self._sheet.read_changes():
             self._attempt.report_progress("check")
             for change in changes:
-                if problem := self._find_problem(change):
+                if change.rid.cluster not in self._schema.clusters:
+                    self._add_obstacle(change.rid, "its class has since been dropped", is_later_work=True)
+                elif problem := self._find_problem(change):
                     self._add_obstacle(change.rid, problem)
                 else:
                     self._check_class_rules(change)
@@ -140,18 +142,21 @@ class DraftChecker:
                     self._add_obstacle(rid, detail)
         self._sheet.set_write_order(groups)
 
-    def _add_obstacle(self, rid: RID, detail: str, field_names: Iterable[str] = ()) -> None:
+    def _add_obstacle(
+        self, rid: RID, detail: str, field_names: Iterable[str] = (), *, is_later_work: bool = False
+    ) -> None:
         """Reject the drafted change of a record.
 
         An undo first excludes only the offending `field_names`, so that the other fields can still be reverted. If
         an earlier draft already excluded those fields, the whole change is rejected.
         """
+        obstacle = Obstacle(detail, is_later_work)
         action = self._sheet.get_action(rid)
         untried_names = [name for name in field_names if (rid, name) not in self._rules.obstacles]
         if action == RECORD_ACTION_REVERT and untried_names:
-            self.obstacles.update({(rid, name): detail for name in untried_names})
+            self.obstacles.update({(rid, name): obstacle for name in untried_names})
         else:
-            self.obstacles[rid, action] = detail
+            self.obstacles[rid, action] = obstacle
 
     def _refuse_claim(self, claimant: RID, index_name: str, holder: RID) -> None:
         """Reject a record's claim to a unique key that `holder` occupies.
@@ -164,7 +169,7 @@ class DraftChecker:
             if (claimant, index_name) not in self._refused_claims:
                 self._refused_claims.add((claimant, index_name))
                 detail = f"{holder} has the same key in the unique index `{index_name}`"
-                self._add_obstacle(claimant, detail, self._list_index_fields(index_name))
+                self._add_obstacle(claimant, detail, self._list_index_fields(index_name), is_later_work=True)
                 claims += ((taker, claimant) for taker in self._sheet.list_key_takers(claimant, index_name))
 
     def _list_index_fields(self, index_name: str) -> list[str]:
@@ -178,8 +183,6 @@ class DraftChecker:
         existing record may keep such a mismatch.
         """
         rid, _, before, after = change
-        if rid.cluster not in self._schema.clusters:
-            return "its class has since been dropped"
         if after is None:
             return ""
         plan = self._schema.get_cluster_plan(rid.cluster)
@@ -225,7 +228,11 @@ class DraftChecker:
             if new_values is not None and old_values is not None:
                 check_read_only_unchanged(class_rules.constraints, old_values, new_values, positions)
         except ConstraintViolated as error:
-            detail = "it violates a constraint of property `{property}` of class `{class_name}`"
+            # Adding a constraint does not check the existing records, so an old value may always have violated it.
+            detail = (
+                "it violates a constraint of property `{property}` of class `{class_name}`; "
+                "remove that constraint first, and add it again afterwards"
+            )
             self._add_obstacle(rid, detail.format_map(error.fields), [error.fields["property"]])
             return
 

@@ -28,6 +28,7 @@ from quiesce.errors import (
     RecordsConflict,
     RecoveryContended,
     UndoConflict,
+    UndoWriteRejected,
     UnknownDatabase,
     wrap_errors_after_change,
 )
@@ -317,7 +318,7 @@ class PartRecovery:
 
     def _describe_notes(self, action: RecordAction.ValueType) -> Iterator[dict[RID, PlannedRecord]]:
         for notes in batch_items(self._sheet.read_notes(action), max_count=_CHANGES_PER_MESSAGE):
-            yield {rid: self._describe_record(rid, action, detail) for rid, _, detail in notes}
+            yield {note.rid: self._describe_record(note.rid, action, note.detail) for note in notes}
 
     async def _describe_conflicts(self, messages: dict[RID, PlannedRecord]) -> None:
         """Add to each message the fields in which the live record differs from the old record."""
@@ -344,7 +345,8 @@ class PartRecovery:
             self._schema_undo.refuse_conflicts()
         if (note := next(self._sheet.read_notes(RECORD_ACTION_CONFLICT), None)) is not None:
             records = format_amount(self._sheet.count_notes()[RECORD_ACTION_CONFLICT], "records")
-            reason = UndoConflict if self.rules.is_undo else RecordsConflict
+            undo_reason = UndoConflict if note.is_later_work else UndoWriteRejected
+            reason = undo_reason if self.rules.is_undo else RecordsConflict
             raise reason(records=records, rid=note.rid, detail=note.detail)
 
     async def _create_missing_schema(self) -> None:
@@ -436,7 +438,10 @@ class PartRecovery:
             skipped=counts[RECORD_ACTION_SKIP],
             omitted=counts[RECORD_ACTION_OMIT],
             written_since=counts[RECORD_ACTION_WRITTEN_SINCE],
-            skipped_records=[self._describe_record(*note) for note in islice(skipped_notes, RECOVERY_LISTED_SKIPS)],
+            skipped_records=[
+                self._describe_record(note.rid, note.action, note.detail)
+                for note in islice(skipped_notes, RECOVERY_LISTED_SKIPS)
+            ],
             dangling_links=self._dangling_links,
             created_classes=class_names[:_MAX_REPORTED_CLASSES],
             created_class_count=len(class_names),

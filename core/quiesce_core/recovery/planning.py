@@ -138,6 +138,8 @@ class PlanNote(NamedTuple):
     rid: RID
     action: RecordAction.ValueType
     detail: str = ""
+    # False for a conflict that undoing later statements does not resolve, such as a violated constraint.
+    is_later_work: bool = True
 
 
 @dataclass(slots=True)
@@ -162,9 +164,17 @@ class LaterWrites(NamedTuple):
     is_deleted: bool = False
 
 
+class Obstacle(NamedTuple):
+    """Why the nodes would reject a change."""
+
+    detail: str
+    # Whether the work of a later statement is in the way, so that undoing that statement is the remedy.
+    is_later_work: bool
+
+
 # The changes that the nodes would reject, each with the reason. The key is a record id, plus either the rejected action
 # or the name of a field that cannot be reverted. `checks.py` finds them.
-Obstacles = dict[tuple[RID, RecordAction.ValueType | str], str]
+Obstacles = dict[tuple[RID, RecordAction.ValueType | str], Obstacle]
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,9 +320,9 @@ class _WritePlanner:
         for rid, action in self._task_actions:
             if rid != subject or isinstance(task, LinkTask):
                 self._plan.is_separable = False
-            if detail := self._rules.obstacles.get((rid, action)):
+            if obstacle := self._rules.obstacles.get((rid, action)):
                 cause = "" if rid == subject else f"{rid} cannot be changed: "
-                return PlanNote(subject, self._rules.conflict_action, cause + detail)
+                return PlanNote(subject, self._rules.conflict_action, cause + obstacle.detail, obstacle.is_later_work)
         return None
 
     def _recover_record(self, task: RecordTask) -> None:
@@ -349,8 +359,9 @@ class _WritePlanner:
         if current is None and not reversal.puts_back:
             # A later statement deleted the record. It stays deleted, which is a conflict if anything is left to undo.
             if reversal.existed is not None or reversal.field_writers:
-                drop_detail = self._rules.obstacles.get((old.rid, RECORD_ACTION_PUT_BACK))
-                self._add_conflict(old.rid, drop_detail or f"{describe_writer(reversal.record_writer)} deleted it")
+                drop = self._rules.obstacles.get((old.rid, RECORD_ACTION_PUT_BACK))
+                detail = drop.detail if drop else f"{describe_writer(reversal.record_writer)} deleted it"
+                self._add_conflict(old.rid, detail)
         elif task.deletes and self._may_delete(current, reversal):
             # The undone statements created the record.
             if current is not None:
@@ -396,7 +407,7 @@ class _WritePlanner:
         reverted_names = []
         for name in list_different_fields(current, target, names):
             if obstacle := self._rules.obstacles.get((current.rid, name)):
-                self._add_conflict(current.rid, obstacle)
+                self._add_conflict(current.rid, obstacle.detail, is_later_work=obstacle.is_later_work)
             else:
                 reverted_names.append(name)
         return copy_fields(current, target, reverted_names)
@@ -549,8 +560,8 @@ class _WritePlanner:
     def _add_note(self, rid: RID, action: RecordAction.ValueType, detail: str) -> None:
         self._plan.notes.append(PlanNote(rid, action, detail))
 
-    def _add_conflict(self, rid: RID, detail: str) -> None:
-        self._add_note(rid, self._rules.conflict_action, detail)
+    def _add_conflict(self, rid: RID, detail: str, *, is_later_work: bool = True) -> None:
+        self._plan.notes.append(PlanNote(rid, self._rules.conflict_action, detail, is_later_work))
 
     def _omit_edge(self, rid: RID, detail: str) -> None:
         # A recovery may omit an edge whose other end the user did not select. An undo must revert its statements

@@ -38,7 +38,7 @@ from quiesce.v1.recovery_job_pb2 import (
 )
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.part import PartRecovery
-from quiesce_core.recovery.planning import PlanNote, PlanRules, RecordTask, Stage
+from quiesce_core.recovery.planning import Obstacle, PlanNote, PlanRules, RecordTask, Stage
 from quiesce_core.recovery.schema.tracing import SchemaTrace
 from quiesce_core.recovery.selection import iterate_in_thread
 from quiesce_core.recovery.tracing import ArchivedWrite, RecordTrace, VersionAuthor, count_links
@@ -399,7 +399,7 @@ def _add_tasks_from_traces(sheet: Worksheet, rules: PlanRules, drops: dict[int, 
             if (task := trace.build_record_task()) is None:
                 continue
             if rid.cluster in drops:
-                rules.obstacles[rid, RECORD_ACTION_PUT_BACK] = drops[rid.cluster]
+                rules.obstacles[rid, RECORD_ACTION_PUT_BACK] = Obstacle(drops[rid.cluster], is_later_work=True)
             tasks.append((task, 0, _choose_stage(task, trace, sheet, rules.graph)))
         sheet.add_record_tasks(tasks)
     sheet.clear_traces()

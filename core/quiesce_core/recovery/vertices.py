@@ -23,8 +23,9 @@ from quiesce_core.recovery.fields import StoredField, list_different_fields, spl
 
 OPPOSITE_DIRECTIONS = {"out": "in", "in": "out"}
 
-# An undo appends this to the name of a class that it will drop, if the name is needed for a class of another kind.
-UNDONE_CLASS_SUFFIX = "_being_undone"
+# The custom field that marks a class which an undo has renamed, and holds the class's original name. The bags of the
+# vertices are still named after the original name.
+ORIGINAL_NAME_FIELD = "quiesce.originalName"
 
 
 class GraphSchema:
@@ -43,7 +44,9 @@ class GraphSchema:
         self.vertex_clusters.update(schema.list_cluster_ids("V"))
         self._known_labels |= schema.get_subclass_names("E")
         for cluster in schema.list_cluster_ids("E"):
-            class_name = schema.owners[cluster].name.removesuffix(UNDONE_CLASS_SUFFIX)
+            owner = schema.owners[cluster]
+            class_name = owner.custom_fields.get(ORIGINAL_NAME_FIELD, owner.name)
+            self._known_labels.add(to_lower_case(class_name))
             self.edge_labels[cluster] = "" if class_name == "E" else class_name
 
     def is_vertex(self, record: RawRecord) -> bool:

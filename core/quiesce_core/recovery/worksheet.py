@@ -73,7 +73,7 @@ CREATE INDEX needed_in_order ON needed (stage, turn, id);
 CREATE TABLE changes (id BLOB PRIMARY KEY, action, may_link, before, after);
 -- The records that the recovery has changed in the cluster.
 CREATE TABLE written (id BLOB PRIMARY KEY, action) WITHOUT ROWID;
-CREATE TABLE notes (id, action, detail, is_draft, PRIMARY KEY (action, id)) WITHOUT ROWID;
+CREATE TABLE notes (id, action, detail, is_later_work, is_draft, PRIMARY KEY (action, id)) WITHOUT ROWID;
 -- The unique index keys that changed records claim or release.
 CREATE TABLE unique_keys (key, is_claimed, id, index_name, PRIMARY KEY (key, is_claimed, id)) WITHOUT ROWID;
 CREATE INDEX released_keys ON unique_keys (id) WHERE NOT is_claimed;
@@ -307,8 +307,11 @@ class Worksheet:
 
     def add_notes(self, notes: Iterable[PlanNote], *, is_draft: bool = False) -> None:
         """Add notes. A record keeps its first note for each action."""
-        rows = ((_pack_id(rid), action, detail[:_DETAIL_CHARACTERS], is_draft) for rid, action, detail in notes)
-        self._execute_many("INSERT OR IGNORE INTO notes VALUES (?, ?, ?, ?)", rows)
+        rows = (
+            (_pack_id(note.rid), note.action, note.detail[:_DETAIL_CHARACTERS], note.is_later_work, is_draft)
+            for note in notes
+        )
+        self._execute_many("INSERT OR IGNORE INTO notes VALUES (?, ?, ?, ?, ?)", rows)
 
     def clear_draft(self) -> None:
         """Discard the draft's changes, unique keys and notes."""
@@ -360,8 +363,8 @@ class Worksheet:
 
     def read_notes(self, action: RecordAction.ValueType) -> Iterator[PlanNote]:
         """Yield the notes with the given action, in record id order."""
-        rows = self._execute("SELECT id, detail FROM notes WHERE action = ? ORDER BY id", (action,))
-        return (PlanNote(_unpack_id(key), action, detail) for key, detail in rows)
+        rows = self._execute("SELECT id, detail, is_later_work FROM notes WHERE action = ? ORDER BY id", (action,))
+        return (PlanNote(_unpack_id(key), action, detail, bool(is_later_work)) for key, detail, is_later_work in rows)
 
     def count_notes(self) -> Counter[RecordAction.ValueType]:
         """Return the number of notes by action."""

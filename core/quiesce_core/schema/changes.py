@@ -85,32 +85,32 @@ def change_schema(
     return editor.result
 
 
-def replace_definition(database: Database, wanted: Database, *, next_cluster: int, next_index: int) -> SchemaResult:
-    """Give a copy of `database` the record clusters, classes, indexes and preserved sections of `wanted`.
+def replace_definition(database: Database, target: Database, *, next_cluster: int, next_index: int) -> SchemaResult:
+    """Give a copy of `database` the record clusters, classes, indexes and preserved sections of `target`.
 
     An undo uses this instead of a list of changes, because no such list could restore the order of properties, or
     exchange two record clusters of the same name. Records belong to record cluster ids, so a record cluster keeps its
-    records if its id is in `wanted`. Likewise, an index keeps its entries if it keeps its id. An index without an id
+    records if its id is in `target`. Likewise, an index keeps its entries if it keeps its id. An index without an id
     is new. The other arguments and the result are as in `change_schema`.
 
     Raises:
-        InvalidSchemaChange, UnknownClass: `wanted` is not a valid definition.
+        InvalidSchemaChange, UnknownClass: `target` is not a valid definition.
     """
     message = Database()
     message.CopyFrom(database)
     for name in ("clusters", "classes", "indexes", "preserved"):
         message.ClearField(name)
-    message.preserved.update(wanted.preserved)
+    message.preserved.update(target.preserved)
 
     editor = _SchemaEditor(SchemaResult(message, next_cluster, next_index))
     # The old definitions may come from an import, and use features that ordinary clients cannot create.
     editor.importing = True
-    for cluster in wanted.clusters:
+    for cluster in target.clusters:
         editor.insert_cluster(cluster)
-    for definition in wanted.classes:
+    for definition in target.classes:
         editor.create_class(definition)
     existing_indexes = {index.id: index for index in database.indexes}
-    for index in wanted.indexes:
+    for index in target.indexes:
         if index.id in existing_indexes:
             editor.keep_index(existing_indexes.pop(index.id))
         else:

@@ -13,9 +13,10 @@ An item that cannot be reverted is a *conflict*, and stays as it is. Whatever de
 from __future__ import annotations
 
 import copy
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from quiesce.errors import UndoBreaksGraph, UndoSchemaConflict
 from quiesce.records.schema import Schema
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
@@ -26,19 +27,38 @@ from quiesce_core.recovery.schema.tracing import (
     Item,
     ItemKey,
     ItemKind,
-    ItemRevert,
     Items,
+    ItemTask,
     SchemaTrace,
     build_class_key,
     split_definition,
 )
-from quiesce_core.recovery.vertices import UNDONE_CLASS_SUFFIX
+from quiesce_core.recovery.vertices import ORIGINAL_NAME_FIELD
 from quiesce_core.schema.changes import KEY_ATTRIBUTES, find_graph_moves
 
-# An item that cannot be reverted, and why. The reason completes the sentence "The undo cannot …, because".
-_Problem = tuple[ItemKey, str]
+# The undo appends this to the name of a class that it will drop, if the name is needed for a class of another kind.
+_TEMPORARY_SUFFIX = "_being_undone"
 # The property attributes that can make the nodes reject a record, apart from its type.
 _CONSTRAINTS = ("mandatory", "read_only", "not_null", "min", "max", "regexp")
+# The superclasses of all vertex classes and all edge classes.
+_GRAPH_ROOTS = ("V", "E")
+
+
+class ItemConflict(NamedTuple):
+    """An item that cannot be reverted."""
+
+    key: ItemKey
+    # Completes the sentence "The undo cannot …, because".
+    detail: str
+    # The error whose message has the right remedy.
+    error_class: type[UndoSchemaConflict] = UndoSchemaConflict
+
+
+class _Claim(NamedTuple):
+    """Something that only one item may have: the name of a record cluster, or a record cluster of a class."""
+
+    noun: str
+    value: str | int
 
 
 class SchemaPlan(NamedTuple):
@@ -49,16 +69,17 @@ class SchemaPlan(NamedTuple):
 
 
 class SchemaPlanner:
-    """Plans the reverts of a schema trace. Each plan starts from the live schema, so it can plan again at any time.
+    """Plans the tasks of a schema trace. Each plan starts from the live schema, so it can plan again at any time.
 
     Attributes:
-        reverts: the items that the undo must revert.
-        conflicts: those that it cannot revert, each with the reason. A conflict remains in all later plans.
+        tasks: the items that the undo must revert.
+        conflicts: the items that it cannot revert. A conflict remains in all later plans.
     """
 
     def __init__(self, trace: SchemaTrace) -> None:
-        self.reverts = trace.build_reverts()
-        self.conflicts: dict[ItemKey, str] = {}
+        self.tasks = trace.build_tasks()
+        self.conflicts: dict[ItemKey, ItemConflict] = {}
+        self._traced_keys = frozenset(self.tasks)
         self._first = Schema(trace.first)
         self._first_items = split_definition(trace.first)
         self._changed_classes = trace.list_changed_classes()
@@ -73,102 +94,113 @@ class SchemaPlanner:
         """
         self._live = live
         self._live_items = split_definition(live.definition)
-        for key, revert in self.reverts.items():
+        for key, task in self.tasks.items():
             current = self._live_items.get(key)
-            if current != revert.original and (revert.writer or current not in revert.expected):
-                self.conflicts.setdefault(key, f"{describe_writer(revert.writer)} changed it")
+            if current != task.original and (task.writer or current not in task.expected):
+                self.add_conflict(ItemConflict(key, f"{describe_writer(task.writer)} changed it"))
 
-        # Each round turns at least one more revert into a conflict, so the loop terminates.
+        # Each round turns at least one more task into a conflict, so the loop terminates.
         while True:
-            # If a later statement has set an item to its old value, it is no conflict, but it must not be relaxed.
-            reverted = {
-                key: revert.original
-                for key, revert in self.reverts.items()
-                if key not in self.conflicts and not revert.writer
+            # The old values of the items to revert. If a later statement has already set an item to its old value, the
+            # item is no conflict, but it must not be relaxed.
+            originals = {
+                key: task.original for key, task in self.tasks.items() if key not in self.conflicts and not task.writer
             }
-            final_items = {key: item for key, item in {**self._live_items, **reverted}.items() if item is not None}
-            if self._add_conflicts(self._find_structure_problems(reverted, final_items)):
+            merged_items = {**self._live_items, **originals}
+            final_items = {key: item for key, item in merged_items.items() if item is not None}
+            if self._add_conflicts(self._find_structure_problems(originals, final_items)):
                 continue
             final = Schema(self._join_items(final_items))
-            if self._add_conflicts(_find_inheritance_cycles(reverted, final)):
+            if self._add_conflicts(_find_inheritance_cycles(originals, final)):
                 continue
-            relaxed = Schema(self._join_items(self._relax_items(reverted, final)))
+            relaxed = Schema(self._join_items(self._relax_items(originals, final)))
             if not self._add_conflicts(self._find_record_problems(relaxed, final, record_counts)):
                 return SchemaPlan(relaxed.definition, final.definition)
 
     def expect_definition(self, definition: Database) -> None:
         """Note that the undo is about to set a definition, so that later plans do not take it for a conflict."""
         items = split_definition(definition)
-        for key, revert in self.reverts.items():
-            if items.get(key) not in revert.expected:
-                revert.expected.append(items.get(key))
+        for key, task in self.tasks.items():
+            if items.get(key) not in task.expected:
+                task.expected.append(items.get(key))
 
-    def _add_conflicts(self, problems: Iterator[_Problem]) -> bool:
-        """Turn the reverts among `problems` into conflicts, and return whether any of them is new."""
+    def add_conflict(self, conflict: ItemConflict) -> None:
+        """Exclude an item from all later plans. An item keeps its first conflict, because that is the root cause."""
+        self.conflicts.setdefault(conflict.key, conflict)
+
+    def _add_conflicts(self, candidates: Iterator[ItemConflict]) -> bool:
+        """Add the conflicts of items that the undo would change, and return whether any of them is new."""
         count = len(self.conflicts)
-        for key, detail in list(problems):
-            if key in self.reverts and self.reverts[key].original != self._live_items.get(key):
-                self.conflicts.setdefault(key, detail)
+        # The generators read `conflicts`, so let them finish first.
+        for conflict in list(candidates):
+            task = self.tasks.get(conflict.key)
+            if task is not None and task.original != self._live_items.get(conflict.key):
+                self.add_conflict(conflict)
         return len(self.conflicts) > count
 
     # --- conflicts
 
-    def _find_structure_problems(self, reverted: Items, final_items: Items) -> Iterator[_Problem]:
-        """Yield the reverts that would make the definition invalid, or would take something away from later work."""
-        yield from self._find_parts_of_kept_classes(reverted)
-        holders: dict[tuple[ItemKind, str | int], ItemKey] = {}
+    def _find_structure_problems(self, originals: Items, final_items: Items) -> Iterator[ItemConflict]:
+        """Yield the items whose old values would make the definition invalid, or take something from later work."""
+        yield from self._find_parts_of_kept_classes(originals)
+        holders: dict[_Claim, ItemKey] = {}
         for key, item in final_items.items():
             for needed_key in _list_requirements(key, item):
-                if needed_key not in final_items and needed_key in reverted:
-                    yield needed_key, f"{self.describe_item(key)} needs it"
-                elif needed_key not in final_items:
-                    yield key, f"{self.describe_item(needed_key)} does not exist"
+                if needed_key in final_items:
+                    continue
+                if needed_key in originals:
+                    yield ItemConflict(needed_key, f"{self.describe_item(key)} needs it")
+                else:
+                    yield ItemConflict(key, f"{self.describe_item(needed_key)} does not exist")
 
-            is_later_work = key not in reverted and item != self._first_items.get(key)
+            is_later_work = key not in originals and item != self._first_items.get(key)
             if is_later_work:
-                for used_key in self._list_lost_references(key, item, reverted):
-                    yield used_key, f"{self.describe_item(key)} uses it"
+                for used_key in self._list_lost_references(key, item, originals):
+                    yield ItemConflict(used_key, f"{self.describe_item(key)} uses it")
 
-            for claim, noun in _list_claims(key, item):
-                if (holder := holders.setdefault(claim, key)) != key:
-                    yield key, f"{self.describe_item(holder)} has the same {noun}"
-                    yield holder, f"{self.describe_item(key)} has the same {noun}"
+            for claim in _list_claims(key, item):
+                holder = holders.setdefault(claim, key)
+                if holder != key:
+                    yield ItemConflict(key, f"{self.describe_item(holder)} has the same {claim.noun}")
+                    yield ItemConflict(holder, f"{self.describe_item(key)} has the same {claim.noun}")
 
-    def _find_parts_of_kept_classes(self, reverted: Items) -> Iterator[_Problem]:
-        """Yield the reverts that make sense only together with the revert of a class that is a conflict."""
-        for class_key in [key for key in self.conflicts if key.kind is ItemKind.CLASS]:
-            old = self.reverts[class_key].original
+    def _find_parts_of_kept_classes(self, originals: Items) -> Iterator[ItemConflict]:
+        """Yield the items that can be reverted only together with a class that is a conflict."""
+        for class_key in self.conflicts:
+            if class_key.kind is not ItemKind.CLASS:
+                continue
+            old = self.tasks[class_key].original
             current = self._live_items.get(class_key)
             old_clusters = set(old.cluster_ids if old else ())
             current_clusters = set(current.cluster_ids if current else ())
             detail = f"{self.describe_item(class_key)} stays as it is"
-            yield from ((ItemKey(ItemKind.CLUSTER, cluster), detail) for cluster in old_clusters ^ current_clusters)
+            for cluster in old_clusters ^ current_clusters:
+                yield ItemConflict(ItemKey(ItemKind.CLUSTER, cluster), detail)
 
             is_replaced = bool(old_clusters and current_clusters) and old_clusters.isdisjoint(current_clusters)
             if old is None or current is None or is_replaced:
-                yield from ((key, detail) for key in reverted if class_key in self._list_all_owners(key))
+                yield from (ItemConflict(key, detail) for key in originals if class_key in self._list_all_owners(key))
 
-    def _list_lost_references(self, key: ItemKey, item: Item, reverted: Items) -> Iterator[ItemKey]:
-        """Yield the reverts that would drop the class that a property links to, or change an indexed property."""
+    def _list_lost_references(self, key: ItemKey, item: Item, originals: Items) -> Iterator[ItemKey]:
+        """Yield the class that a property links to, if it is dropped, or the properties of an index that change."""
         if key.kind is ItemKind.PROPERTY and item.linked_class:
             class_key = build_class_key(item.linked_class)
-            if class_key in reverted and reverted[class_key] is None:
+            if _is_dropped(class_key, originals):
                 yield class_key
         if key.kind is ItemKind.INDEX:
             for owner in self._live.list_class_and_superclasses(item.class_name):
                 for index_field in item.fields:
                     property_key = ItemKey(ItemKind.PROPERTY, index_field.name, to_lower_case(owner.name))
                     current = self._live_items.get(property_key)
-                    if _differ_in_keys(current, reverted.get(property_key, current)):
+                    if _differ_in_keys(current, originals.get(property_key, current)):
                         yield property_key
 
     def _find_record_problems(
         self, relaxed: Schema, final: Schema, record_counts: Mapping[int, int] | None
-    ) -> Iterator[_Problem]:
-        """Yield the reverts that are impossible because of the records in a record cluster."""
+    ) -> Iterator[ItemConflict]:
+        """Yield the items that cannot be reverted because of the records in a record cluster."""
         live = self._live
-        live_counts = {cluster.id: cluster.records for cluster in live.clusters.values()}
-        yield from self._find_graph_problems(live, relaxed, live_counts)
+        yield from _find_graph_problems(live, relaxed, count_cluster_records(live))
         if record_counts is None:
             return
 
@@ -179,47 +211,76 @@ class SchemaPlanner:
                 continue
             # A record cluster that is older than its class keeps the records that it had before.
             old_count = self._first.count_records([cluster]) if cluster in final.clusters else 0
-            if (count := record_counts.get(cluster, 0) - old_count) > 0:
-                records = format_amount(count, "records")
-                detail = f"it would lose {records} that other statements have written"
-                yield ItemKey(ItemKind.CLUSTER, cluster) if owner is None else build_class_key(owner.name), detail
-        yield from self._find_graph_problems(relaxed, final, record_counts)
-
-    def _find_graph_problems(self, old: Schema, new: Schema, record_counts: Mapping[int, int]) -> Iterator[_Problem]:
-        """Yield the classes whose superclasses the nodes would refuse to change from `old` to `new`."""
-        filled_clusters = {cluster for cluster, count in record_counts.items() if count > 0 and cluster in new.clusters}
-        for cluster in find_graph_moves(old, new, filled_clusters):
-            owner = old.owners[cluster].name
-            detail = f"the records of class {owner} would enter or leave the graph, which could leave dangling edges"
-            for definition in old.list_class_and_superclasses(owner):
-                if _get_position_in_graph(definition) != _get_position_in_graph(new.find_class(definition.name)):
-                    yield build_class_key(definition.name), detail
+            lost_count = record_counts.get(cluster, 0) - old_count
+            if lost_count > 0:
+                key = ItemKey(ItemKind.CLUSTER, cluster) if owner is None else build_class_key(owner.name)
+                records = format_amount(lost_count, "records")
+                yield ItemConflict(key, f"it would lose {records} that other statements have written")
+        yield from _find_graph_problems(relaxed, final, record_counts)
 
     # --- the relaxed definition
 
-    def _relax_items(self, reverted: Items, final: Schema) -> Items:
-        """Return the items of the relaxed definition. Only reverted items differ from the live definition."""
-        items = dict(self._live_items)
+    def _relax_items(self, originals: Items, final: Schema) -> Items:
+        """Return the items of the relaxed definition. Only the items in `originals` differ from the live ones."""
+        relaxed = {
+            **self._live_items,
+            **self._recreate_clusters(originals),
+            **self._relax_classes(originals, final),
+            **self._relax_properties(originals),
+        }
+        for key in self._list_items_to_remove(originals):
+            del relaxed[key]
+        return relaxed
+
+    def _recreate_clusters(self, originals: Items) -> Items:
+        """Return the dropped record clusters. Each gets another name for now if its old name is taken."""
         used_names = {to_lower_case(cluster.name) for cluster in self._live.clusters.values()}
-        for key, old in reverted.items():
+        clusters = {}
+        for key, old in _select_kind(originals, ItemKind.CLUSTER).items():
+            if old is not None and key not in self._live_items:
+                clusters[key] = RecordCluster(id=old.id, name=choose_cluster_name(old, used_names))
+        return clusters
+
+    def _relax_classes(self, originals: Items, final: Schema) -> Items:
+        """Return the relaxed versions of the classes that differ from their old versions, and any temporary classes."""
+        classes = {}
+        for key, old in _select_kind(originals, ItemKind.CLASS).items():
             current = self._live_items.get(key)
-            if current == old and (key.kind is not ItemKind.PROPERTY or old is None):
+            if current == old:
+                continue
+            if self._needs_temporary_class(current, old, final):
+                temporary = self._plan_temporary_class(current)
+                classes[build_class_key(temporary.name)] = temporary
+                classes[key] = self._relax_class(None, old, final)
+            else:
+                classes[key] = self._relax_class(current, old, final)
+        return classes
+
+    def _relax_properties(self, originals: Items) -> Items:
+        """Return the relaxed versions of the old properties.
+
+        This includes a property that already has its old value, because a migration may have lifted a constraint only
+        while it wrote the records.
+        """
+        properties = {}
+        for key, old in _select_kind(originals, ItemKind.PROPERTY).items():
+            if old is not None:
+                later_versions = [self._live_items.get(key), *self.tasks[key].selected_values]
+                properties[key] = _relax_property(old, later_versions)
+        return properties
+
+    def _list_items_to_remove(self, originals: Items) -> Iterator[ItemKey]:
+        """Yield the added properties, and the added or changed indexes, which could reject the old records."""
+        for key, old in originals.items():
+            current = self._live_items.get(key)
+            if current is None or current == old:
                 continue
             # A class that will be dropped keeps its properties and indexes until then, in case it has to stay.
-            is_in_dropped_class = any(reverted.get(owner, True) is None for owner in _list_owners(key, current))
-            match key.kind:
-                case ItemKind.CLUSTER if current is None:
-                    items[key] = RecordCluster(id=old.id, name=choose_cluster_name(old, used_names))
-                case ItemKind.CLASS if self._needs_temporary_class(current, old, final):
-                    items[key] = self._relax_class(None, old, final)
-                    self._add_temporary_class(current, items)
-                case ItemKind.CLASS:
-                    items[key] = self._relax_class(current, old, final)
-                case ItemKind.PROPERTY if old is not None:
-                    items[key] = _relax_property(old, [current, *self.reverts[key].selected_values])
-                case ItemKind.PROPERTY | ItemKind.INDEX if not is_in_dropped_class:
-                    items.pop(key, None)
-        return items
+            if any(_is_dropped(owner, originals) for owner in _list_owners(key, current)):
+                continue
+            is_added_property = key.kind is ItemKind.PROPERTY and old is None
+            if is_added_property or key.kind is ItemKind.INDEX:
+                yield key
 
     def _needs_temporary_class(
         self, current: ClassDefinition | None, old: ClassDefinition | None, final: Schema
@@ -227,18 +288,22 @@ class SchemaPlanner:
         """Return whether a class has replaced one of another kind (document, vertex or edge) under the same name."""
         if current is None or old is None or any(cluster in final.clusters for cluster in current.cluster_ids):
             return False
-        is_other_kind = any(
-            self._live.is_subclass(old.name, root) != final.is_subclass(old.name, root) for root in "VE"
-        )
-        return is_other_kind and self._live.find_class(current.name + UNDONE_CLASS_SUFFIX) is None
+        if all(self._live.is_subclass(old.name, root) == final.is_subclass(old.name, root) for root in _GRAPH_ROOTS):
+            return False
+        renamed_classes = (other.custom_fields.get(ORIGINAL_NAME_FIELD, "") for other in self._live.classes.values())
+        return to_lower_case(current.name) not in map(to_lower_case, renamed_classes)
 
-    def _add_temporary_class(self, current: Item, items: dict[ItemKey, Item]) -> None:
-        """Give the records of a class that will be dropped a temporary class, in which they keep their kind."""
+    def _plan_temporary_class(self, current: Item) -> Item:
+        """Return a renamed copy of a class, in which its records keep their kind, and add the task to drop the copy."""
+        name = current.name + _TEMPORARY_SUFFIX
+        while build_class_key(name) in self._live_items.keys() | self._traced_keys:
+            name += "_"
         temporary = copy.deepcopy(current)
-        temporary.name += UNDONE_CLASS_SUFFIX
-        key = build_class_key(temporary.name)
-        items[key] = temporary
-        self.reverts.setdefault(key, ItemRevert(original=None, expected=[None], writer=0, selected_values=[]))
+        temporary.name = name
+        temporary.custom_fields[ORIGINAL_NAME_FIELD] = current.name
+        drop_task = ItemTask(original=None, expected=[None], writer=0, selected_values=[])
+        self.tasks.setdefault(build_class_key(name), drop_task)
+        return temporary
 
     def _relax_class(self, current: ClassDefinition | None, old: ClassDefinition | None, final: Schema) -> Item:
         """Return a class with the record clusters of both versions, and only the superclasses that they share."""
@@ -257,7 +322,7 @@ class SchemaPlanner:
         if current is not None and old is not None and current.super_classes != old.super_classes:
             relaxed.super_classes[:] = [name for name in old.super_classes if name in current.super_classes]
             # The nodes let a class enter the graph before it has records, and leave it after they are gone.
-            for root in ("V", "E"):
+            for root in _GRAPH_ROOTS:
                 is_in_graph = self._live.is_subclass(current.name, root) or final.is_subclass(old.name, root)
                 if is_in_graph and to_lower_case(root) not in map(to_lower_case, [old.name, *relaxed.super_classes]):
                     relaxed.super_classes.append(root)
@@ -293,7 +358,7 @@ class SchemaPlanner:
         """Return whether an index is missing from the live schema, or is being restored and has failed to build."""
         if self._live_items.get(key) != index:
             return True
-        is_restored = key in self.reverts and key not in self.conflicts and self.reverts[key].original == index
+        is_restored = key in self.tasks and key not in self.conflicts and self.tasks[key].original == index
         return is_restored and bool(self._live.indexes[index.name].build.failure)
 
     def _order_properties(self, class_name: str, properties: list[PropertyDefinition]) -> list[PropertyDefinition]:
@@ -306,7 +371,7 @@ class SchemaPlanner:
 
     def _list_all_owners(self, key: ItemKey) -> list[ItemKey]:
         """Return the class of a property or an index, in both its live and its old version."""
-        return [*_list_owners(key, self._live_items.get(key)), *_list_owners(key, self.reverts[key].original)]
+        return [*_list_owners(key, self._live_items.get(key)), *_list_owners(key, self.tasks[key].original)]
 
     def describe_item(self, key: ItemKey) -> str:
         """Return a phrase such as `property Item.price`."""
@@ -316,15 +381,53 @@ class SchemaPlanner:
         return f"{key.kind.value} {name}"
 
     def _find_name(self, key: ItemKey) -> str:
-        original = self.reverts[key].original if key in self.reverts else None
+        original = self.tasks[key].original if key in self.tasks else None
         item = original or self._live_items.get(key) or self._first_items.get(key)
         return str(key.name) if item is None or key.kind is ItemKind.SECTION else str(item.name)
 
 
-def _find_inheritance_cycles(reverted: Items, final: Schema) -> Iterator[_Problem]:
-    for key in reverted:
-        if key.kind is ItemKind.CLASS and key.name in final.collect_descendants([str(key.name)]):
-            yield key, "it would be its own superclass"
+def count_cluster_records(schema: Schema) -> dict[int, int]:
+    """Return the number of records in each record cluster, by its id."""
+    return {cluster.id: cluster.records for cluster in schema.clusters.values()}
+
+
+def _select_kind(items: Items, kind: ItemKind) -> Items:
+    return {key: item for key, item in items.items() if key.kind is kind}
+
+
+def _is_dropped(key: ItemKey, originals: Items) -> bool:
+    """Return whether the undo drops an item, because it did not exist before the selected statements."""
+    return key in originals and originals[key] is None
+
+
+def _find_inheritance_cycles(originals: Items, final: Schema) -> Iterator[ItemConflict]:
+    for key in _select_kind(originals, ItemKind.CLASS):
+        if key.name in final.collect_descendants([str(key.name)]):
+            yield ItemConflict(key, "it would be its own superclass")
+
+
+def _find_graph_problems(before: Schema, after: Schema, record_counts: Mapping[int, int]) -> Iterator[ItemConflict]:
+    """Yield the classes whose superclasses the nodes would refuse to change in a step from `before` to `after`."""
+    filled_clusters = {cluster for cluster, count in record_counts.items() if count > 0 and cluster in after.clusters}
+    for cluster in find_graph_moves(before, after, filled_clusters):
+        owner = before.owners[cluster].name
+        detail = f"the records of class {owner} would {_describe_graph_move(cluster, before, after)}"
+        for definition in before.list_class_and_superclasses(owner):
+            if _differ_in_hierarchy(definition, after.find_class(definition.name)):
+                yield ItemConflict(build_class_key(definition.name), detail, UndoBreaksGraph)
+
+
+def _describe_graph_move(cluster: int, before: Schema, after: Schema) -> str:
+    was_edge_cluster = cluster in before.list_cluster_ids("E")
+    is_edge_cluster = cluster in after.list_cluster_ids("E")
+    if was_edge_cluster == is_edge_cluster:
+        return "stop being vertices while the database has edges"
+    return "stop being edges" if was_edge_cluster else "become edges"
+
+
+def _differ_in_hierarchy(before: ClassDefinition, after: ClassDefinition | None) -> bool:
+    """Return whether a class is dropped, or gets other superclasses or record clusters."""
+    return after is None or before.super_classes != after.super_classes or before.cluster_ids != after.cluster_ids
 
 
 def _list_owners(key: ItemKey, item: Item) -> list[ItemKey]:
@@ -343,12 +446,11 @@ def _list_requirements(key: ItemKey, item: Item) -> list[ItemKey]:
     return [*clusters, *map(build_class_key, item.super_classes)]
 
 
-def _list_claims(key: ItemKey, item: Item) -> list[tuple[tuple[ItemKind, str | int], str]]:
-    """Return what no other item of this kind may have too, each with a noun for messages."""
+def _list_claims(key: ItemKey, item: Item) -> list[_Claim]:
     if key.kind is ItemKind.CLUSTER:
-        return [((key.kind, to_lower_case(item.name)), "name")]
+        return [_Claim("name", to_lower_case(item.name))]
     if key.kind is ItemKind.CLASS:
-        return [((key.kind, cluster), "record cluster") for cluster in item.cluster_ids]
+        return [_Claim("record cluster", cluster) for cluster in item.cluster_ids]
     return []
 
 
@@ -357,10 +459,6 @@ def _differ_in_keys(first: PropertyDefinition | None, second: PropertyDefinition
     if first is None or second is None:
         return first is not None
     return any(getattr(first, attribute) != getattr(second, attribute) for attribute in KEY_ATTRIBUTES)
-
-
-def _get_position_in_graph(definition: ClassDefinition | None) -> Collection[object] | None:
-    return None if definition is None else (list(definition.super_classes), list(definition.cluster_ids))
 
 
 def _relax_property(old: PropertyDefinition, versions: list[Item]) -> PropertyDefinition:

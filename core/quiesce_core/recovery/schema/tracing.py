@@ -129,7 +129,7 @@ class _ItemTrace:
         return next((change for change in undone if change.old_value == new), None)
 
 
-class ItemRevert(NamedTuple):
+class ItemTask(NamedTuple):
     """What the undo must do with one item."""
 
     # The value to restore.
@@ -166,24 +166,26 @@ class SchemaTrace:
         for key in {**old_items, **self._items}:
             old = old_items.get(key)
             new = self._items.get(key)
-            # An interrupted run of the undo may have added a temporary class.
-            if old != new and (author.is_selected or author.is_earlier_undo or key in self._traces):
+            # An earlier undo also starts a trace, because an interrupted run may have left a temporary class.
+            is_traced = author.is_selected or author.is_earlier_undo or key in self._traces
+            if is_traced and old != new:
+                trace = self._traces.setdefault(key, _ItemTrace())
                 # Copy the items, because a reference to a submessage would keep the whole definition in memory.
-                self._traces.setdefault(key, _ItemTrace()).add_change(*copy.deepcopy((old, new)), author)
+                trace.add_change(copy.deepcopy(old), copy.deepcopy(new), author)
 
     def list_changed_classes(self) -> set[str]:
-        """Return the lower-case names of the classes in which the selected statements changed a property."""
+        """Return the lower-case names of the classes that have a traced property."""
         return {key.class_name for key in self._traces if key.kind is ItemKind.PROPERTY}
 
-    def build_reverts(self) -> dict[ItemKey, ItemRevert]:
-        """Return the items that remain to be reverted, in the order of their first selected changes."""
-        reverts = {}
+    def build_tasks(self) -> dict[ItemKey, ItemTask]:
+        """Return a task for each item that remains to be reverted, in the order of their first selected changes."""
+        tasks = {}
         for key, trace in self._traces.items():
             latest = self._items.get(key)
             if trace.pending is not None:
-                reverts[key] = ItemRevert(trace.pending.original, [latest], trace.pending.writer, trace.selected_values)
+                tasks[key] = ItemTask(trace.pending.original, [latest], trace.pending.writer, trace.selected_values)
             elif key.kind in (ItemKind.PROPERTY, ItemKind.INDEX) and latest and not trace.is_last_set_by_others:
                 # The item is back at its old value, but there may still be work. A migration may have lifted a
                 # constraint for a while, and the undo must then do the same. An index may not be built yet.
-                reverts[key] = ItemRevert(latest, [latest], 0, trace.selected_values)
-        return reverts
+                tasks[key] = ItemTask(latest, [latest], 0, trace.selected_values)
+        return tasks

@@ -7,10 +7,10 @@ change or a lost response therefore needs no special handling. See docs/decision
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import copy
-from collections.abc import Callable, Iterable, Mapping
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from quiesce.errors import (
     DefinitionOutdated,
@@ -18,23 +18,19 @@ from quiesce.errors import (
     InvalidDocument,
     OutcomeUnknown,
     RecoveryContended,
-    UndoSchemaConflict,
 )
 from quiesce.limits import RECOVERY_WRITE_ATTEMPTS
 from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
-from quiesce.v1.databases_pb2 import Database, PropertyDefinition
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, PropertyDefinition
 from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_CONFLICT, RECORD_ACTION_REVERT, PlannedSchemaChange, RecordAction
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.attempt import RecoveryAttempt
-from quiesce_core.recovery.schema.planning import SchemaPlanner
-from quiesce_core.recovery.schema.tracing import ItemKey, ItemKind, SchemaTrace, split_definition
+from quiesce_core.recovery.schema.planning import ItemConflict, SchemaPlanner, count_cluster_records
+from quiesce_core.recovery.schema.tracing import ItemKey, ItemKind, SchemaTrace, build_class_key, split_definition
 from quiesce_core.recovery.writer import LiveDatabase
 from quiesce_core.schema.changes import replace_definition
 from quiesce_core.schema.compiled_schema import CompiledSchema
-
-# The nodes announce the end of an index build only through the definition.
-_BUILD_POLL_S = 0.1
 
 
 class SchemaUndo:
@@ -65,15 +61,18 @@ class SchemaUndo:
     def _make_plan(self, record_counts: Mapping[int, int] | None) -> None:
         live = self._live.schema
         self._plan = self._planner.plan(live, record_counts)
+        # If the nodes would reject the final definition, fail now instead of after the records.
         self._preview(self._plan.final)
         # The schema under which the records are written.
         self.relaxed_schema = self._preview(self._plan.relaxed)
         self.clusters_to_drop = live.clusters.keys() - {cluster.id for cluster in self._plan.final.clusters}
 
-    def _preview(self, wanted: Database) -> CompiledSchema:
+    def _preview(self, target: Database) -> CompiledSchema:
+        """Return the schema that a step would produce. Raises InvalidSchemaChange if the nodes would reject it."""
         definition = self._live.schema.definition
         next_index = max((index.id for index in definition.indexes), default=0) + 1
-        return CompiledSchema(replace_definition(definition, wanted, next_cluster=0, next_index=next_index).message)
+        # `next_cluster` is not used, because every record cluster in a plan has its id.
+        return CompiledSchema(replace_definition(definition, target, next_cluster=0, next_index=next_index).message)
 
     def check_record_counts(self, added_records: Mapping[int, int]) -> bool:
         """Plan again, now that the records are drafted. Return False if that found conflicts, which outdate the draft.
@@ -81,32 +80,29 @@ class SchemaUndo:
         `added_records` is the net number of records that the draft adds to each record cluster.
         """
         conflict_count = len(self._planner.conflicts)
-        counts = self._count_live_records()
-        self._make_plan(
-            {cluster: counts.get(cluster, 0) + added_records.get(cluster, 0) for cluster in {*counts, *added_records}}
-        )
+        record_counts = count_cluster_records(self._live.schema)
+        for cluster, added_count in added_records.items():
+            record_counts[cluster] = record_counts.get(cluster, 0) + added_count
+        self._make_plan(record_counts)
         return len(self._planner.conflicts) == conflict_count
-
-    def _count_live_records(self) -> dict[int, int]:
-        return {cluster.id: cluster.records for cluster in self._live.schema.clusters.values()}
 
     def refuse_conflicts(self) -> None:
         """Raise UndoSchemaConflict if there is a conflict, unless conflicts are skipped."""
-        conflicts = [change for change in self.list_changes() if change.action == RECORD_ACTION_CONFLICT]
-        if conflicts:
-            raise UndoSchemaConflict(change=conflicts[0].description, detail=conflicts[0].detail, count=len(conflicts))
+        conflicts = list(self._planner.conflicts.values())
+        if conflicts and self._conflict_action == RECORD_ACTION_CONFLICT:
+            first = conflicts[0]
+            raise first.error_class(change=self._describe_task(first.key), detail=first.detail, count=len(conflicts))
 
     # --- steps
 
     async def relax_schema(self) -> None:
         """Remove the added constraints and indexes, and bring back the dropped classes without theirs."""
+        await self._change_classes(self._plan_relaxing_step)
 
-        def plan_step() -> Database:
-            self._make_plan(record_counts=None)
-            self.refuse_conflicts()
-            return _keep_built_indexes(self._plan.relaxed)
-
-        await self._reach_definition(plan_step)
+    def _plan_relaxing_step(self) -> Database:
+        self._make_plan(record_counts=None)
+        self.refuse_conflicts()
+        return _omit_new_indexes(self._plan.relaxed)
 
     async def restore_schema(self) -> None:
         """Drop the added classes, restore the old constraints, and then build the old indexes one by one.
@@ -116,76 +112,90 @@ class SchemaUndo:
         Raises:
             UndoSchemaConflict: something was not reverted, and conflicts are not skipped.
         """
-
-        def plan_step(index_name: str = "") -> Database:
-            self._make_plan(self._count_live_records())
-            return _keep_built_indexes(self._plan.final, also=index_name)
-
         await self._live.refresh_schema()
+        await self._change_classes(self._plan_restoring_step)
+        for key, task in list(self._planner.tasks.items()):
+            if key.kind is ItemKind.INDEX and task.original is not None and key not in self._planner.conflicts:
+                await self._restore_index(key)
+        self.refuse_conflicts()
+
+    def _plan_restoring_step(self, new_index_name: str = "") -> Database:
+        """Return the final definition, in which only the index `new_index_name` has to be built."""
+        self._make_plan(count_cluster_records(self._live.schema))
+        return _omit_new_indexes(self._plan.final, except_name=new_index_name)
+
+    async def _change_classes(self, plan_step: Callable[[], Database]) -> None:
+        """Reach a definition without new indexes. A class whose records do not fit into its indexes is a conflict."""
         try:
             await self._reach_definition(plan_step)
         except (DuplicateKey, InvalidDocument) as error:
-            # A class has returned to a superclass, and its records do not fit into an index of that superclass.
             detail = _explain_index_failure(error.reason, error.fields)
-            raise UndoSchemaConflict(change="restore the old superclasses", detail=detail, count=1) from None
+            for key in _list_classes_entering_indexes(self._live.schema, Schema(plan_step())):
+                self._planner.add_conflict(ItemConflict(key, detail))
+            await self._reach_definition(plan_step)
 
-        for key in self._planner.reverts:
-            if key.kind is ItemKind.INDEX and key not in self._planner.conflicts:
-                await self._restore_index(key, plan_step)
-        self.refuse_conflicts()
-
-    async def _restore_index(self, key: ItemKey, plan_step: Callable[[str], Database]) -> None:
+    async def _restore_index(self, key: ItemKey) -> None:
         """Create an index if it is missing, and wait until it is built. If that fails, the index is a conflict."""
         name = str(key.name)
-
-        def has_index() -> bool:
-            return name in self._live.schema.indexes
-
         try:
-            # Stop as soon as the index exists, because a failed build would be planned again and again.
-            await self._reach_definition(lambda: None if has_index() else plan_step(name))
+            await self._create_index(name)
         except (DuplicateKey, InvalidDocument) as error:
-            self._planner.conflicts[key] = _explain_index_failure(error.reason, error.fields)
+            # The nodes build a small index within the step, and reject the step if the build fails.
+            self._planner.add_conflict(ItemConflict(key, _explain_index_failure(error.reason, error.fields)))
             return
 
-        last_build = None
-        while has_index() and (index := self._live.schema.indexes[name]).HasField("build"):
-            if index.build.failure:
-                self._planner.conflicts[key] = _explain_index_failure(index.build.failure, index.build.fields)
-                return
-            # Report only real progress, so that the coordinator stops an attempt whose build hangs.
-            if index.build != last_build:
-                last_build = index.build
-                self._attempt.report_progress(f"build index {name}")
-            await asyncio.sleep(_BUILD_POLL_S)
-            await self._live.refresh_schema()
-        if not has_index() and self._planner.reverts[key].original is not None:
-            self._planner.conflicts.setdefault(key, "a later statement dropped it again")
+        await self._wait_for_build(name)
+        index = self._live.schema.indexes.get(name)
+        if index is None:
+            self._planner.add_conflict(ItemConflict(key, "a later statement dropped it again"))
+        elif index.build.failure:
+            detail = _explain_index_failure(index.build.failure, index.build.fields)
+            self._planner.add_conflict(ItemConflict(key, detail))
+
+    async def _create_index(self, name: str) -> None:
+        def plan_step() -> Database | None:
+            # Stop as soon as the index exists, because a failed build would be planned again and again.
+            return None if name in self._live.schema.indexes else self._plan_restoring_step(name)
+
+        await self._reach_definition(plan_step)
+
+    async def _wait_for_build(self, index_name: str) -> None:
+        await self._live.client.raw.wait_for_index_builds(
+            self._live.schema.definition,
+            [index_name],
+            # The coordinator stops an attempt that reports no progress, so the wait needs no limit of its own.
+            stall_timeout_s=math.inf,
+            on_progress=lambda: self._attempt.report_progress(f"build index {index_name}"),
+        )
+        await self._live.refresh_schema()
 
     async def _reach_definition(self, plan_step: Callable[[], Database | None]) -> None:
         """Apply the step that `plan_step` returns, until it returns None or the live definition."""
         for _ in range(RECOVERY_WRITE_ATTEMPTS):
-            wanted = plan_step()
-            if wanted is None or self._is_live(wanted):
+            target = plan_step()
+            if target is None or self._is_live(target):
                 return
             self._attempt.report_progress("schema")
             await self._attempt.check_ownership()
-            self._planner.expect_definition(wanted)
+            self._planner.expect_definition(target)
             hit_failpoint("recovery.undo.schema.before")
             with contextlib.suppress(DefinitionOutdated):
                 # A step whose response was lost cannot do harm later, because it expects today's definition.
                 with contextlib.suppress(OutcomeUnknown):
-                    await self._live.replace_definition(wanted)
+                    await self._live.replace_definition(target)
                 self.has_begun = True
             hit_failpoint("recovery.undo.schema.after")
             await self._live.refresh_schema()
         raise RecoveryContended(detail=f"the schema changed during each of {RECOVERY_WRITE_ATTEMPTS} attempts")
 
-    def _is_live(self, wanted: Database) -> bool:
-        previewed = self._preview(wanted).definition
+    def _is_live(self, target: Database) -> bool:
         live = self._live.schema.definition
-        keeps_indexes = {index.id for index in wanted.indexes} == {index.id for index in live.indexes}
-        return keeps_indexes and list(split_definition(previewed).items()) == list(split_definition(live).items())
+        # Items have no index ids, so they do not show whether an index would be built again.
+        if {index.id for index in target.indexes} != {index.id for index in live.indexes}:
+            return False
+        # Compare lists instead of dictionaries, because the order of the properties matters.
+        target_items = split_definition(self._preview(target).definition)
+        return list(target_items.items()) == list(split_definition(live).items())
 
     # --- reports
 
@@ -194,35 +204,40 @@ class SchemaUndo:
         conflicts = self._planner.conflicts
         changes = [
             PlannedSchemaChange(
-                description=self._descriptions.get(key) or f"revert {self._planner.describe_item(key)}",
-                action=self._conflict_action,
-                detail=detail,
+                description=self._describe_task(key), action=self._conflict_action, detail=conflict.detail
             )
-            for key, detail in conflicts.items()
+            for key, conflict in conflicts.items()
         ]
-        reverted = (description for key, description in self._descriptions.items() if key not in conflicts)
-        return changes + [PlannedSchemaChange(description=text, action=RECORD_ACTION_REVERT) for text in reverted]
+        for key, description in self._descriptions.items():
+            if key not in conflicts:
+                changes.append(PlannedSchemaChange(description=description, action=RECORD_ACTION_REVERT))
+        return changes
+
+    def _describe_task(self, key: ItemKey) -> str:
+        return self._descriptions.get(key) or f"revert {self._planner.describe_item(key)}"
 
     def list_remaining_changes(self) -> list[str]:
         """Describe the schema changes that were still missing when the definition was last read."""
         return list(self._describe_differences().values())
 
     def _describe_differences(self) -> dict[ItemKey, str]:
-        """Describe each revert that would change the live definition, as in `drop property Item.price`."""
+        """Describe each task that would change the live definition, as in `drop property Item.price`."""
         live = self._live.schema
         live_items = split_definition(live.definition)
         descriptions = {}
-        for key, revert in self._planner.reverts.items():
+        for key, task in self._planner.tasks.items():
             current = live_items.get(key)
-            is_unbuilt = key.kind is ItemKind.INDEX and current and live.indexes[current.name].HasField("build")
-            if revert.original is None:
-                verb = "drop" if current is not None else ""
+            is_live_index = key.kind is ItemKind.INDEX and current is not None
+            is_unbuilt = is_live_index and live.indexes[str(key.name)].HasField("build")
+            if current == task.original and not is_unbuilt:
+                continue
+            if task.original is None:
+                verb = "drop"
             elif current is None or is_unbuilt:
                 verb = "restore"
             else:
-                verb = "revert" if current != revert.original else ""
-            if verb:
-                descriptions[key] = f"{verb} {self._planner.describe_item(key)}"
+                verb = "revert"
+            descriptions[key] = f"{verb} {self._planner.describe_item(key)}"
 
         for definition in self._plan.final.classes:
             if _has_other_order(definition.name, live, definition.properties):
@@ -232,20 +247,33 @@ class SchemaUndo:
         return descriptions
 
 
-def _has_other_order(class_name: str, live: Schema, wanted_properties: Iterable[PropertyDefinition]) -> bool:
-    """Return whether a class has the wanted properties, but in a different order."""
+def _has_other_order(class_name: str, live: Schema, properties: Iterable[PropertyDefinition]) -> bool:
+    """Return whether a class has the given properties, but in a different order."""
     live_class = live.find_class(class_name)
     live_names = [declared.name for declared in live_class.properties] if live_class else []
-    wanted_names = [declared.name for declared in wanted_properties]
-    return live_names != wanted_names and set(live_names) == set(wanted_names)
+    target_names = [declared.name for declared in properties]
+    return live_names != target_names and set(live_names) == set(target_names)
 
 
-def _keep_built_indexes(definition: Database, also: str = "") -> Database:
-    """Return a definition without the indexes that must be built, except for the index named `also`."""
+def _omit_new_indexes(definition: Database, except_name: str = "") -> Database:
+    """Return a definition without the indexes that must be built, except for the index `except_name`."""
     reduced = copy.deepcopy(definition)
     reduced.ClearField("indexes")
-    reduced.indexes.extend(index for index in definition.indexes if index.id or index.name == also)
+    reduced.indexes.extend(index for index in definition.indexes if index.id or index.name == except_name)
     return reduced
+
+
+def _list_classes_entering_indexes(live: Schema, target: Schema) -> Iterator[ItemKey]:
+    """Yield the indexed classes with records that gain a superclass or a record cluster in a step to `target`."""
+    indexed_names = {name for index in target.indexes.values() for name in target.get_subclass_names(index.class_name)}
+    for name in sorted(indexed_names):
+        target_class = target.get_class(name)
+        live_class = live.find_class(name) or ClassDefinition()
+        gains_superclass = not set(target_class.super_classes) <= set(live_class.super_classes)
+        gains_cluster = not set(target_class.cluster_ids) <= set(live_class.cluster_ids)
+        record_count = live.count_records(live.clusters.keys() & target.list_cluster_ids(name))
+        if record_count and (gains_superclass or gains_cluster):
+            yield build_class_key(name)
 
 
 def _explain_index_failure(reason: str, fields: Mapping[str, str]) -> str:

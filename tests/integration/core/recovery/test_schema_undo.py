@@ -15,8 +15,10 @@ from quiesce.errors import (
     LevelTooLow,
     OutcomeUnknown,
     SchemaChangeNotUndone,
+    UndoBreaksGraph,
     UndoInSelection,
     UndoSchemaConflict,
+    UndoWriteRejected,
     UnknownStatement,
 )
 from quiesce.internal.v1.peer_pb2 import Command
@@ -30,6 +32,7 @@ from quiesce.v1.jobs_pb2 import Job
 from quiesce.v1.recovery_job_pb2 import Recovery, RecoveryReport
 from quiesce_cli.terminal.commands.backups.recover import describe_plan, describe_result
 from quiesce_core.recovery import undo_selection
+from quiesce_core.recovery.vertices import GraphSchema
 from tests.robustness.undos.migration_model import State
 from tests.support.core.archived_site import ArchivedSite, read_ages, site
 from tests.support.core.site import ADA, BOB, CY, NAME
@@ -187,13 +190,69 @@ def test_index_that_later_work_prevents_is_reported_and_built_by_the_next_run(
     assert not site.find_problems()
 
 
-def test_class_whose_records_would_leave_the_graph_is_a_conflict(site: ArchivedSite) -> None:
+@pytest.mark.parametrize("statement", ["UPDATE Note SET n = 5", "DELETE FROM Note"])
+def test_old_value_that_always_violated_a_constraint_returns_once_the_constraint_is_removed(
+    site: ArchivedSite, statement: str
+) -> None:
+    note = site.sql("CREATE CLASS Note", "INSERT INTO Note SET n = 1")
+    site.sql("CREATE PROPERTY Note.n INTEGER (MIN 5)")
+    name = mark(site)
+    run_as(site, "migrator", statement)
+    with pytest.raises(UndoWriteRejected, match="property `n` of class `Note`; remove that constraint") as failure:
+        undo_migration(site, name)
+    assert "later" not in str(failure.value)
+
+    site.sql("ALTER PROPERTY Note.n MIN NULL")
+    undo_migration(site, name)
+    assert site.read(note)["n"] == 1
+
+
+def test_vertices_cannot_become_documents_again_while_the_database_has_edges(site: ArchivedSite) -> None:
     site.sql("CREATE CLASS Note", "INSERT INTO Note SET n = 1")
     name = mark(site)
-    run_as(site, "migrator", "UPDATE Person SET age = 0", "ALTER CLASS Note SUPERCLASS V")
-    with pytest.raises(UndoSchemaConflict, match="revert class Note, because the records of class Note would enter"):
+    run_as(site, "migrator", "UPDATE Person SET age = 0", "ALTER CLASS Note SUPERCLASS +V")
+    cause = "revert class Note, because the records of class Note would stop being vertices while the database has"
+    with pytest.raises(UndoBreaksGraph, match=f"{cause}.*skip.*recover the whole database") as failure:
         undo_migration(site, name)
+    assert "later" not in str(failure.value)
     assert read_ages(site) == [0, 0, 0]
+
+    assert undo_migration(site, name, "skip").part.skipped_schema_changes == 1
+    assert read_ages(site) == [30, 30, 30]
+    assert site.schema.is_subclass("Note", "V")
+
+
+def test_class_that_cannot_return_to_its_superclass_does_not_leave_the_schema_relaxed(site: ArchivedSite) -> None:
+    site.sql("CREATE CLASS Item", "CREATE PROPERTY Item.code INTEGER", "CREATE INDEX Item.code UNIQUE")
+    site.sql("CREATE CLASS Book EXTENDS Item", "INSERT INTO Item SET code = 1")
+    name = mark(site)
+    marked = read_state(site)
+    run_as(site, "migrator", "ALTER CLASS Book SUPERCLASS -Item", "DROP INDEX Person.name")
+    run_as(site, "app", "INSERT INTO Book SET code = 1")
+    with pytest.raises(FailedAfterChange, match=r"cannot revert class Book, because .* have the same key"):
+        undo_migration(site, name)
+    assert "Person.name" in site.schema.indexes
+    assert undo_migration(site, name, "skip").part.skipped_schema_changes == 1
+
+    run_as(site, "app", "DELETE FROM Book")
+    undo_migration(site, name)
+    assert read_state(site) == marked
+
+
+def test_record_cluster_whose_keys_are_taken_is_a_conflict_of_its_class(site: ArchivedSite) -> None:
+    site.sql("CREATE CLASS Item", "CREATE PROPERTY Item.code STRING", "CREATE INDEX Item.code UNIQUE")
+    site.sql("CREATE CLUSTER extra", "ALTER CLASS Item ADDCLUSTER extra")
+    site.sql("INSERT INTO CLUSTER:extra SET code = 'secret'")
+    name = mark(site)
+    run_as(site, "migrator", "ALTER CLASS Item REMOVECLUSTER extra", "UPDATE Person SET age = 0")
+    run_as(site, "app", "INSERT INTO Item SET code = 'secret'")
+    with pytest.raises(UndoSchemaConflict, match=r"cannot revert class Item, because .* have the same key") as failure:
+        undo_migration(site, name)
+    assert "secret" not in str(failure.value), "the error shows a value to a user who may not read it"
+    assert read_ages(site) == [0, 0, 0]
+
+    assert undo_migration(site, name, "skip").part.skipped_schema_changes == 1
+    assert read_ages(site) == [30, 30, 30]
 
 
 def test_later_schema_change_is_no_conflict_once_it_is_undone(site: ArchivedSite) -> None:
@@ -367,6 +426,43 @@ def test_class_returns_although_its_name_was_given_to_another_kind_of_class(
         site.undo(undo_id)
         assert site.schema.is_subclass("Note", new_kind[0].upper())
         assert not site.find_problems()
+
+
+def test_temporary_class_does_not_take_the_name_of_an_existing_class(site: ArchivedSite) -> None:
+    site.sql("CREATE CLASS Note_being_undone", "INSERT INTO Note_being_undone SET n = 0", *create_notes("document"))
+    name = mark(site)
+    marked = read_state(site)
+    run_as(site, "migrator", "DROP CLASS Note UNSAFE", *create_notes("edge"))
+    undo_migration(site, name)
+    assert read_state(site) == marked
+
+
+def test_recovered_vertex_lists_an_edge_under_the_full_name_of_its_class(site: ArchivedSite) -> None:
+    site.sql("CREATE CLASS Note_being_undone EXTENDS E")
+    point = site.back_up()
+    edge = site.sql(f"CREATE EDGE Note_being_undone FROM {ADA} TO {BOB}")
+    site.sql("DROP CLASS Person UNSAFE")
+    site.recover(point, "Person")
+    assert list(site.read(ADA)["out_Note_being_undone"]) == [edge]
+
+
+def test_edges_of_a_temporary_class_keep_the_bags_of_the_original_class(site: ArchivedSite) -> None:
+    def interrupt(*_arguments: object) -> None:
+        raise InterruptedError
+
+    site.sql(*create_notes("document"))
+    name = mark(site)
+    run_as(site, "migrator", "DROP CLASS Note UNSAFE", *create_notes("edge"))
+    [edge] = site.read(ADA)["out_Note"]
+    site.cluster.hooks["write"] = interrupt
+    with pytest.raises(InterruptedError):
+        undo_migration(site, name)
+    site.cluster.hooks.clear()
+
+    graph = GraphSchema(site.schema)
+    assert site.schema.owners[edge.cluster].name == "Note_being_undone"
+    assert graph.edge_labels[edge.cluster] == "Note"
+    assert graph.is_bag("out_Note", LinkBag([edge]))
 
 
 def test_index_that_cannot_return_names_the_record(site: ArchivedSite) -> None:
