@@ -16,6 +16,7 @@ class AuditLog:
 
 class ChangeLog:
     WatchAll = RpcMethod("quiesce.internal.v1.ChangeLog.WatchAll", changes_pb2.WatchRequest, changes_pb2.WatchResponse)
+    FlushWatches = RpcMethod("quiesce.internal.v1.ChangeLog.FlushWatches", change_log_pb2.FlushWatchesRequest, change_log_pb2.FlushWatchesResponse)
     ConfirmChanges = RpcMethod("quiesce.internal.v1.ChangeLog.ConfirmChanges", change_log_pb2.ConfirmChangesRequest, change_log_pb2.ConfirmChangesResponse)
     GetChangeLog = RpcMethod("quiesce.internal.v1.ChangeLog.GetChangeLog", change_log_pb2.GetChangeLogRequest, change_log_pb2.GetChangeLogResponse)
     GetSystemState = RpcMethod("quiesce.internal.v1.ChangeLog.GetSystemState", change_log_pb2.GetSystemStateRequest, change_log_pb2.SystemState)

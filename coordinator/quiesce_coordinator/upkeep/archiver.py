@@ -19,7 +19,6 @@ import contextlib
 import math
 import time
 import traceback
-from bisect import bisect_right
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass, field, replace
 from typing import NoReturn, TypeVar
@@ -83,13 +82,10 @@ class _Batch:
         return min(self.time_ms, self.received_ms)
 
     def add_response(self, response: WatchResponse) -> None:
-        """Add a response that starts at or before `until`. Two streams can deliver the same changes."""
-        changes = response.changes[:]
-        first_new = bisect_right(changes, self.until, key=lambda change: ChangePosition.from_message(change.position))
-        if first_new < len(changes):
-            self.changes += changes[first_new:]
+        self.changes += response.changes
+        if response.changes:
             self.size_bytes += response.ByteSize()
-        self.until = max(self.until, _get_position(response))
+        self.until = _get_position(response)
         self.time_ms = max(self.time_ms, response.time_ms)
         self.received_ms = clock_ms()
 
@@ -137,7 +133,7 @@ class Archiver:
                 archive = await self._call_repository(self._open_archive)
                 end, responses = await self._resume(archive)
                 tasks.create_task(self._receive_changes(responses))
-                orders = tasks.create_task(self._receive_ordered_changes(archive))
+                orders = tasks.create_task(self._flush_watch_for_orders())
                 summaries = tasks.create_task(self._write_summaries(archive))
                 await self._write_files(archive, end)
                 reports.cancel()
@@ -165,7 +161,7 @@ class Archiver:
     def _watch(self, after: ChangePosition | None) -> AsyncGenerator[WatchResponse, None]:
         return self._client.admin.watch_all(None if after is None else WatchToken(self._task.cluster_id, after))
 
-    def _watch_for_archive(self, archive: Archive, after: ChangePosition) -> AsyncGenerator[WatchResponse, None]:
+    def _watch_for_archive(self, archive: Archive, after: ChangePosition) -> AsyncIterator[WatchResponse]:
         """Stream the changes to archive. Credential hashes are requested only if the repository is encrypted."""
         token = WatchToken(self._task.cluster_id, after)
         return self._client.admin.watch_all(token, with_secrets=archive.repository.encrypted is not None)
@@ -239,36 +235,22 @@ class Archiver:
     async def _receive_changes(self, responses: AsyncIterator[WatchResponse]) -> None:
         """Fill the next batch during the current upload. Once it is full, further changes wait in the change log."""
         async for response in responses:
-            await self._add_response(response)
+            self._batch.add_response(response)
+            self._may_be_due.set()
+            if self._batch.size_bytes >= self._file_bytes:
+                self._has_space.clear()
+                await self._has_space.wait()
         self._is_watch_over = True
         self._may_be_due.set()
 
-    async def _receive_ordered_changes(self, archive: Archive) -> NoReturn:
-        """Read the changes that an order waits for from a second, short stream.
-
-        To save CPU time, a node lets an open stream lag by up to a second. A new stream is answered immediately.
-        """
+    async def _flush_watch_for_orders(self) -> NoReturn:
+        """Ask the node for the changes that an order waits for. If that fails, they only arrive a little later."""
         while True:
             await self._has_order.wait()
             self._has_order.clear()
-            if self._batch.until >= self._ordered_position:
-                continue
-            # If this stream fails, the first one still delivers the changes.
-            with event_log.warn_on_error("could not read the latest changes early", QuiesceError):
-                async with contextlib.aclosing(self._watch_for_archive(archive, self._batch.until)) as responses:
-                    async for response in responses:
-                        # Once the first stream has ended, the cluster may have come back with a different log.
-                        if not self._is_watch_over:
-                            await self._add_response(response)
-                        if self._batch.until >= self._ordered_position:
-                            break
-
-    async def _add_response(self, response: WatchResponse) -> None:
-        self._batch.add_response(response)
-        self._may_be_due.set()
-        if self._batch.size_bytes >= self._file_bytes:
-            self._has_space.clear()
-            await self._has_space.wait()
+            if self._batch.until < self._ordered_position:
+                with event_log.warn_on_error("could not request the latest changes early", QuiesceError):
+                    await self._client.admin.flush_watches()
 
     async def _write_files(self, archive: Archive, end: ArchiveEnd) -> None:
         """Write each batch as a change file when it is due, until the change stream ends."""

@@ -264,6 +264,10 @@ class DaemonAdmin(AsyncAdmin):
             async for response in responses:
                 yield response
 
+    async def flush_watches(self) -> None:
+        """Make the open `watch_all` streams yield all committed changes now, instead of up to a second later."""
+        await self._majority.flush_streams()
+
     async def set_key_owners(self, request: SetKeyOwnersRequest) -> None:
         """Set the owners of DICTIONARY keys in a database that is being recovered."""
         await self._calls.call_leader(internal_rpc.DatabaseRecovery.SetKeyOwners.with_request(request))

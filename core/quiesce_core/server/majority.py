@@ -23,6 +23,7 @@ from quiesce.client.watch import join_fragments
 from quiesce.errors import (
     AwaitingReplacement,
     DeadlineExceeded,
+    InvalidRequest,
     NodeAbstains,
     NodeRepairing,
     NoMajorityAgrees,
@@ -79,6 +80,8 @@ class MajorityReader:
         self._voters_expire_s = -math.inf
         # For each voter that did not respond in time when it could have objected: when to wait for it again.
         self._silent_until_s: dict[str, float] = {}
+        # The address of the voter that sends the changes, for each open stream.
+        self._stream_sources: list[str] = []
 
     async def read(
         self, call: RpcCall[ResponseT], subject: str, get_key: Callable[[ResponseT], object]
@@ -161,6 +164,13 @@ class MajorityReader:
                 raise min(errors, key=_is_temporary)
             await self._back_off_or_raise(attempts, _choose_error(errors, len(errors)))
 
+    async def flush_streams(self) -> None:
+        """Ask the source of each open stream to send all committed changes now. A new stream does that by itself."""
+        for source in set(self._stream_sources):
+            # A node of version 0.6.0 does not know the method. Its stream delivers the changes within a second.
+            with contextlib.suppress(InvalidRequest):
+                await self._calls.connections.call(source, internal_rpc.ChangeLog.FlushWatches(), self._calls.timeout_s)
+
     async def _stream_from(
         self, source: str, request: WatchRequest, attempts: RetryState
     ) -> AsyncGenerator[WatchResponse, None]:
@@ -168,11 +178,15 @@ class MajorityReader:
         attempts.check_remaining_s(time.monotonic())
         select_method = build_selector(internal_rpc.ChangeLog.WatchAll.with_request(request))
         messages = self._calls.watchdog.stream(source, attempts, select_method, request)
-        async with contextlib.aclosing(join_fragments(messages)) as responses:
-            async for response in responses:
-                await self._confirm_changes(source, request, response)
-                request.after.CopyFrom(response.token)
-                yield response
+        self._stream_sources.append(source)
+        try:
+            async with contextlib.aclosing(join_fragments(messages)) as responses:
+                async for response in responses:
+                    await self._confirm_changes(source, request, response)
+                    request.after.CopyFrom(response.token)
+                    yield response
+        finally:
+            self._stream_sources.remove(source)
 
     async def _confirm_changes(self, source: str, request: WatchRequest, response: WatchResponse) -> None:
         """Raise an error unless enough other voters confirm the changes from `source` to form a majority with it.

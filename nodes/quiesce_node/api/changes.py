@@ -52,7 +52,7 @@ from quiesce_core.server.shares import PRINCIPAL, EvictableBlock
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, sum_checksums
 from quiesce_node.api.validation import validate_database_name
 from quiesce_node.api.views import ReadScheduler, send_stream_message
-from quiesce_node.notifier import Notifier, subscribe
+from quiesce_node.notifier import Notifier, Subscription, subscribe
 from quiesce_node.raft import Consensus
 from quiesce_node.raft.consensus import encode_protobuf_field
 from quiesce_node.serving.calls import ClientCalls
@@ -65,7 +65,8 @@ from quiesce_node.store.store import Store
 Result = TypeVar("Result")
 # Watches poll for new changes, so that one message carries many small writes.
 _POLL_INTERVAL_S = 0.05
-# The archiver buffers changes for seconds anyway, and each message takes CPU time away from writes.
+# The archiver buffers changes for seconds anyway, and each message takes CPU time away from writes. If it is
+# in a hurry, it calls `FlushWatches`.
 _ARCHIVER_POLL_INTERVAL_S = 0.2
 # How often an idle watch confirms that its node still has a leader, and reports its progress.
 _PROGRESS_INTERVAL_S = 1.0
@@ -100,6 +101,8 @@ class _Watch:
     position: ChangePosition
     # When a response is due even without changes, on the monotonic clock. The first one is due immediately.
     progress_due_s: float = 0.0
+    # The position in the last response. It stays behind `position` while the log advances without changes.
+    sent_position: ChangePosition = ChangePosition(0)  # noqa: RUF009 - immutable
 
 
 class _ChangeBatch(NamedTuple):
@@ -141,6 +144,9 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         self._stall_s = stall_s
         self._watches = calls.create_pool("watches", WATCHES)
         self._large_response_slots = calls.create_pool("large_changes", LARGE_RESPONSES)
+        # The archiver's watches must send everything up to this position without delay.
+        self._flush_position = ChangePosition(0)
+        self._flush_requested = Notifier()
 
     async def Watch(self, request: WatchRequest, context: Context) -> None:  # type: ignore[override]
         """Stream the changes of one database."""
@@ -154,6 +160,15 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
             raise InvalidRequest(detail="WatchAll does not accept a database; use Watch instead")
         self._check_not_awaiting_store()
         await self._stream_changes(request, context, is_archiver=True)
+
+    async def FlushWatches(
+        self, _request: change_log_pb2.FlushWatchesRequest, context: Context
+    ) -> change_log_pb2.FlushWatchesResponse:
+        """Make the archiver's watches send all committed changes now."""
+        await self._await_read_barrier(context)
+        self._flush_position = self._state.store.state.position
+        self._flush_requested.notify()
+        return change_log_pb2.FlushWatchesResponse()
 
     async def ConfirmChanges(
         self, request: change_log_pb2.ConfirmChangesRequest, context: Context
@@ -291,17 +306,18 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         # The first response contains no changes. It only reports the starting position.
         max_bytes = 0
         barrier_due_s = time.monotonic() + _PROGRESS_INTERVAL_S
-        while True:
-            self._check_cluster_not_replaced(watch)
-            is_at_end = await self._advance_watch(watch, max_bytes)
-            max_bytes = _READ_BYTES
+        with subscribe(self._flush_requested) as flush_requests:
+            while True:
+                self._check_cluster_not_replaced(watch)
+                is_at_end = await self._advance_watch(watch, max_bytes)
+                max_bytes = _READ_BYTES
 
-            if is_at_end:
-                await self._wait_for_change(watch)
-            if time.monotonic() >= barrier_due_s:
-                # Without this check, a partitioned node would keep reporting that there are no changes.
-                await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
-                barrier_due_s = time.monotonic() + _PROGRESS_INTERVAL_S
+                if is_at_end:
+                    await self._wait_for_change(watch, flush_requests)
+                if time.monotonic() >= barrier_due_s:
+                    # Without this check, a partitioned node would keep reporting that there are no changes.
+                    await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
+                    barrier_due_s = time.monotonic() + _PROGRESS_INTERVAL_S
 
     def _check_cluster_not_replaced(self, watch: _Watch) -> None:
         """Raise ClusterReplaced once a watch has sent the last write of a replaced cluster. The archiver is exempt."""
@@ -316,14 +332,19 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         if self._calls.gate.stopping or self._state.node_id in self._state.store.state.diverged.named_at:
             raise self._calls.build_not_serving_error()
 
-    async def _wait_for_change(self, watch: _Watch) -> None:
+    async def _wait_for_change(self, watch: _Watch, flush_requests: Subscription) -> None:
         """Wait until there is a change after the position of a watch, or until its next progress message is due."""
         while True:
-            await asyncio.sleep(_ARCHIVER_POLL_INTERVAL_S if watch.is_archiver else _POLL_INTERVAL_S)
+            await flush_requests.wait(_ARCHIVER_POLL_INTERVAL_S if watch.is_archiver else _POLL_INTERVAL_S)
             self._check_may_serve()
             change_log = self._state.store.state.change_log
-            if change_log is None or change_log.last > watch.position or time.monotonic() >= watch.progress_due_s:
+            if change_log is None or change_log.last > watch.position or self._is_progress_due(watch):
                 return
+
+    def _is_progress_due(self, watch: _Watch) -> bool:
+        """Return whether a watch must send a response now, even if it has no changes."""
+        needs_flush = watch.is_archiver and watch.sent_position < self._flush_position
+        return needs_flush or time.monotonic() >= watch.progress_due_s
 
     async def _advance_watch(self, watch: _Watch, max_bytes: int) -> bool:
         """Read about `max_bytes` of changes, and send them. Return whether the watch has reached the end of the log.
@@ -333,7 +354,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         Raises:
             UnknownDatabase: the watched database no longer exists, and all its changes have been sent.
         """
-        is_progress_due = time.monotonic() >= watch.progress_due_s
+        is_progress_due = self._is_progress_due(watch)
         self._check_may_serve()
         token = WatchToken(self._calls.cluster_id, watch.position)
         batch = await self._read_store(lambda: _read_batch(self._state.store, watch.request, token, max_bytes))
@@ -348,6 +369,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
                 return False
             with reservation:
                 await self._send_response(watch, batch.encoded_response)
+            watch.sent_position = batch.position
 
         if batch.is_database_gone:
             raise UnknownDatabase(database=watch.request.database)

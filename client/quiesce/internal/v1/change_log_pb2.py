@@ -27,7 +27,7 @@ from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 from quiesce.v1 import changes_pb2 as quiesce_dot_v1_dot_changes__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$quiesce/internal/v1/change_log.proto\x12\x13quiesce.internal.v1\x1a$quiesce/internal/v1/provenance.proto\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/changes.proto\"\xa0\x01\n\x15\x43onfirmChangesRequest\x12%\n\x05\x61\x66ter\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12)\n\x05until\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x03 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x04 \x01(\x0c\x12\x14\n\x0cwith_secrets\x18\x05 \x01(\x08\"a\n\x16\x43onfirmChangesResponse\x12\x11\n\tconfirmed\x18\x01 \x01(\x08\x12\x34\n\nprovenance\x18\xd4\x02 \x01(\x0b\x32\x1f.quiesce.internal.v1.Provenance\"\x15\n\x13GetChangeLogRequest\"\xa2\x01\n\x14GetChangeLogResponse\x12+\n\x06status\x18\x01 \x01(\x0b\x32\x1b.quiesce.v1.ChangeLogStatus\x12\'\n\x07log_end\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12\x34\n\nprovenance\x18\xd4\x02 \x01(\x0b\x32\x1f.quiesce.internal.v1.Provenance\",\n\x15GetSystemStateRequest\x12\x13\n\x0b\x63lass_names\x18\x01 \x03(\t\"\x8c\x02\n\x0bSystemState\x12\x42\n\tchecksums\x18\x01 \x03(\x0b\x32/.quiesce.internal.v1.SystemState.ChecksumsEntry\x12%\n\x04role\x18\x02 \x01(\x0e\x32\x17.quiesce.v1.ClusterRole\x12\x15\n\rapplied_index\x18\x03 \x01(\x04\x12\x13\n\x0bwas_standby\x18\x04 \x01(\x08\x12\x34\n\nprovenance\x18\xd4\x02 \x01(\x0b\x32\x1f.quiesce.internal.v1.Provenance\x1a\x30\n\x0e\x43hecksumsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"&\n\x13SetChangeLogRequest\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\"A\n\x15ReportArchivedRequest\x12(\n\x08\x61rchived\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\"\x17\n\x15GetReplicationRequest\"|\n\x16GetReplicationResponse\x12,\n\x0breplication\x18\x01 \x01(\x0b\x32\x17.quiesce.v1.Replication\x12\x34\n\nprovenance\x18\xd4\x02 \x01(\x0b\x32\x1f.quiesce.internal.v1.Provenance\"\x86\x01\n\x13\x41pplyChangesRequest\x12(\n\x05\x61\x66ter\x18\x01 \x01(\x0b\x32\x19.quiesce.v1.ArchiveCursor\x12(\n\x05until\x18\x02 \x01(\x0b\x32\x19.quiesce.v1.ArchiveCursor\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x12\r\n\x05parts\x18\x04 \x03(\x0c\"\x98\x02\n\x11\x43hangeRoleRequest\x12\x41\n\x06\x64\x65mote\x18\x01 \x01(\x0b\x32/.quiesce.internal.v1.ChangeRoleRequest.DemotionH\x00\x12\x43\n\x07promote\x18\x02 \x01(\x0b\x32\x30.quiesce.internal.v1.ChangeRoleRequest.PromotionH\x00\x12\x32\n\x0f\x63\x61ncel_demotion\x18\x03 \x01(\x0b\x32\x17.quiesce.v1.ReplicationH\x00\x1a \n\x08\x44\x65motion\x12\x14\n\x0csuccessor_id\x18\x01 \x01(\t\x1a\x1b\n\tPromotion\x12\x0e\n\x06\x66orced\x18\x01 \x01(\x08\x42\x08\n\x06\x63hange2\x92\x07\n\tChangeLog\x12J\n\x08WatchAll\x12\x18.quiesce.v1.WatchRequest\x1a\x19.quiesce.v1.WatchResponse\"\x07\x90\x02\x01\xc8\xa5\x19\r0\x01\x12r\n\x0e\x43onfirmChanges\x12*.quiesce.internal.v1.ConfirmChangesRequest\x1a+.quiesce.internal.v1.ConfirmChangesResponse\"\x07\x90\x02\x01\xc8\xa5\x19\r\x12l\n\x0cGetChangeLog\x12(.quiesce.internal.v1.GetChangeLogRequest\x1a).quiesce.internal.v1.GetChangeLogResponse\"\x07\x90\x02\x01\xc8\xa5\x19\r\x12g\n\x0eGetSystemState\x12*.quiesce.internal.v1.GetSystemStateRequest\x1a .quiesce.internal.v1.SystemState\"\x07\x90\x02\x01\xc8\xa5\x19\r\x12^\n\x0cSetChangeLog\x12(.quiesce.internal.v1.SetChangeLogRequest\x1a\x1b.quiesce.v1.ChangeLogStatus\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12\x62\n\x0eReportArchived\x12*.quiesce.internal.v1.ReportArchivedRequest\x1a\x1b.quiesce.v1.ChangeLogStatus\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12r\n\x0eGetReplication\x12*.quiesce.internal.v1.GetReplicationRequest\x1a+.quiesce.internal.v1.GetReplicationResponse\"\x07\x90\x02\x01\xc8\xa5\x19\r\x12Z\n\x0c\x41pplyChanges\x12(.quiesce.internal.v1.ApplyChangesRequest\x1a\x17.quiesce.v1.Replication\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12Z\n\nChangeRole\x12&.quiesce.internal.v1.ChangeRoleRequest\x1a\x17.quiesce.v1.Replication\"\x0b\x90\x02\x02\xc8\xa5\x19\r\xd0\xa5\x19\x02\x42S\n\x13quiesce.internal.v1B\x0e\x43hangeLogProtoP\x01Z*example.com/quiesce/internal/v1;internalv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$quiesce/internal/v1/change_log.proto\x12\x13quiesce.internal.v1\x1a$quiesce/internal/v1/provenance.proto\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/changes.proto\"\x15\n\x13\x46lushWatchesRequest\"\x16\n\x14\x46lushWatchesResponse\"\xa0\x01\n\x15\x43onfirmChangesRequest\x12%\n\x05\x61\x66ter\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12)\n\x05until\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x03 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x04 \x01(\x0c\x12\x14\n\x0cwith_secrets\x18\x05 \x01(\x08\"a\n\x16\x43onfirmChangesResponse\x12\x11\n\tconfirmed\x18\x01 \x01(\x08\x12\x34\n\nprovenance\x18\xd4\x02 \x01(\x0b\x32\x1f.quiesce.internal.v1.Provenance\"\x15\n\x13GetChangeLogRequest\"\xa2\x01\n\x14GetChangeLogResponse\x12+\n\x06status\x18\x01 \x01(\x0b\x32\x1b.quiesce.v1.ChangeLogStatus\x12\'\n\x07log_end\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12\x34\n\nprovenance\x18\xd4\x02 \x01(\x0b\x32\x1f.quiesce.internal.v1.Provenance\",\n\x15GetSystemStateRequest\x12\x13\n\x0b\x63lass_names\x18\x01 \x03(\t\"\x8c\x02\n\x0bSystemState\x12\x42\n\tchecksums\x18\x01 \x03(\x0b\x32/.quiesce.internal.v1.SystemState.ChecksumsEntry\x12%\n\x04role\x18\x02 \x01(\x0e\x32\x17.quiesce.v1.ClusterRole\x12\x15\n\rapplied_index\x18\x03 \x01(\x04\x12\x13\n\x0bwas_standby\x18\x04 \x01(\x08\x12\x34\n\nprovenance\x18\xd4\x02 \x01(\x0b\x32\x1f.quiesce.internal.v1.Provenance\x1a\x30\n\x0e\x43hecksumsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"&\n\x13SetChangeLogRequest\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\"A\n\x15ReportArchivedRequest\x12(\n\x08\x61rchived\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\"\x17\n\x15GetReplicationRequest\"|\n\x16GetReplicationResponse\x12,\n\x0breplication\x18\x01 \x01(\x0b\x32\x17.quiesce.v1.Replication\x12\x34\n\nprovenance\x18\xd4\x02 \x01(\x0b\x32\x1f.quiesce.internal.v1.Provenance\"\x86\x01\n\x13\x41pplyChangesRequest\x12(\n\x05\x61\x66ter\x18\x01 \x01(\x0b\x32\x19.quiesce.v1.ArchiveCursor\x12(\n\x05until\x18\x02 \x01(\x0b\x32\x19.quiesce.v1.ArchiveCursor\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x12\r\n\x05parts\x18\x04 \x03(\x0c\"\x98\x02\n\x11\x43hangeRoleRequest\x12\x41\n\x06\x64\x65mote\x18\x01 \x01(\x0b\x32/.quiesce.internal.v1.ChangeRoleRequest.DemotionH\x00\x12\x43\n\x07promote\x18\x02 \x01(\x0b\x32\x30.quiesce.internal.v1.ChangeRoleRequest.PromotionH\x00\x12\x32\n\x0f\x63\x61ncel_demotion\x18\x03 \x01(\x0b\x32\x17.quiesce.v1.ReplicationH\x00\x1a \n\x08\x44\x65motion\x12\x14\n\x0csuccessor_id\x18\x01 \x01(\t\x1a\x1b\n\tPromotion\x12\x0e\n\x06\x66orced\x18\x01 \x01(\x08\x42\x08\n\x06\x63hange2\x80\x08\n\tChangeLog\x12J\n\x08WatchAll\x12\x18.quiesce.v1.WatchRequest\x1a\x19.quiesce.v1.WatchResponse\"\x07\x90\x02\x01\xc8\xa5\x19\r0\x01\x12l\n\x0c\x46lushWatches\x12(.quiesce.internal.v1.FlushWatchesRequest\x1a).quiesce.internal.v1.FlushWatchesResponse\"\x07\x90\x02\x01\xc8\xa5\x19\r\x12r\n\x0e\x43onfirmChanges\x12*.quiesce.internal.v1.ConfirmChangesRequest\x1a+.quiesce.internal.v1.ConfirmChangesResponse\"\x07\x90\x02\x01\xc8\xa5\x19\r\x12l\n\x0cGetChangeLog\x12(.quiesce.internal.v1.GetChangeLogRequest\x1a).quiesce.internal.v1.GetChangeLogResponse\"\x07\x90\x02\x01\xc8\xa5\x19\r\x12g\n\x0eGetSystemState\x12*.quiesce.internal.v1.GetSystemStateRequest\x1a .quiesce.internal.v1.SystemState\"\x07\x90\x02\x01\xc8\xa5\x19\r\x12^\n\x0cSetChangeLog\x12(.quiesce.internal.v1.SetChangeLogRequest\x1a\x1b.quiesce.v1.ChangeLogStatus\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12\x62\n\x0eReportArchived\x12*.quiesce.internal.v1.ReportArchivedRequest\x1a\x1b.quiesce.v1.ChangeLogStatus\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12r\n\x0eGetReplication\x12*.quiesce.internal.v1.GetReplicationRequest\x1a+.quiesce.internal.v1.GetReplicationResponse\"\x07\x90\x02\x01\xc8\xa5\x19\r\x12Z\n\x0c\x41pplyChanges\x12(.quiesce.internal.v1.ApplyChangesRequest\x1a\x17.quiesce.v1.Replication\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12Z\n\nChangeRole\x12&.quiesce.internal.v1.ChangeRoleRequest\x1a\x17.quiesce.v1.Replication\"\x0b\x90\x02\x02\xc8\xa5\x19\r\xd0\xa5\x19\x02\x42S\n\x13quiesce.internal.v1B\x0e\x43hangeLogProtoP\x01Z*example.com/quiesce/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,6 +39,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SYSTEMSTATE_CHECKSUMSENTRY']._serialized_options = b'8\001'
   _globals['_CHANGELOG'].methods_by_name['WatchAll']._loaded_options = None
   _globals['_CHANGELOG'].methods_by_name['WatchAll']._serialized_options = b'\220\002\001\310\245\031\r'
+  _globals['_CHANGELOG'].methods_by_name['FlushWatches']._loaded_options = None
+  _globals['_CHANGELOG'].methods_by_name['FlushWatches']._serialized_options = b'\220\002\001\310\245\031\r'
   _globals['_CHANGELOG'].methods_by_name['ConfirmChanges']._loaded_options = None
   _globals['_CHANGELOG'].methods_by_name['ConfirmChanges']._serialized_options = b'\220\002\001\310\245\031\r'
   _globals['_CHANGELOG'].methods_by_name['GetChangeLog']._loaded_options = None
@@ -55,36 +57,40 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CHANGELOG'].methods_by_name['ApplyChanges']._serialized_options = b'\220\002\002\310\245\031\r'
   _globals['_CHANGELOG'].methods_by_name['ChangeRole']._loaded_options = None
   _globals['_CHANGELOG'].methods_by_name['ChangeRole']._serialized_options = b'\220\002\002\310\245\031\r\320\245\031\002'
-  _globals['_CONFIRMCHANGESREQUEST']._serialized_start=151
-  _globals['_CONFIRMCHANGESREQUEST']._serialized_end=311
-  _globals['_CONFIRMCHANGESRESPONSE']._serialized_start=313
-  _globals['_CONFIRMCHANGESRESPONSE']._serialized_end=410
-  _globals['_GETCHANGELOGREQUEST']._serialized_start=412
-  _globals['_GETCHANGELOGREQUEST']._serialized_end=433
-  _globals['_GETCHANGELOGRESPONSE']._serialized_start=436
-  _globals['_GETCHANGELOGRESPONSE']._serialized_end=598
-  _globals['_GETSYSTEMSTATEREQUEST']._serialized_start=600
-  _globals['_GETSYSTEMSTATEREQUEST']._serialized_end=644
-  _globals['_SYSTEMSTATE']._serialized_start=647
-  _globals['_SYSTEMSTATE']._serialized_end=915
-  _globals['_SYSTEMSTATE_CHECKSUMSENTRY']._serialized_start=867
-  _globals['_SYSTEMSTATE_CHECKSUMSENTRY']._serialized_end=915
-  _globals['_SETCHANGELOGREQUEST']._serialized_start=917
-  _globals['_SETCHANGELOGREQUEST']._serialized_end=955
-  _globals['_REPORTARCHIVEDREQUEST']._serialized_start=957
-  _globals['_REPORTARCHIVEDREQUEST']._serialized_end=1022
-  _globals['_GETREPLICATIONREQUEST']._serialized_start=1024
-  _globals['_GETREPLICATIONREQUEST']._serialized_end=1047
-  _globals['_GETREPLICATIONRESPONSE']._serialized_start=1049
-  _globals['_GETREPLICATIONRESPONSE']._serialized_end=1173
-  _globals['_APPLYCHANGESREQUEST']._serialized_start=1176
-  _globals['_APPLYCHANGESREQUEST']._serialized_end=1310
-  _globals['_CHANGEROLEREQUEST']._serialized_start=1313
-  _globals['_CHANGEROLEREQUEST']._serialized_end=1593
-  _globals['_CHANGEROLEREQUEST_DEMOTION']._serialized_start=1522
-  _globals['_CHANGEROLEREQUEST_DEMOTION']._serialized_end=1554
-  _globals['_CHANGEROLEREQUEST_PROMOTION']._serialized_start=1556
-  _globals['_CHANGEROLEREQUEST_PROMOTION']._serialized_end=1583
-  _globals['_CHANGELOG']._serialized_start=1596
-  _globals['_CHANGELOG']._serialized_end=2510
+  _globals['_FLUSHWATCHESREQUEST']._serialized_start=150
+  _globals['_FLUSHWATCHESREQUEST']._serialized_end=171
+  _globals['_FLUSHWATCHESRESPONSE']._serialized_start=173
+  _globals['_FLUSHWATCHESRESPONSE']._serialized_end=195
+  _globals['_CONFIRMCHANGESREQUEST']._serialized_start=198
+  _globals['_CONFIRMCHANGESREQUEST']._serialized_end=358
+  _globals['_CONFIRMCHANGESRESPONSE']._serialized_start=360
+  _globals['_CONFIRMCHANGESRESPONSE']._serialized_end=457
+  _globals['_GETCHANGELOGREQUEST']._serialized_start=459
+  _globals['_GETCHANGELOGREQUEST']._serialized_end=480
+  _globals['_GETCHANGELOGRESPONSE']._serialized_start=483
+  _globals['_GETCHANGELOGRESPONSE']._serialized_end=645
+  _globals['_GETSYSTEMSTATEREQUEST']._serialized_start=647
+  _globals['_GETSYSTEMSTATEREQUEST']._serialized_end=691
+  _globals['_SYSTEMSTATE']._serialized_start=694
+  _globals['_SYSTEMSTATE']._serialized_end=962
+  _globals['_SYSTEMSTATE_CHECKSUMSENTRY']._serialized_start=914
+  _globals['_SYSTEMSTATE_CHECKSUMSENTRY']._serialized_end=962
+  _globals['_SETCHANGELOGREQUEST']._serialized_start=964
+  _globals['_SETCHANGELOGREQUEST']._serialized_end=1002
+  _globals['_REPORTARCHIVEDREQUEST']._serialized_start=1004
+  _globals['_REPORTARCHIVEDREQUEST']._serialized_end=1069
+  _globals['_GETREPLICATIONREQUEST']._serialized_start=1071
+  _globals['_GETREPLICATIONREQUEST']._serialized_end=1094
+  _globals['_GETREPLICATIONRESPONSE']._serialized_start=1096
+  _globals['_GETREPLICATIONRESPONSE']._serialized_end=1220
+  _globals['_APPLYCHANGESREQUEST']._serialized_start=1223
+  _globals['_APPLYCHANGESREQUEST']._serialized_end=1357
+  _globals['_CHANGEROLEREQUEST']._serialized_start=1360
+  _globals['_CHANGEROLEREQUEST']._serialized_end=1640
+  _globals['_CHANGEROLEREQUEST_DEMOTION']._serialized_start=1569
+  _globals['_CHANGEROLEREQUEST_DEMOTION']._serialized_end=1601
+  _globals['_CHANGEROLEREQUEST_PROMOTION']._serialized_start=1603
+  _globals['_CHANGEROLEREQUEST_PROMOTION']._serialized_end=1630
+  _globals['_CHANGELOG']._serialized_start=1643
+  _globals['_CHANGELOG']._serialized_end=2667
 # @@protoc_insertion_point(module_scope)

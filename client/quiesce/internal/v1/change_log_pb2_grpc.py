@@ -42,6 +42,11 @@ class ChangeLogStub(object):
                 request_serializer=quiesce_dot_v1_dot_changes__pb2.WatchRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_changes__pb2.WatchResponse.FromString,
                 _registered_method=True)
+        self.FlushWatches = channel.unary_unary(
+                '/quiesce.internal.v1.ChangeLog/FlushWatches',
+                request_serializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.FlushWatchesRequest.SerializeToString,
+                response_deserializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.FlushWatchesResponse.FromString,
+                _registered_method=True)
         self.ConfirmChanges = channel.unary_unary(
                 '/quiesce.internal.v1.ChangeLog/ConfirmChanges',
                 request_serializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.ConfirmChangesRequest.SerializeToString,
@@ -92,6 +97,14 @@ class ChangeLogServicer(object):
     def WatchAll(self, request, context):
         """Used by the archiver. Works like Changes.Watch, but covers all databases and includes hidden changes. `database`
         must be empty.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FlushWatches(self, request, context):
+        """Makes this node's open WatchAll streams send all committed changes and their position now. Otherwise, they send
+        them with a delay of up to a second, to save CPU time. Nodes of version 0.6.0 do not offer this method.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -165,6 +178,11 @@ def add_ChangeLogServicer_to_server(servicer, server):
                     request_deserializer=quiesce_dot_v1_dot_changes__pb2.WatchRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_changes__pb2.WatchResponse.SerializeToString,
             ),
+            'FlushWatches': grpc.unary_unary_rpc_method_handler(
+                    servicer.FlushWatches,
+                    request_deserializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.FlushWatchesRequest.FromString,
+                    response_serializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.FlushWatchesResponse.SerializeToString,
+            ),
             'ConfirmChanges': grpc.unary_unary_rpc_method_handler(
                     servicer.ConfirmChanges,
                     request_deserializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.ConfirmChangesRequest.FromString,
@@ -235,6 +253,33 @@ class ChangeLog(object):
             '/quiesce.internal.v1.ChangeLog/WatchAll',
             quiesce_dot_v1_dot_changes__pb2.WatchRequest.SerializeToString,
             quiesce_dot_v1_dot_changes__pb2.WatchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FlushWatches(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.internal.v1.ChangeLog/FlushWatches',
+            quiesce_dot_internal_dot_v1_dot_change__log__pb2.FlushWatchesRequest.SerializeToString,
+            quiesce_dot_internal_dot_v1_dot_change__log__pb2.FlushWatchesResponse.FromString,
             options,
             channel_credentials,
             insecure,

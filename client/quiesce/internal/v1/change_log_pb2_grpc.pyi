@@ -40,6 +40,10 @@ class ChangeLogStub:
     """Used by the archiver. Works like Changes.Watch, but covers all databases and includes hidden changes. `database`
     must be empty.
     """
+    FlushWatches: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.FlushWatchesRequest, _change_log_pb2.FlushWatchesResponse]
+    """Makes this node's open WatchAll streams send all committed changes and their position now. Otherwise, they send
+    them with a delay of up to a second, to save CPU time. Nodes of version 0.6.0 do not offer this method.
+    """
     ConfirmChanges: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.ConfirmChangesRequest, _change_log_pb2.ConfirmChangesResponse]
     """Checks whether this replica stores the same changes that another replica sent in a WatchAll response.
     Coordinators compare replicas with this method, GetChangeLog and GetSystemState, so drained and diverged
@@ -74,6 +78,10 @@ class ChangeLogAsyncStub(ChangeLogStub):
     WatchAll: _aio.UnaryStreamMultiCallable[_changes_pb2.WatchRequest, _changes_pb2.WatchResponse]  # type: ignore[assignment]
     """Used by the archiver. Works like Changes.Watch, but covers all databases and includes hidden changes. `database`
     must be empty.
+    """
+    FlushWatches: _aio.UnaryUnaryMultiCallable[_change_log_pb2.FlushWatchesRequest, _change_log_pb2.FlushWatchesResponse]  # type: ignore[assignment]
+    """Makes this node's open WatchAll streams send all committed changes and their position now. Otherwise, they send
+    them with a delay of up to a second, to save CPU time. Nodes of version 0.6.0 do not offer this method.
     """
     ConfirmChanges: _aio.UnaryUnaryMultiCallable[_change_log_pb2.ConfirmChangesRequest, _change_log_pb2.ConfirmChangesResponse]  # type: ignore[assignment]
     """Checks whether this replica stores the same changes that another replica sent in a WatchAll response.
@@ -112,6 +120,16 @@ class ChangeLogServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_changes_pb2.WatchResponse], _abc.AsyncIterator[_changes_pb2.WatchResponse]]:
         """Used by the archiver. Works like Changes.Watch, but covers all databases and includes hidden changes. `database`
         must be empty.
+        """
+
+    @_abc_1.abstractmethod
+    def FlushWatches(
+        self,
+        request: _change_log_pb2.FlushWatchesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_change_log_pb2.FlushWatchesResponse, _abc.Awaitable[_change_log_pb2.FlushWatchesResponse]]:
+        """Makes this node's open WatchAll streams send all committed changes and their position now. Otherwise, they send
+        them with a delay of up to a second, to save CPU time. Nodes of version 0.6.0 do not offer this method.
         """
 
     @_abc_1.abstractmethod

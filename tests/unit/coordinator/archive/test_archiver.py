@@ -39,6 +39,7 @@ from quiesce_core.repository.archive.coverage import compute_coverage, summarize
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.storage import DirectoryStore
 from quiesce_core.snapshot.manifest import ManifestPosition, build_snapshot_id, decode_manifest
+from quiesce_node.api import changes
 from quiesce_node.store.change_log import build_change_log_status
 from tests.support.cluster import CLUSTER_ID, InProcessCluster
 from tests.support.coordinator.parts import make_draft
@@ -616,13 +617,14 @@ async def test_full_group_gets_its_summary(busy_cluster: LoggingCluster) -> None
         await running.wait_for(lambda: list(busy_cluster.repository.objects.list_objects("summaries")))
 
 
-async def test_order_ends_the_pause_and_archives_each_change_once(
+async def test_order_ends_the_pauses_of_the_node_and_the_archiver(
     cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(changes, "_ARCHIVER_POLL_INTERVAL_S", 1e6)
+    monkeypatch.setattr(changes, "_PROGRESS_INTERVAL_S", 1e6)
     monkeypatch.setattr(archiver, "FLUSH_INTERVAL_S", 1e6)
     points = []
     async with archiving(cluster) as running:
-        cluster.write()
         await running.catch_up()
         # The last two restore points have the same position, so the last file has an empty span.
         for number, writes in enumerate((3, 1, 0)):
@@ -632,9 +634,8 @@ async def test_order_ends_the_pause_and_archives_each_change_once(
             running.archiver.accept_order(ArchiverOrder(position, points[-1]))
             await running.wait_for(lambda: compute_coverage(cluster.archive).spans[-1].restore_points == tuple(points))
 
-        # Let the regular stream deliver the changes that the orders have already read.
-        await asyncio.sleep(2)
-        cluster.write()
+        # The log advances without a change.
+        cluster.report_archived()
         running.archiver.accept_order(ArchiverOrder(ChangePosition(cluster.index)))
         await running.catch_up()
     assert cluster.read_archived() == cluster.changes
