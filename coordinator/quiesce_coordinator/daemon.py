@@ -347,6 +347,7 @@ class RunningCoordinator:
             self._recoveries.sweep_hidden_databases,
             self._scheduler.run,
             self._run_upkeep,
+            self._archiver_link.watch_leadership,
         ]
         coroutines = [
             leadership.run(),

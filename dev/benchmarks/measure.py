@@ -39,8 +39,10 @@ class Plan:
     huge_records: int = 2_000_000
     # Under the limits of the case `drain`, a backup takes several times as long.
     drain_records: int = 200_000
-    # Restore points, undo and diff are compared between these two sizes. The smaller is also that of the large undo.
+    # The size of the small database on which restore points, undo and diff are measured. The case `large-undo` updates
+    # all of its records.
     undo_records: int = 200_000
+    # The size of the large database. The same operations should take hardly longer there.
     preloaded_records: int = 20_000_000
     # The records that single requests read.
     request_records: int = 10_000

@@ -53,31 +53,31 @@ from quiesce_coordinator.api.jobs import get_caller_name
 from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_coordinator.policies.policies import find_continuous_policy
 from quiesce_coordinator.repositories.access import Lane
-from quiesce_coordinator.repositories.archiver_link import ArchiverLink, MinuteQuota, RunningArchiver
+from quiesce_coordinator.repositories.archiver_link import ArchiverLink, RunningArchiver
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.cluster_role import build_read_only_error
+from quiesce_core.base.rates import RateLimit
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.archive.archive_format import ArchivedRestorePoint, get_group, list_group_numbers
+from quiesce_core.repository.archive.archive_format import FLUSH_INTERVAL_S, ArchivedRestorePoint, get_group, list_group_numbers
 from quiesce_core.repository.archive.window import Timeline, get_snapshot_position
 from quiesce_core.repository.snapshots.names import check_name, list_restore_points
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context, get_caller_timeout_s
-from quiesce_core.server.system_cache import share_validation
+from quiesce_core.server.system_cache import RECENT_READ_S, share_validation
 from quiesce_core.snapshot.manifest import Manifest
 
 RESTORE_POINTS_SERVICE = restore_points_pb2.DESCRIPTOR.services_by_name["RestorePoints"].full_name
 Result = TypeVar("Result")
-# How often a waiting call tries an unusable repository again, and checks that this coordinator still leads.
-_RETRY_S = 1.0
-# Calls without a name reuse a window for this long, because requests to a bucket cost money.
-_WINDOW_REUSE_S = 2.0
 
 
 class _SharedRead(Generic[Result]):
-    """Lets concurrent callers share a read. Each gets the result of a read that began after its call."""
+    """Lets concurrent callers share a read. Each gets the result of a read that began after its call.
+
+    A caller never joins a running read, as it would with `SharedLoads`, because that read may miss the caller's write.
+    """
 
     def __init__(self, read: Callable[[], Awaitable[Result]]) -> None:
         self._read = read
@@ -122,9 +122,9 @@ class _Window:
     last_number: int
     # The cluster's current timeline, followed by the earlier ones.
     history: Sequence[Timeline]
-    # All snapshots of these timelines, including those of only some databases.
+    # The snapshots of these timelines. Partial snapshots are included, because their labels are names in use too.
     manifests: Sequence[Manifest]
-    # On the monotonic clock.
+    # When the listing of the repository began, on the monotonic clock.
     listed_s: float
 
     @property
@@ -150,7 +150,7 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
         self._queue = queue
         self._monitor = monitor
         self._link = link
-        self._quota = MinuteQuota(RESTORE_POINTS_PER_MINUTE)
+        self._rate_limit = RateLimit(RESTORE_POINTS_PER_MINUTE, period_s=60)
         self._log_end = _SharedRead(self._fetch_log_end)
         self._window_reads: dict[_ArchiveAddress, _SharedRead[_Window | None]] = {}
         self._last_window: _Window | None = None
@@ -262,16 +262,17 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
             archiver = self._link.find_archiver(*archive)
             if archiver is not None and archiver.position is not None and is_done(archiver):
                 return archiver
-            await self._link.wait_for_progress(_RETRY_S)
+            await self._link.wait_for_progress()
 
     async def _archive_point(self, log_end: _LogEnd, point: ArchivedRestorePoint) -> RestorePoint:
         """Repeat the next step until the window contains the restore point, which an earlier call may have created."""
         archive = log_end.archive
-        with share_validation(max_age_s=_RETRY_S):
-            backups = await self._jobs.list_jobs(JOB_KIND_BACKUP)
         while True:
             # Whether a pending name is taken depends on whether its archiver manages to write it.
             await self._wait_for_archiver(archive, lambda running: point.name not in running.pending_points)
+            # Read the jobs before the manifests, so that the label of a backup that finishes in between is not missed.
+            with share_validation(max_age_s=RECENT_READ_S):
+                backups = await self._jobs.list_jobs(JOB_KIND_BACKUP)
             window = await self._read_window(archive)
             archiver = window.archiver
             # There is no `await` between these checks and the order, so no other call can take the name in between.
@@ -289,12 +290,12 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
             else:
                 # The archive may not have reached the first snapshot yet.
                 archiver.request_flush(point.position)
-            await self._link.wait_for_progress(_RETRY_S)
+            await self._link.wait_for_progress()
 
     def _check_limits(self, window: _Window, point: ArchivedRestorePoint) -> None:
         if len(window.timeline.list_restore_points()) + len(window.archiver.pending_points) >= RESTORE_POINTS:
             raise TooManyRestorePoints(name=point.name, limit=f"{RESTORE_POINTS:,} in its recovery window")
-        if not self._quota.try_acquire():
+        if not self._rate_limit.try_acquire():
             raise TooManyRestorePoints(name=point.name, limit=f"{RESTORE_POINTS_PER_MINUTE} per minute")
 
     # --- the recovery window
@@ -306,7 +307,8 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
             await self._wait_for_archiver(archive, lambda _: True)
             if (window := await shared.read()) is not None:
                 return window
-            await asyncio.sleep(_RETRY_S)
+            # Requests to a bucket cost money, so retry only at the pace of the regular upload.
+            await asyncio.sleep(FLUSH_INTERVAL_S)
 
     async def _try_read_window(self, archive: _ArchiveAddress) -> _Window | None:
         archiver = self._link.find_archiver(*archive)
@@ -361,7 +363,8 @@ def _is_up_to_date(history: Sequence[Timeline], archiver: RunningArchiver, listi
 
 
 def _is_reusable(window: _Window, archiver: RunningArchiver) -> bool:
-    return window.archiver is archiver and time.monotonic() - window.listed_s < _WINDOW_REUSE_S
+    """Return whether a call without a name may use this window. Such calls cause one listing per regular upload."""
+    return window.archiver is archiver and time.monotonic() - window.listed_s < FLUSH_INTERVAL_S
 
 
 def _find_created_point(window: _Window, point: ArchivedRestorePoint) -> RestorePoint | None:

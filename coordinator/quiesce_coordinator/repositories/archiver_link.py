@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -17,6 +15,7 @@ import msgspec
 
 from quiesce.limits import EARLY_FILES_PER_MINUTE
 from quiesce.records.changes import ChangePosition
+from quiesce_core.base.rates import RateLimit
 from quiesce_core.repository.archive.archive import ArchiveEnd
 from quiesce_core.repository.archive.archive_format import ArchivedRestorePoint, ChangeFileHeader
 
@@ -26,21 +25,6 @@ class ArchiverOrder(msgspec.Struct, frozen=True):
 
     position: ChangePosition
     restore_point: ArchivedRestorePoint | None = None
-
-
-class MinuteQuota:
-    """Allows `limit` events within any minute."""
-
-    def __init__(self, limit: int) -> None:
-        self._times_s = deque[float](maxlen=limit)
-
-    def try_acquire(self) -> bool:
-        """Count an event and return True, or return False if the quota is used up."""
-        now_s = time.monotonic()
-        if len(self._times_s) == self._times_s.maxlen and now_s - self._times_s[0] < 60:
-            return False
-        self._times_s.append(now_s)
-        return True
 
 
 @dataclass(eq=False)
@@ -58,7 +42,7 @@ class RunningArchiver:
     # The restore points that it was ordered to write, and has not reported yet, by name.
     pending_points: dict[str, ArchivedRestorePoint] = field(default_factory=dict)
     _ordered_position: ChangePosition = ChangePosition(0)  # noqa: RUF009 - immutable
-    _early_files: MinuteQuota = field(default_factory=lambda: MinuteQuota(EARLY_FILES_PER_MINUTE))
+    _early_files: RateLimit = field(default_factory=lambda: RateLimit(EARLY_FILES_PER_MINUTE, period_s=60))
 
     def has_reached(self, position: ChangePosition) -> bool:
         """Return whether the archive has reached a position."""
@@ -105,6 +89,16 @@ class ArchiverLink:
             archiver.position = end.position
         self._wake_waiters()
 
+    async def watch_leadership(self) -> None:
+        """Wake the waiting calls when this coordinator stops leading, even if it has no archiver at that time.
+
+        Run this as a leader loop, which is cancelled when the leadership is lost.
+        """
+        try:
+            await asyncio.Future()
+        finally:
+            self._wake_waiters()
+
     def _wake_waiters(self) -> None:
         self._has_progress.set()
         self._has_progress = asyncio.Event()
@@ -115,8 +109,8 @@ class ArchiverLink:
         is_match = archiver is not None and (archiver.location, archiver.timeline_id) == (location, timeline_id)
         return archiver if is_match else None
 
-    async def wait_for_progress(self, timeout_s: float) -> None:
-        """Wait until the archiver reports or exits, but for at most `timeout_s`."""
+    async def wait_for_progress(self, timeout_s: float | None = None) -> None:
+        """Wait until the archiver reports or exits, or this coordinator stops leading, but for at most `timeout_s`."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._has_progress.wait()

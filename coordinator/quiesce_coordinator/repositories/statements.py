@@ -50,6 +50,7 @@ from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_s
 from quiesce_core.repository.snapshots.targets import find_point, resolve_position
 from quiesce_core.repository.storage.abandonment import ReadAbandoned
 from quiesce_core.server.access import CALLER
+from quiesce_core.server.calls import get_caller_timeout_s
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST, Manifest
@@ -59,8 +60,8 @@ _POLL_S = 0.25
 _ARCHIVER_START_S = 105
 # The last write of a statement is not marked, so a statement is considered finished after this long without a write.
 _QUIET_S = 2.0
-# How long a stuck archiver or a slow repository may delay a recovery, just to find out whether an undo would do.
-_HINT_TIMEOUT_S = 5.0
+# The share of the caller's timeout that a dry run may spend on finding out whether an undo would do.
+_HINT_SHARE = 0.25
 
 
 class StatementSearch:
@@ -248,7 +249,7 @@ class StatementSearch:
         The answer is only used for a hint, so it is False after any error, or if the repository is slow.
         """
         try:
-            async with asyncio.timeout(_HINT_TIMEOUT_S):
+            async with asyncio.timeout(get_caller_timeout_s(_HINT_SHARE)):
                 members = (await self._client.admin.members()).proto
                 if members.level.level < UNDO_LEVEL:
                     return False

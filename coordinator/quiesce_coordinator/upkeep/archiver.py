@@ -39,6 +39,7 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.archive_format import (
     FILE_BYTES,
+    FLUSH_INTERVAL_S,
     IDLE_FILE_INTERVAL_S,
     ArchivedRestorePoint,
     ChangeFileHeader,
@@ -50,8 +51,6 @@ from quiesce_core.server.daemon_client import DaemonClient
 
 Result = TypeVar("Result")
 REPORT_INTERVAL_S = 5.0
-# The minimum interval between files that are not full, because requests cost money.
-FLUSH_INTERVAL_S = 2.0
 # While the cluster is idle, empty files record that time has passed. These are the pauses before the first, the
 # second and all later empty files.
 IDLE_PAUSES_S = (5.0, 55.0, IDLE_FILE_INTERVAL_S)

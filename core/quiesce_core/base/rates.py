@@ -1,8 +1,10 @@
-"""Estimates the throughput and remaining time of long-running work, for both coordinator jobs and CLI commands."""
+"""Rates over a sliding window: estimates the throughput of long-running work, and limits how often an event occurs."""
 
 from __future__ import annotations
 
+import time
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 
 # Only recent progress is used, because the rate varies widely. An incremental backup skips unchanged pages much faster
@@ -55,3 +57,21 @@ class RateEstimator:
         if rate is None or not total:
             return None
         return max(total - self._done, 0) / rate
+
+
+class RateLimit:
+    """Allows `limit` events within any period of `period_s` seconds. Refused events do not count."""
+
+    def __init__(self, limit: int, period_s: float, monotonic: Callable[[], float] = time.monotonic) -> None:
+        self._period_s = period_s
+        self._monotonic = monotonic
+        self._allowed_at_s = deque[float](maxlen=limit)
+
+    def try_acquire(self) -> bool:
+        """Count an event and return True, or return False if the limit is reached."""
+        now_s = self._monotonic()
+        is_full = len(self._allowed_at_s) == self._allowed_at_s.maxlen
+        if is_full and now_s - self._allowed_at_s[0] < self._period_s:
+            return False
+        self._allowed_at_s.append(now_s)
+        return True

@@ -13,6 +13,7 @@ import signal
 import socket
 import sys
 import time
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, MutableMapping
 from pathlib import Path
 from typing import Any, NoReturn
@@ -22,6 +23,7 @@ import structlog
 from quiesce.text import escape_control_characters, escape_to_single_line
 from quiesce_core.base import event_log
 from quiesce_core.base.allocator import fix_mmap_threshold
+from quiesce_core.base.rates import RateLimit
 from quiesce_core.daemon.configuration import warn_of_unknown_variables
 from quiesce_core.daemon.fork_server import fork_server
 from quiesce_core.daemon.log_stream import call_on_recovery, count_lost_lines, flush_logs
@@ -137,33 +139,26 @@ _INTERVAL_S = 10.0
 
 
 class LogRateLimit:
-    """A structlog processor that allows at most `burst` lines per event name in each interval.
+    """A structlog processor that allows at most `burst` lines per event name within any interval.
 
-    The event's first line in a later interval reports the number of dropped lines in its `held_back` field.
+    The event's next line reports the number of dropped lines in its `held_back` field.
     """
 
     def __init__(self, monotonic: Callable[[], float], burst: int = _BURST, interval_s: float = _INTERVAL_S) -> None:
-        self._monotonic = monotonic
-        self._burst = burst
-        self._interval_s = interval_s
-        # For each event name: when its current interval started, and how often it has occurred since.
-        self._windows: dict[str, tuple[float, int]] = {}
+        # Both are keyed by event name.
+        self._limits = defaultdict[str, RateLimit](lambda: RateLimit(burst, interval_s, monotonic))
+        self._dropped_lines = Counter[str]()
 
     def __call__(self, _logger: object, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
         """Return the event, or raise DropEvent to discard it. Audit and debug events are never dropped."""
         if event.get("event") == AUDIT_EVENT or method == "debug":
             return event
         name = str(event.get("event"))
-        now = self._monotonic()
-        window_start_s, count = self._windows.get(name, (now, 0))
-        if now - window_start_s >= self._interval_s:
-            if count > self._burst:
-                event["held_back"] = count - self._burst
-            window_start_s = now
-            count = 0
-        self._windows[name] = (window_start_s, count + 1)
-        if count >= self._burst:
+        if not self._limits[name].try_acquire():
+            self._dropped_lines[name] += 1
             raise structlog.DropEvent
+        if dropped_lines := self._dropped_lines.pop(name, 0):
+            event["held_back"] = dropped_lines
         return event
 
 

@@ -30,6 +30,8 @@ from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
 
 # A block that takes longer than this, for example because a repository is slow, validates the cache again.
 _MAX_SHARED_S = 5.0
+# A step may use what the previous step has read from the cluster, if that was at most this long ago.
+RECENT_READ_S = 1.0
 
 
 @dataclass

@@ -77,7 +77,7 @@ from quiesce_coordinator.jobs.runner import JobCancelled, JobRunner
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle, SnapshotOrigin
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_core.server.daemon_client import DaemonAdmin
-from quiesce_core.server.system_cache import share_validation
+from quiesce_core.server.system_cache import RECENT_READ_S, share_validation
 
 Result = TypeVar("Result")
 
@@ -107,8 +107,6 @@ _NOT_PUBLISHED_ERRORS = (
     RepositoryChanged,
     RepositoryNotEncrypted,
 )
-# A step may use what the previous step has read from the cluster, if that was at most this long ago.
-RECENT_READ_S = 1.0
 # After the upload, the replicas usually confirm within this time. The fence's renewal then also ends the drain.
 _CONFIRMATION_S = 0.1
 _REPLICA_STATUS_TIMEOUT_S = 5.0

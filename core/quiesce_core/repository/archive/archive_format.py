@@ -34,6 +34,8 @@ GROUP_FILES = 1_000
 FILE_BYTES = 16 << 20
 # Readers reject larger objects, and frames that decompress to more.
 MAX_FILE_BYTES = 128 << 20
+# The minimum interval between regular files that are not full, because requests cost money.
+FLUSH_INTERVAL_S = 2.0
 # The longest time between two files of an idle cluster.
 IDLE_FILE_INTERVAL_S = 120.0
 # The archive of a running cluster advances within this time, even in a copy of the repository.
