@@ -61,7 +61,12 @@ from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.base.rates import RateLimit
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.archive.archive_format import FLUSH_INTERVAL_S, ArchivedRestorePoint, get_group, list_group_numbers
+from quiesce_core.repository.archive.archive_format import (
+    FLUSH_INTERVAL_S,
+    ArchivedRestorePoint,
+    get_group,
+    list_group_numbers,
+)
 from quiesce_core.repository.archive.window import Timeline, get_snapshot_position
 from quiesce_core.repository.snapshots.names import check_name, list_restore_points
 from quiesce_core.server.admission import paginate

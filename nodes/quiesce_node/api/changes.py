@@ -67,9 +67,9 @@ Result = TypeVar("Result")
 _POLL_INTERVAL_S = 0.05
 # The archiver buffers changes for seconds anyway, and each message takes CPU time away from writes. If it is
 # in a hurry, it calls `FlushWatches`.
-_ARCHIVER_POLL_INTERVAL_S = 0.2
+ARCHIVER_POLL_INTERVAL_S = 0.2
 # How often an idle watch confirms that its node still has a leader, and reports its progress.
-_PROGRESS_INTERVAL_S = 1.0
+PROGRESS_INTERVAL_S = 1.0
 _CONSENSUS_TIMEOUT_S = 5.0
 # A read of the change log stops after the change that reaches this size.
 _READ_BYTES = MEBIBYTE // 2
@@ -305,7 +305,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         watch = _Watch(request, context, is_archiver, position=after or end)
         # The first response contains no changes. It only reports the starting position.
         max_bytes = 0
-        barrier_due_s = time.monotonic() + _PROGRESS_INTERVAL_S
+        barrier_due_s = time.monotonic() + PROGRESS_INTERVAL_S
         with subscribe(self._flush_requested) as flush_requests:
             while True:
                 self._check_cluster_not_replaced(watch)
@@ -317,7 +317,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
                 if time.monotonic() >= barrier_due_s:
                     # Without this check, a partitioned node would keep reporting that there are no changes.
                     await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
-                    barrier_due_s = time.monotonic() + _PROGRESS_INTERVAL_S
+                    barrier_due_s = time.monotonic() + PROGRESS_INTERVAL_S
 
     def _check_cluster_not_replaced(self, watch: _Watch) -> None:
         """Raise ClusterReplaced once a watch has sent the last write of a replaced cluster. The archiver is exempt."""
@@ -335,7 +335,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
     async def _wait_for_change(self, watch: _Watch, flush_requests: Subscription) -> None:
         """Wait until there is a change after the position of a watch, or until its next progress message is due."""
         while True:
-            await flush_requests.wait(_ARCHIVER_POLL_INTERVAL_S if watch.is_archiver else _POLL_INTERVAL_S)
+            await flush_requests.wait(ARCHIVER_POLL_INTERVAL_S if watch.is_archiver else _POLL_INTERVAL_S)
             self._check_may_serve()
             change_log = self._state.store.state.change_log
             if change_log is None or change_log.last > watch.position or self._is_progress_due(watch):
@@ -364,7 +364,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
             if reservation is None:
                 # Free the batch before waiting. The position stays the same, so the next call reads it again.
                 del batch
-                await asyncio.sleep(_PROGRESS_INTERVAL_S)
+                await asyncio.sleep(PROGRESS_INTERVAL_S)
                 await self._send_response(watch, WatchResponse(token=token.to_message()).SerializeToString())
                 return False
             with reservation:
@@ -389,7 +389,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         """Send a response, in fragments if it is large. Every response also counts as a progress message."""
         for message in split_into_fragments(encoded_response, get_max_response_bytes(watch.request)):
             await send_stream_message(watch.context, message, self._stall_s)
-        watch.progress_due_s = time.monotonic() + _PROGRESS_INTERVAL_S
+        watch.progress_due_s = time.monotonic() + PROGRESS_INTERVAL_S
 
 
 def _read_batch(store: Store, request: WatchRequest, after: WatchToken, max_bytes: int) -> _ChangeBatch:

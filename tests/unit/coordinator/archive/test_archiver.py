@@ -620,8 +620,8 @@ async def test_full_group_gets_its_summary(busy_cluster: LoggingCluster) -> None
 async def test_order_ends_the_pauses_of_the_node_and_the_archiver(
     cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(changes, "_ARCHIVER_POLL_INTERVAL_S", 1e6)
-    monkeypatch.setattr(changes, "_PROGRESS_INTERVAL_S", 1e6)
+    monkeypatch.setattr(changes, "ARCHIVER_POLL_INTERVAL_S", 1e6)
+    monkeypatch.setattr(changes, "PROGRESS_INTERVAL_S", 1e6)
     monkeypatch.setattr(archiver, "FLUSH_INTERVAL_S", 1e6)
     points = []
     async with archiving(cluster) as running:
