@@ -541,6 +541,9 @@ class GetHistoryResponse(Model[history_pb2.GetHistoryResponse], message=history_
         restore_points: ``list[RestorePoint]``. The restore points of the requested period, newest first, and at most
             `limit` of them. If `more` is set, the period begins with the oldest statement of this response. The
             versions of a record come without them.
+        since_position: ``TimelinePosition | None``. The positions that `since_name` and `until_name` stand for. Version
+            0.6.0 ignores the names, and sets neither.
+        until_position: ``TimelinePosition | None``.
     """
 
     statements: list[StatementSummary]
@@ -548,6 +551,8 @@ class GetHistoryResponse(Model[history_pb2.GetHistoryResponse], message=history_
     more: bool
     warnings: list[str]
     restore_points: list[RestorePoint]
+    since_position: TimelinePosition | None
+    until_position: TimelinePosition | None
 
 
 class ImportKeyConflict(Model[orientdb_files_pb2.ImportKeyConflict], message=orientdb_files_pb2.ImportKeyConflict):
@@ -1735,9 +1740,8 @@ class ResolvedUndo(Model[recovery_job_pb2.ResolvedUndo], message=recovery_job_pb
         schema_ids: ``list[str]``. The selected schema changes that the undo skips, because the cluster level is below
             5.
         had_steps: ``bool``. Whether any of the statements consisted of several writes.
-        database_id: ``int``. The `Database.id` of the database that the statements changed. It is 0 if `ids` is empty,
-            so that a coordinator of version 0.6.0 refuses such a job, instead of reporting that there was nothing to
-            undo.
+        database_id: ``int``. The `Database.id` of the database that the statements in `ids` changed. Unset if `ids` is
+            empty.
         earlier_ranges: ``list[ArchiveRange]``. The history from the recovery point to the first selected write. Empty
             unless the statements ran between a promotion and the first snapshot after it.
         selected_ranges: ``list[ArchiveRange]``. The history from the first selected write to the last.
@@ -2370,7 +2374,7 @@ class UndoSelection(Model[recovery_job_pb2.UndoSelection], message=recovery_job_
             or id. Requires `user` or a database.
         until: ``datetime | None``. With `since` or `since_name`: only the statements that had begun by this time.
             Defaults to now.
-        until_name: ``str``. Overrides `until`: only the statements that had begun before this restore point or
+        until_name: ``str``. Instead of `until`: only the statements that had begun before this restore point or
             snapshot.
         period: ``StatementPeriod | None``. To undo exactly the statements that a dry run has shown, repeat its request
             with its `resolved.period`.

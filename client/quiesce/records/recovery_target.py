@@ -6,6 +6,7 @@ import contextlib
 import re
 from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
+from typing import Any
 from zoneinfo import ZoneInfo
 
 from quiesce.errors import InvalidRequest
@@ -59,10 +60,6 @@ def looks_like_target(text: str) -> bool:
         # `--since` takes a duration such as `2h` for a time that long ago.
         parse_duration_ms(text)
         return True
-    with contextlib.suppress(ValueError):
-        # `--since` accepts a duration, such as `2h`.
-        parse_duration_ms(text)
-        return True
     return bool(_POSITION.fullmatch(text) or _parse_timestamp(text))
 
 
@@ -81,6 +78,26 @@ def to_time_ms(name: str, value: datetime | None) -> int:
     if not isinstance(value, datetime) or value.tzinfo is None:
         raise build_argument_error(name, "a datetime with a time zone, such as `datetime.now(UTC)`", value)
     return max((value - _EPOCH) // timedelta(milliseconds=1), 1)
+
+
+def to_period_fields(since: datetime | str | None, until: datetime | str | None) -> dict[str, Any]:
+    """Convert the ends of a period to the fields of a `GetHistoryRequest` or an `UndoSelection`.
+
+    A string is the name of a restore point or a snapshot. None leaves that end open.
+
+    Raises:
+        InvalidRequest: a name is empty, or a time has no time zone.
+    """
+    fields: dict[str, Any] = {}
+    for argument, value in (("since", since), ("until", until)):
+        if not isinstance(value, str):
+            fields[f"{argument}_ms"] = to_time_ms(argument, value)
+        elif value:
+            fields[f"{argument}_name"] = value
+        else:
+            # In the request, an empty name would leave that end open, and so select too much.
+            raise build_argument_error(argument, "a name or a datetime", value)
+    return fields
 
 
 def parse_statement_target(text: str) -> RecoveryTarget:

@@ -128,8 +128,8 @@ class GetHistoryRequest(_message.Message):
     MIN_RECORDS_FIELD_NUMBER: _builtins.int
     RECORD_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
-    SINCE_RESTORE_POINT_FIELD_NUMBER: _builtins.int
-    UNTIL_RESTORE_POINT_FIELD_NUMBER: _builtins.int
+    SINCE_NAME_FIELD_NUMBER: _builtins.int
+    UNTIL_NAME_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     """A repository name from the coordinator's `repositories` setting, such as `default`. Paths and URLs that are not
     configured there are rejected. If empty, the main repository is used.
@@ -148,10 +148,10 @@ class GetHistoryRequest(_message.Message):
     """Return only statements that changed at least this many records."""
     limit: _builtins.int
     """The maximum number of results, starting with the newest. Defaults to 20, and cannot exceed 10,000."""
-    since_restore_point: _builtins.str
-    """Instead of `since_ms`: return only what follows this restore point. It is the last item of `restore_points`."""
-    until_restore_point: _builtins.str
-    """Instead of `until_ms`: return only what precedes this restore point. It is the first item of `restore_points`."""
+    since_name: _builtins.str
+    """Instead of `since_ms`: return only what follows a restore point, or a snapshot that is named by its label or id."""
+    until_name: _builtins.str
+    """Instead of `until_ms`: return only what precedes this restore point or snapshot."""
     @_builtins.property
     def record(self) -> _records_pb2.RecordId:
         """Return the versions of this record instead of statements. Cannot be combined with `class_name` or `min_records`."""
@@ -169,12 +169,12 @@ class GetHistoryRequest(_message.Message):
         min_records: _builtins.int = ...,
         record: _records_pb2.RecordId | None = ...,
         limit: _builtins.int = ...,
-        since_restore_point: _builtins.str = ...,
-        until_restore_point: _builtins.str = ...,
+        since_name: _builtins.str = ...,
+        until_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["record", b"record"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_name", b"class_name", "database", b"database", "limit", b"limit", "max_response_bytes", b"max_response_bytes", "min_records", b"min_records", "record", b"record", "repository", b"repository", "since_ms", b"since_ms", "since_restore_point", b"since_restore_point", "until_ms", b"until_ms", "until_restore_point", b"until_restore_point", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_name", b"class_name", "database", b"database", "limit", b"limit", "max_response_bytes", b"max_response_bytes", "min_records", b"min_records", "record", b"record", "repository", b"repository", "since_ms", b"since_ms", "since_name", b"since_name", "until_ms", b"until_ms", "until_name", b"until_name", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -189,6 +189,8 @@ class GetHistoryResponse(_message.Message):
     MORE_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     RESTORE_POINTS_FIELD_NUMBER: _builtins.int
+    SINCE_POSITION_FIELD_NUMBER: _builtins.int
+    UNTIL_POSITION_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     """Whether older results exist. To fetch them, repeat the request with `until_ms`."""
     @_builtins.property
@@ -207,6 +209,12 @@ class GetHistoryResponse(_message.Message):
         begins with the oldest statement of this response. The versions of a record come without them.
         """
 
+    @_builtins.property
+    def since_position(self) -> _changes_pb2.TimelinePosition:
+        """The positions that `since_name` and `until_name` stand for. Version 0.6.0 ignores the names, and sets neither."""
+
+    @_builtins.property
+    def until_position(self) -> _changes_pb2.TimelinePosition: ...
     def __init__(
         self,
         *,
@@ -215,10 +223,12 @@ class GetHistoryResponse(_message.Message):
         more: _builtins.bool = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         restore_points: _abc.Iterable[_recovery_target_pb2.RestorePoint] | None = ...,
+        since_position: _changes_pb2.TimelinePosition | None = ...,
+        until_position: _changes_pb2.TimelinePosition | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["since_position", b"since_position", "until_position", b"until_position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["more", b"more", "restore_points", b"restore_points", "statements", b"statements", "versions", b"versions", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["more", b"more", "restore_points", b"restore_points", "since_position", b"since_position", "statements", b"statements", "until_position", b"until_position", "versions", b"versions", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -271,7 +271,7 @@ class UndoSelection(_message.Message):
     until_ms: _builtins.int
     """With `since_ms` or `since_name`: only the statements that had begun by this time. Defaults to now."""
     until_name: _builtins.str
-    """Overrides `until_ms`: only the statements that had begun before this restore point or snapshot."""
+    """Instead of `until_ms`: only the statements that had begun before this restore point or snapshot."""
     @_builtins.property
     def statement_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """At most 10,000, in any order."""
@@ -328,9 +328,7 @@ class ResolvedUndo(_message.Message):
     had_steps: _builtins.bool
     """Whether any of the statements consisted of several writes."""
     database_id: _builtins.int
-    """The `Database.id` of the database that the statements changed. It is 0 if `ids` is empty, so that a coordinator of
-    version 0.6.0 refuses such a job, instead of reporting that there was nothing to undo.
-    """
+    """The `Database.id` of the database that the statements in `ids` changed. Unset if `ids` is empty."""
     @_builtins.property
     def total(self) -> _history_pb2.StatementSummary:
         """The combined summary of all statements, with the id of the oldest."""

@@ -34,6 +34,7 @@ from quiesce_coordinator.jobs.progress import ProgressEstimator, count_recovered
 from quiesce_coordinator.jobs.recovery.recovery_handler import RecoveryHandler, build_recovery_job
 from quiesce_coordinator.jobs.results import build_job_error
 from quiesce_core.recovery.hidden import get_target_database, is_whole_database
+from quiesce_core.recovery.periods import check_period
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import require_right
@@ -201,8 +202,7 @@ def _validate_undo(request: RecoverRequest) -> None:
         raise InvalidRequest(
             detail="`since=` requires `user=`, or `database=` to undo the statements of all users in that database"
         )
-    if 0 < undo.until_ms < undo.since_ms and not undo.until_name:
-        raise InvalidRequest(detail="`since=` is later than `until=`")
+    check_period(undo)
     if (count := len(undo.statement_ids)) > UNDO_STATEMENTS:
         raise InvalidRequest(
             detail=f"cannot undo {count:,} statements in one request; the limit is {UNDO_STATEMENTS:,}"

@@ -277,7 +277,8 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     async def GetHistory(self, request: GetHistoryRequest, context: Context) -> AsyncIterator[GetHistoryResponse]:
         """Yield the newest statements of a database, or the newest versions of a record."""
         repository = self._repositories.get(request.repository, Lane.READERS)
-        search = partial(self._statements.read_history, repository, request)
+        is_visible = _build_visibility_filter(await self._fetch_lineage())
+        search = partial(self._statements.read_history, repository, request, is_visible)
         history = await self._run_for_caller(repository, search, has_deadline=False)
         entries = history.versions or history.statements
         # Drop the oldest quarter of the entries until the response fits.

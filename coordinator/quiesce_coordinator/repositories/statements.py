@@ -41,7 +41,7 @@ from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo_ids import UNDO_LEVEL
-from quiesce_core.recovery.undo_selection import ClusterState, build_coverage_error, find_undo_start, resolve_undo
+from quiesce_core.recovery.undo_selection import ClusterState, build_coverage_error, locate_archived_name, resolve_undo
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.history import ClusterHistory, open_history
@@ -167,10 +167,13 @@ class StatementSearch:
         while (await self._fetch_change_log()).time_ms <= time_ms and time.monotonic() < deadline_s:  # noqa: ASYNC110 — it asks the nodes
             await asyncio.sleep(_POLL_S)
 
-    async def read_history(self, repository: RepositoryHandle, request: GetHistoryRequest) -> GetHistoryResponse:
+    async def read_history(
+        self, repository: RepositoryHandle, request: GetHistoryRequest, is_visible: SnapshotFilter
+    ) -> GetHistoryResponse:
         """Wait for the archive to catch up, then search it for the requested history.
 
         If the archive does not catch up in time, the search runs anyway and the response includes a warning.
+        `is_visible` is passed to `resolve_name`.
         """
         replication = await self._client.admin.get_replication()
         if replication.role == CLUSTER_ROLE_STANDBY:
@@ -187,7 +190,9 @@ class StatementSearch:
                 raise
             warnings.append(error.message())
 
-        response = await self._search(repository, timeline_id, lambda history: read_history(history, request))
+        response = await self._search(
+            repository, timeline_id, lambda history: read_history(history, request, is_visible)
+        )
         response.warnings.extend(warnings)
         return response
 
@@ -255,10 +260,7 @@ class StatementSearch:
                     return False
                 timeline_id = await self._lineage_checker.check_archive(repository)
                 await self._wait_for_archive(repository, timeline_id)
-                lineage = Lineage.from_member_list(members)
-                await self._search(
-                    repository, timeline_id, lambda history: find_undo_start(history, snapshot_id, "", lineage)
-                )
+                await self._search(repository, timeline_id, lambda history: locate_archived_name(history, snapshot_id))
         except (QuiesceError, TimeoutError):
             return False
         return True
@@ -300,7 +302,7 @@ class StatementSearch:
             return caller is None or caller.can_use_database(database)
 
         members = (await self._client.admin.members()).proto
-        cluster = ClusterState(Lineage.from_member_list(members), members.level.level, unarchived)
+        cluster = ClusterState(members.level.level, unarchived)
         await self._search(repository, timeline_id, lambda history: resolve_undo(history, request, is_allowed, cluster))
         return request.undo.resolved.total
 

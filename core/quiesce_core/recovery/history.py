@@ -1,30 +1,36 @@
 """Implements `quiesce history`: lists the statements of a database, or the versions of a record, from an archive.
 
 No running cluster is needed. Normally the coordinator calls `read_history` on behalf of a client. With
-`--repository ADDRESS`, the CLI calls it directly. In a request, an `until_ms` of 0 means "no upper bound".
+`--repository ADDRESS`, the CLI calls it directly.
 """
 
 from __future__ import annotations
 
-import copy
 from collections import deque
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from itertools import islice, product
 from typing import NamedTuple
 
-from quiesce.errors import DatabaseNotInHistory, InvalidRequest, NoArchive, SeveralClusters, UnknownTarget
+from quiesce.errors import DatabaseNotInHistory, InvalidRequest, NoArchive, SeveralClusters
 from quiesce.limits import HISTORY_ENTRIES, HISTORY_NAMES, UNDO_STATEMENTS
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.changes import ChangePosition, format_statement_ids
 from quiesce.text import format_time
-from quiesce.v1 import changes_pb2
 from quiesce.v1.changes_pb2 import Change, ClusterChange
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, RecordVersion, StatementSummary
 from quiesce.v1.recovery_target_pb2 import RestorePoint
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
+from quiesce_core.recovery.periods import NamedState, check_period, locate_name, resolve_period
 from quiesce_core.recovery.versions import RecordReplay, is_link_change
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
-from quiesce_core.repository.archive.history import ChangeRange, ClusterHistory, open_history
+from quiesce_core.repository.archive.history import (
+    ChangeRange,
+    ClusterHistory,
+    HistoryPeriod,
+    HistoryPosition,
+    open_history,
+)
 from quiesce_core.repository.archive.lineage_rule import LineageRule
 from quiesce_core.repository.archive.search import (
     ArchivedStatement,
@@ -35,9 +41,9 @@ from quiesce_core.repository.archive.search import (
 )
 from quiesce_core.repository.archive.window import Timeline, compute_window
 from quiesce_core.repository.repository import Repository
-from quiesce_core.repository.snapshots.names import find_restore_point
+from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from quiesce_core.snapshot.lineage import Lineage, build_id_selector, format_selector, select_cluster_snapshots
+from quiesce_core.snapshot.lineage import Lineage, format_selector, select_cluster_snapshots
 from quiesce_core.snapshot.manifest import Manifest
 
 _DEFAULT_LIMIT = 20
@@ -94,24 +100,36 @@ def open_only_history(repository: Repository, cluster: str) -> ClusterHistory:
     return open_history(Archive(repository, timeline_id), takeovers.get(timeline_id, ()), window)
 
 
-def read_history(history: ClusterHistory, request: GetHistoryRequest) -> GetHistoryResponse:
+def read_history(
+    history: ClusterHistory, request: GetHistoryRequest, is_visible: SnapshotFilter = accept_any_snapshot
+) -> GetHistoryResponse:
     """Return the newest matching statements or, if the request specifies a record, its newest versions.
 
+    `is_visible` is passed to `resolve_name`.
+
     Raises:
-        InvalidRequest: the options are invalid or contradict each other.
+        InvalidRequest: the options are invalid or contradict each other, or a name belongs to another history.
         NoArchive: the repository contains no archived changes of the cluster.
         DatabaseNotInHistory: the database appears in no snapshot and in no statement.
-        UnknownTarget, OutsideRecoveryWindow: a restore point does not exist, or no longer does.
+        UnknownSnapshot, AmbiguousLabel, OutsideRecoveryWindow: a name is unknown or ambiguous, or has expired.
         DamagedObject: a file is damaged, and no repository check has detected that yet.
     """
     _check_request(request)
     if not any(timeline.coverage.unbroken_spans for timeline in history.timelines):
         raise NoArchive(repository=history.repository.location)
 
-    if request.since_restore_point or request.until_restore_point:
-        return _read_between_restore_points(history, request)
+    def locate(name: str) -> NamedState:
+        state = locate_name(history, name, is_visible)
+        if state is None:
+            raise InvalidRequest(detail=f"`{name}` is not a part of this cluster's history. Pass a time instead")
+        return state
 
-    response = GetHistoryResponse(warnings=describe_gaps(history, request))
+    period = resolve_period(request, locate)
+    response = GetHistoryResponse(
+        warnings=describe_gaps(history, period),
+        since_position=None if period.after is None else history.encode_position(period.after),
+        until_position=None if period.until is None else history.encode_position(period.until),
+    )
     if history.ends_at_promotion:
         response.warnings.append(
             "The writes since the promotion are not in this repository yet. The new primary will archive them once "
@@ -119,85 +137,19 @@ def read_history(history: ClusterHistory, request: GetHistoryRequest) -> GetHist
         )
     limit = request.limit or _DEFAULT_LIMIT
     if request.HasField("record"):
-        _add_versions(response, history, request, limit)
+        _add_versions(response, history, request, period, limit)
     else:
-        _add_statements(response, history, request, limit)
-        _add_restore_points(response, history, request, limit)
+        _add_statements(response, history, request, period, limit)
     return response
 
 
-def _read_between_restore_points(history: ClusterHistory, request: GetHistoryRequest) -> GetHistoryResponse:
-    """Read the history by the times of the restore points, and drop what lies beyond them within those milliseconds."""
-    since = _find_restore_point(history, request.since_restore_point)
-    until = _find_restore_point(history, request.until_restore_point)
-    time_request = copy.deepcopy(request)
-    time_request.since_restore_point = time_request.until_restore_point = ""
-    time_request.since_ms = since.time_ms if since else request.since_ms
-    time_request.until_ms = until.time_ms if until else request.until_ms
-    response = read_history(history, time_request)
-
-    def is_early(time_ms: int, position: changes_pb2.ChangePosition) -> bool:
-        return since is not None and not _follows_point(since, time_ms, position)
-
-    def is_late(time_ms: int, position: changes_pb2.ChangePosition) -> bool:
-        return until is not None and _follows_point(until, time_ms, position)
-
-    statements = [row for row in response.statements if not is_early(row.last_ms, row.last)]
-    versions = [row for row in response.versions if not is_early(row.time_ms, row.position)]
-    has_reached_since = len(statements) < len(response.statements) or len(versions) < len(response.versions)
-    points_between = (
-        point
-        for point in response.restore_points
-        if point != until and not is_early(point.time_ms, point.position) and not is_late(point.time_ms, point.position)
-    )
-    return GetHistoryResponse(
-        statements=(row for row in statements if not is_late(row.first_ms, row.first)),
-        versions=(row for row in versions if not is_late(row.time_ms, row.position)),
-        restore_points=(point for point in (until, *points_between, since) if point is not None),
-        more=response.more and not has_reached_since,
-        warnings=response.warnings,
-    )
-
-
-def _follows_point(point: RestorePoint, time_ms: int, position: changes_pb2.ChangePosition) -> bool:
-    point_position = ChangePosition.from_message(point.position)
-    return (time_ms, ChangePosition.from_message(position)) > (point.time_ms, point_position)
-
-
-def _find_restore_point(history: ClusterHistory, name: str) -> RestorePoint | None:
-    """Return the restore point with this name, or None if the name is empty."""
-    if not name:
-        return None
-    snapshots = [snapshot for timeline in history.timelines for snapshot in timeline.snapshots]
-    if not snapshots:
-        raise UnknownTarget(name=name, repository=history.repository.location)
-    timeline = find_restore_point(history.repository, name, build_id_selector(snapshots[-1].cluster_id)).timeline
-    return timeline.describe_restore_point(
-        next(point for point in timeline.list_restore_points() if point.name == name)
-    )
-
-
-def _add_restore_points(
-    response: GetHistoryResponse, history: ClusterHistory, request: GetHistoryRequest, limit: int
-) -> None:
-    """Add the newest `limit` restore points of the period that the response's statements cover."""
-    since_ms = min(statement.first_ms for statement in response.statements) if response.more else request.since_ms
-    points = (
-        timeline.describe_restore_point(point)
-        for timeline in reversed(history.timelines)
-        for point in reversed(timeline.list_restore_points())
-        if point.time_ms >= since_ms and not _is_after_until(request, point.time_ms)
-    )
-    response.restore_points.extend(islice(points, limit))
-
-
 def _add_versions(
-    response: GetHistoryResponse, history: ClusterHistory, request: GetHistoryRequest, limit: int
+    response: GetHistoryResponse, history: ClusterHistory, request: GetHistoryRequest, period: HistoryPeriod, limit: int
 ) -> None:
     """Add the newest `limit` versions of the requested record to the response."""
-    database_id = _find_database_id(history, request)
+    database_id = _find_database_id(history, request.database, period)
     replays = _list_replays(history)
-    versions = list(islice(_iterate_versions(replays, request, database_id, limit + 1), limit + 1))
+    versions = list(islice(_iterate_versions(replays, request, period, database_id, limit + 1), limit + 1))
     response.versions.extend(versions[:limit])
     response.more = len(versions) > limit
     if not _reaches_end(replays, history.timelines[-1]):
@@ -205,25 +157,41 @@ def _add_versions(
 
 
 def _add_statements(
-    response: GetHistoryResponse, history: ClusterHistory, request: GetHistoryRequest, limit: int
+    response: GetHistoryResponse, history: ClusterHistory, request: GetHistoryRequest, period: HistoryPeriod, limit: int
 ) -> None:
-    """Add the newest `limit` matching statements to the response."""
+    """Add the newest `limit` matching statements to the response, and the restore points between them."""
     selection = StatementFilter(
         database=request.database,
         user=request.user,
         class_name=request.class_name,
-        since_ms=request.since_ms,
-        until_ms=request.until_ms or None,
+        period=period,
         min_records=request.min_records,
     )
     # Fetch one extra statement to find out whether there are more.
     statements = list_statements(history, selection, limit + 1)
-    if statements:
-        response.statements.extend(map(_explain_statement, statements[:limit]))
-        response.more = len(statements) > limit
-    else:
+    if not statements:
         # This raises an error for an unknown database, so that a misspelt name does not look like an idle database.
-        _find_database_id(history, GetHistoryRequest(database=request.database))
+        _find_database_id(history, request.database, HistoryPeriod())
+    listed_statements = statements[:limit]
+    response.statements.extend(map(_explain_statement, listed_statements))
+    response.more = len(statements) > limit
+
+    # If older statements are left out, so are the restore points between them.
+    oldest = min(statement.begin for statement in listed_statements).previous() if response.more else None
+    response.restore_points.extend(islice(_iterate_restore_points(history, period, oldest), limit))
+
+
+def _iterate_restore_points(
+    history: ClusterHistory, period: HistoryPeriod, oldest: HistoryPosition | None
+) -> Iterator[RestorePoint]:
+    """Yield the restore points of a period, including those at its ends, from the newest back to `oldest`, if set."""
+    for index, timeline in reversed(list(enumerate(history.timelines))):
+        for point in reversed(timeline.list_restore_points()):
+            position = HistoryPosition(index, point.position)
+            if oldest is not None and position < oldest:
+                return
+            if position == period.after or period.contains(position, point.time_ms):
+                yield timeline.describe_restore_point(point)
 
 
 def _check_request(request: GetHistoryRequest) -> None:
@@ -231,34 +199,24 @@ def _check_request(request: GetHistoryRequest) -> None:
         raise InvalidRequest(detail="the database name is missing")
     if request.limit > HISTORY_ENTRIES:
         raise InvalidRequest(detail=f"the limit must be at most {HISTORY_ENTRIES:,}, but is {request.limit:,}")
-    if request.since_ms and request.since_restore_point:
-        raise InvalidRequest(detail="`since_ms` and `since_restore_point` cannot be used together")
-    if request.until_ms and request.until_restore_point:
-        raise InvalidRequest(detail="`until_ms` and `until_restore_point` cannot be used together")
-    if 0 < request.until_ms < request.since_ms:
-        raise InvalidRequest(detail="`since=` is later than `until=`")
+    check_period(request)
     if request.HasField("record") and (request.class_name or request.min_records):
         raise InvalidRequest(
             detail="`class_name=` and `min_records=` filter statements, so they do not apply to `record=`"
         )
 
 
-def _is_after_until(request: GetHistoryRequest, time_ms: int) -> bool:
-    """Return whether the request has an upper time bound, and `time_ms` is beyond it."""
-    return 0 < request.until_ms < time_ms
-
-
-def describe_gaps(history: ClusterHistory, request: GetHistoryRequest) -> list[str]:
-    """Return warnings about the parts of the requested period that the archive does not cover."""
+def describe_gaps(history: ClusterHistory, period: HistoryPeriod) -> list[str]:
+    """Return warnings about the times within a period that the archive does not cover."""
     warnings = [
         f"The changes from {format_time(gap.after_ms)} to {format_time(gap.until_ms)} are missing: {gap.gap}."
         for gap in history.list_gaps()
-        if gap.until_ms >= request.since_ms and not _is_after_until(request, gap.after_ms)
+        if gap.until_ms >= period.since_ms and (period.until_ms is None or gap.after_ms <= period.until_ms)
     ][-_MAX_GAP_WARNINGS:]
     starts_ms = (span.after_ms for timeline in history.timelines for span in timeline.coverage.unbroken_spans)
     start_ms = next(starts_ms, 0)
-    earliest_requested_ms = request.since_ms or request.until_ms
-    if 0 < earliest_requested_ms < start_ms:
+    earliest_requested_ms = period.since_ms or period.until_ms
+    if earliest_requested_ms and earliest_requested_ms < start_ms:
         warnings.insert(0, f"The archive begins at {format_time(start_ms)}.")
     return warnings
 
@@ -338,28 +296,29 @@ def summarize_statement(statement: ArchivedStatement) -> StatementSummary:
     )
 
 
-def _find_database_id(history: ClusterHistory, request: GetHistoryRequest) -> int:
-    """Return the id of the last database that had the requested name, up to `request.until_ms`.
+def _find_database_id(history: ClusterHistory, name: str, period: HistoryPeriod) -> int:
+    """Return the id of the last database that had a name, up to the end of a period.
 
     Raises:
         DatabaseNotInHistory: the name appears in no snapshot and in no statement.
     """
-    snapshots = [base.snapshot for timeline in history.timelines for base in timeline.bases if base.span]
-    earlier = [snapshot for snapshot in snapshots if not _is_after_until(request, snapshot.log_position.time_ms)]
-    since_ms = 0
+    replays = _list_replays(history)
+    earlier = [replay for replay in replays if not period.ends_before(replay.start, replay.start_ms)]
+    # Only the end of the period matters, because the database may have been idle during it.
+    search_period = HistoryPeriod(until_ms=period.until_ms, until=period.until)
     database_id = None
-    for snapshot in earlier or snapshots[:1]:
-        for database in snapshot.databases:
-            if database.name == request.database:
-                since_ms = snapshot.log_position.time_ms
+    for replay in earlier or replays[:1]:
+        for database in replay.snapshot.databases:
+            if database.name == name:
+                search_period = replace(search_period, after=replay.start)
                 database_id = database.id
 
     # The database may have been created or replaced after that snapshot, so the newest statement takes precedence.
-    selection = StatementFilter(request.database, since_ms=since_ms, until_ms=request.until_ms or None)
+    selection = StatementFilter(name, period=search_period)
     for statement in list_statements(history, selection, limit=1):
         database_id = statement.database_id
     if database_id is None:
-        raise DatabaseNotInHistory(database=request.database, repository=history.repository.location)
+        raise DatabaseNotInHistory(database=name, repository=history.repository.location)
     return database_id
 
 
@@ -367,9 +326,16 @@ class _Replay(NamedTuple):
     """A snapshot, and the changes that follow it up to the next snapshot or gap."""
 
     snapshot: Manifest
+    # The position of the snapshot.
+    start: HistoryPosition
+    # One range for each timeline, beginning with the snapshot's timeline.
     ranges: list[ChangeRange]
     # Whether the previous replay leads up to this snapshot without a gap.
     is_continuation: bool
+
+    @property
+    def start_ms(self) -> int:
+        return self.snapshot.log_position.time_ms
 
 
 def _list_replays(history: ClusterHistory) -> list[_Replay]:
@@ -399,7 +365,8 @@ def _list_replays(history: ClusterHistory) -> list[_Replay]:
         for base in bases:
             changes = ChangeRange(timeline.archive, base.start, base.end)
             is_continuation = base.span == previous_span
-            replays.append(_Replay(base.snapshot, [changes], is_continuation=is_continuation))
+            start = HistoryPosition(index, base.start)
+            replays.append(_Replay(base.snapshot, start, [changes], is_continuation=is_continuation))
             previous_span = base.span
         continues_across_takeover = _reaches_end(replays, timeline) and history.find_gap_after(index) is None
     return replays
@@ -416,34 +383,33 @@ def _reaches_end(replays: list[_Replay], timeline: Timeline) -> bool:
 
 
 def _iterate_versions(
-    replays: list[_Replay], request: GetHistoryRequest, database_id: int, limit: int
+    replays: list[_Replay], request: GetHistoryRequest, period: HistoryPeriod, database_id: int, limit: int
 ) -> Iterator[RecordVersion]:
     """Yield the versions of `request.record` that match the requested period and user, newest first.
 
     Each replay (a snapshot and the changes after it) must be applied forwards, so its last `limit` versions are
     buffered and then reversed. Older replays are read only if the caller keeps iterating.
     """
-
-    def is_selected(version: RecordVersion) -> bool:
-        is_in_period = version.time_ms >= request.since_ms and not _is_after_until(request, version.time_ms)
-        return is_in_period and request.user in ("", version.user)
-
     rid = RID.from_proto(request.record)
-    for snapshot, ranges, is_continuation in reversed(replays):
-        archive, position, _ = ranges[0]
-        if _is_after_until(request, snapshot.log_position.time_ms):
+    for replay in reversed(replays):
+        if period.ends_before(replay.start, replay.start_ms):
             continue
-        record = _read_snapshot_record(archive.repository, snapshot, database_id, rid)
-        changes = read_record_changes(ranges, database_id, [rid.parts])
-        versions = _RecordFollower(rid, record, snapshot.snapshot_id).iterate_versions(changes)
-        yield from reversed(deque(filter(is_selected, versions), maxlen=limit))
+        record = _read_snapshot_record(replay.ranges[0].archive.repository, replay.snapshot, database_id, rid)
+        follower = _RecordFollower(rid, record, replay.snapshot.snapshot_id)
+        versions: deque[RecordVersion] = deque(maxlen=limit)
+        for index, change_range in enumerate(replay.ranges, replay.start.timeline_index):
+            for version in follower.iterate_versions(read_record_changes([change_range], database_id, [rid.parts])):
+                position = HistoryPosition(index, ChangePosition.from_message(version.position))
+                if period.contains(position, version.time_ms) and request.user in ("", version.user):
+                    versions.append(version)
+        yield from reversed(versions)
 
-        if snapshot.log_position.time_ms < request.since_ms:
+        if period.begins_after(replay.start, replay.start_ms):
             return
-        if record is not None and not is_continuation and not request.user:
+        if record is not None and not replay.is_continuation and not request.user:
             # No earlier replay leads up to this snapshot, so the write that produced its version is unknown. Report
             # that version as "found". Its author is unknown too, so it never matches a user filter.
-            message = RecordVersion(position=position.to_message(), time_ms=snapshot.log_position.time_ms)
+            message = RecordVersion(position=replay.start.position.to_message(), time_ms=replay.start_ms)
             yield _describe_version(message, RecordVersion.EVENT_FOUND, None, record)
 
 

@@ -53,7 +53,9 @@ class VersionAuthor(NamedTuple):
     statement_id: int
     # Whether it is one of the statements to undo.
     is_selected: bool
-    # The statements that it reverts, if it is an undo.
+    # Whether it is an undo that says which statements it reverts. Undos in older archives do not.
+    is_declared_undo: bool
+    # The statements that it reverts. Statements before the recovery point may be missing.
     undoes: frozenset[int]
     # Whether it is an undo of only selected statements or other such undos, for example an interrupted run.
     is_earlier_undo: bool
@@ -181,7 +183,7 @@ class _LinkTrace(msgspec.Struct, array_like=True, gc=False):
         if not author.restores_old_state:
             return 0
         # Recoveries, and undos in older archives, do not list what they revert, so they may revert any statement.
-        reverted_ids = author.undoes.intersection(self.shares) if author.undoes else self.shares.keys()
+        reverted_ids = author.undoes.intersection(self.shares) if author.is_declared_undo else self.shares.keys()
         # Only changes in the opposite direction can be reverted. Multiplying by `-sign` makes those positive.
         sign = 1 if added > 0 else -1
         revertible_selected = -sign * sum(self.shares[statement_id] for statement_id in reverted_ids)

@@ -21,6 +21,7 @@ from functools import cached_property
 from itertools import chain, groupby
 from operator import attrgetter
 from shlex import quote
+from typing import NamedTuple
 
 from quiesce.errors import DatabaseReplacedSince, UnknownDatabase
 from quiesce.limits import UNDO_OTHER_RECORDS
@@ -43,12 +44,12 @@ from quiesce_core.recovery.schema.tracing import SchemaTrace
 from quiesce_core.recovery.selection import iterate_in_thread
 from quiesce_core.recovery.tracing import ArchivedWrite, RecordTrace, VersionAuthor, count_links
 from quiesce_core.recovery.undo_ids import derive_undo_id
-from quiesce_core.recovery.undo_selection import is_of_user
+from quiesce_core.recovery.undo_selection import get_database_id, is_of_user
 from quiesce_core.recovery.vertices import GraphSchema
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
 from quiesce_core.recovery.writer import LiveDatabase
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.archive.history import ChangeRange, HistoryPosition
+from quiesce_core.repository.archive.history import ChangeRange, clip_ranges
 from quiesce_core.repository.archive.search import read_record_changes, scan_changes, starts_undo
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
 from quiesce_core.schema.compiled_schema import CompiledSchema
@@ -79,7 +80,7 @@ async def undo_statement(
         UndoConflict, RecoveryContended, FailedAfterChange: as in `recover_part`.
     """
     statements = request.undo.resolved
-    database_id = statements.database_id or statements.period.database_id
+    database_id = get_database_id(statements)
     # None if the database was created after the recovery point. All its records are then in the archive.
     old_database = await asyncio.to_thread(_open_old_database, point, database_id)
     try:
@@ -129,6 +130,13 @@ def _open_old_database(point: RecoveryPoint, database_id: int) -> SnapshotDataba
     return None
 
 
+class _StatementIds(NamedTuple):
+    """The ids of some statements. `is_complete` is false if there may be more, before the recovery point."""
+
+    ids: frozenset[int]
+    is_complete: bool
+
+
 class _StatementTracer:
     """Reads the selected statements and all later changes from the archive.
 
@@ -156,7 +164,7 @@ class _StatementTracer:
         if resolved.HasField("unarchived_range") and attempt.number > 1:
             self._later_ranges.append(self._open_range(resolved.unarchived_range))
 
-        self._ids = frozenset(resolved.ids) or self._list_period_ids(resolved.period)
+        self._ids = frozenset(resolved.ids) or self._list_period_ids(resolved.period).ids
         # The selected statements, their undos, the undos of these undos, and so on.
         self._related_ids = set(self._ids)
         # The undos seen so far, keyed by statement id and user, because any client can copy the id of an undo.
@@ -181,15 +189,18 @@ class _StatementTracer:
         # Within the selected ranges, several users can share one of these ids only if the request specifies a user.
         return change.statement_id in self._ids and is_of_user(self._undo, change.user)
 
-    def _list_period_ids(self, period: StatementPeriod) -> frozenset[int]:
-        """Return the ids of the statements in a period. The id 0 stands for all those before the recovery point."""
-        ranges = [*self._earlier_ranges, *self._selected_ranges, *self._later_ranges]
-        ids = set() if _covers_start(ranges, period) else {0}
+    def _list_period_ids(self, period: StatementPeriod) -> _StatementIds:
+        """Return the statements in a period, except for undos, as far as they follow the recovery point."""
+        clipped = clip_ranges([*self._earlier_ranges, *self._selected_ranges, *self._later_ranges], period)
+        ids: set[int] = set()
         undo_ids: set[int] = set()
-        for change in _scan_ranges(_clip_ranges(ranges, period), self._database_id):
-            if not change.hidden and is_of_user(period, change.user):
-                (undo_ids if starts_undo(change) else ids).add(change.statement_id)
-        return frozenset(ids - undo_ids)
+        for change in _scan_ranges(clipped.ranges, self._database_id):
+            if change.hidden or not is_of_user(period, change.user):
+                continue
+            ids.add(change.statement_id)
+            if starts_undo(change):
+                undo_ids.add(change.statement_id)
+        return _StatementIds(frozenset(ids - undo_ids), is_complete=clipped.includes_start)
 
     def has_seen_undo(self, statement_id: int) -> bool:
         """Return whether `trace_records` found writes of the undo with this statement id."""
@@ -202,7 +213,8 @@ class _StatementTracer:
                 self._add_record_ids(cluster)
         if not self._dropped_clusters:
             return
-        # A drop does not list its records. They are those of the recovery point, and those that anyone added later.
+        # The change that drops a record cluster does not list its records. So add every record that any statement wrote
+        # to that record cluster since the recovery point. `_load_old_records` adds the older records.
         for change in _scan_ranges([*self._earlier_ranges, *self._selected_ranges], self._database_id):
             for cluster in change.clusters:
                 if cluster.cluster in self._dropped_clusters:
@@ -297,12 +309,12 @@ class _StatementTracer:
         if (undo := self._undos.get(key)) is not None:
             return undo._replace(is_selected=is_selected)
         if change.HasField("undoes_period"):
-            undoes = self._list_period_ids(change.undoes_period)
+            undone = self._list_period_ids(change.undoes_period)
         else:
-            undoes = frozenset(change.undoes)
-        is_earlier_undo = bool(undoes) and undoes <= self._related_ids
-        author = VersionAuthor(change.statement_id, is_selected, undoes, is_earlier_undo)
-        if undoes:
+            undone = _StatementIds(frozenset(change.undoes), is_complete=True)
+        is_earlier_undo = bool(undone.ids) and undone.is_complete and undone.ids <= self._related_ids
+        author = VersionAuthor(change.statement_id, is_selected, starts_undo(change), undone.ids, is_earlier_undo)
+        if author.is_declared_undo:
             self._undos[key] = author
         if is_earlier_undo:
             self._related_ids.add(change.statement_id)
@@ -340,34 +352,6 @@ class _StatementTracer:
                         if len(notes) == UNDO_OTHER_RECORDS:
                             return list(notes.values())
         return list(notes.values())
-
-
-def _rank_position(ranges: list[ChangeRange], timeline_id: str, position: ChangePosition) -> HistoryPosition:
-    """Make positions in consecutive ranges comparable. A timeline that they do not include comes before them all."""
-    timeline_ids = [change_range.archive.timeline_id for change_range in ranges]
-    return HistoryPosition(timeline_ids.index(timeline_id) if timeline_id in timeline_ids else -1, position)
-
-
-def _rank_period(ranges: list[ChangeRange], period: StatementPeriod) -> list[HistoryPosition]:
-    """Return the positions `after` and `until` of a period: see `_rank_position`."""
-    bounds = (period.after, period.until)
-    return [_rank_position(ranges, bound.timeline_id, ChangePosition.from_message(bound.position)) for bound in bounds]
-
-
-def _covers_start(ranges: list[ChangeRange], period: StatementPeriod) -> bool:
-    after, _ = _rank_period(ranges, period)
-    return after >= HistoryPosition(0, ranges[0].after)
-
-
-def _clip_ranges(ranges: list[ChangeRange], period: StatementPeriod) -> Iterator[ChangeRange]:
-    """Yield the parts of consecutive ranges that lie within a period."""
-    period_after, period_until = _rank_period(ranges, period)
-    for archive, range_after, range_until in ranges:
-        start = _rank_position(ranges, archive.timeline_id, range_after)
-        after = max(start, period_after)
-        until = period_until if range_until is None else min(start._replace(position=range_until), period_until)
-        if after.timeline_index == start.timeline_index and after < until:
-            yield ChangeRange(archive, after.position, until.position)
 
 
 def _scan_ranges(ranges: Iterable[ChangeRange], database_id: int | None = None) -> Iterator[Change]:

@@ -25,8 +25,7 @@ from quiesce.errors import (
 from quiesce.limits import UNDO_PERIOD_STATEMENTS, UNDO_STATEMENTS
 from quiesce.records.changes import format_statement_id, format_statement_ids
 from quiesce.text import format_time
-from quiesce.v1.changes_pb2 import Change, StatementPeriod, TimelinePosition
-from quiesce.v1.history_pb2 import GetHistoryRequest
+from quiesce.v1.changes_pb2 import Change, StatementPeriod
 from quiesce.v1.recovery_job_pb2 import (
     ON_CONFLICT_OVERWRITE,
     ON_CONFLICT_SKIP,
@@ -37,8 +36,9 @@ from quiesce.v1.recovery_job_pb2 import (
 )
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.recovery.history import describe_gaps, summarize_statement
+from quiesce_core.recovery.periods import NamedState, locate_name, resolve_period
 from quiesce_core.recovery.undo_ids import UNDO_LEVEL
-from quiesce_core.repository.archive.history import ChangeRange, ClusterHistory, HistoryPosition
+from quiesce_core.repository.archive.history import ChangeRange, ClusterHistory, HistoryPeriod, HistoryPosition
 from quiesce_core.repository.archive.search import (
     MAX_STATEMENT_PAUSE_MS,
     ArchivedStatement,
@@ -47,10 +47,7 @@ from quiesce_core.repository.archive.search import (
     scan_history_backwards,
     starts_undo,
 )
-from quiesce_core.repository.archive.window import get_snapshot_position
-from quiesce_core.repository.snapshots.names import NamedRestorePoint, resolve_name
 from quiesce_core.repository.snapshots.targets import resolve_position
-from quiesce_core.snapshot.lineage import Lineage
 
 ChangeFilter = Callable[[Change], bool]
 # A statement's id and its user. Any client can copy the id of another user's statement.
@@ -64,7 +61,6 @@ class ClusterState(NamedTuple):
     `unarchived` is set if the cluster has not changed since its promotion. It then needs no archive of its own.
     """
 
-    lineage: Lineage | None
     level: int
     unarchived: ArchiveRange | None = None
 
@@ -110,8 +106,8 @@ def resolve_undo(
     if undo.statement_ids:
         selection = _select_by_id(history, set(undo.statement_ids), matches)
     else:
-        selection = _select_period(history, request, matches, cluster.lineage)
-    summary = _Summary(reverts_schema=cluster.level >= UNDO_LEVEL)
+        selection = _select_period(history, request, matches)
+    summary = _Summary(can_change_schema=cluster.level >= UNDO_LEVEL)
     with closing(scan_history_backwards(history, selection.after)) as changes:
         for position, change in changes:
             if (change.statement_id, change.user) in selection.keys and matches(change):
@@ -124,18 +120,13 @@ def resolve_undo(
     resolved = ResolvedUndo(
         total=summarize_statement(total),
         count=len(summary.ids),
-        period=selection.period,
         schema_ids=reversed(summary.skipped_ids),
         had_steps=summary.had_steps,
         selected_ranges=map(ChangeRange.to_message, history.list_ranges(position_before, total.end)),
         later_ranges=map(ChangeRange.to_message, history.list_ranges(total.end)),
         unarchived_range=cluster.unarchived if history.ends_at_promotion else None,
     )
-    if selection.period is not None:
-        resolved.period.database_id = total.database_id
-    if selection.period is None or len(summary.ids) <= UNDO_STATEMENTS:
-        resolved.ids.extend(reversed(summary.ids))
-        resolved.database_id = total.database_id
+    _identify_statements(resolved, list(reversed(summary.ids)), selection.period, total.database_id)
     if point_position != position_before:
         resolved.earlier_ranges.extend(
             map(ChangeRange.to_message, history.list_ranges(point_position, position_before))
@@ -145,6 +136,27 @@ def resolve_undo(
     request.point.CopyFrom(point)
     request.database = total.database
     request.snapshot_id = point.snapshot_id
+
+
+def _identify_statements(
+    resolved: ResolvedUndo, ids: list[int], period: StatementPeriod | None, database_id: int
+) -> None:
+    """Store the statements in two forms, as far as possible: as a period, and as a list of ids.
+
+    Each form has its own database id. A coordinator of version 0.6.0, which may take over the job, reads only the list.
+    Without a list, it finds no database and fails, instead of reporting that there was nothing to undo.
+    """
+    if period is not None:
+        resolved.period.CopyFrom(period)
+        resolved.period.database_id = database_id
+    if period is None or len(ids) <= UNDO_STATEMENTS:
+        resolved.ids.extend(ids)
+        resolved.database_id = database_id
+
+
+def get_database_id(resolved: ResolvedUndo) -> int:
+    """Return the id of the database that the statements of an undo changed."""
+    return resolved.database_id if resolved.ids else resolved.period.database_id
 
 
 def is_of_user(selection: UndoSelection | StatementPeriod, user: str) -> bool:
@@ -164,94 +176,99 @@ def _select_by_id(history: ClusterHistory, ids: set[int], matches: ChangeFilter)
     return _Selection(keys, statements[0].begin.previous())
 
 
-def _select_period(
-    history: ClusterHistory, request: RecoverRequest, matches: ChangeFilter, lineage: Lineage | None
-) -> _Selection:
+@dataclass(slots=True)
+class _PeriodStatements:
+    """The statements that wrote in a period. Start with the period's last change, and add changes newest first."""
+
+    # The last and the first change in the period.
+    last: HistoryPosition
+    first: HistoryPosition
+    # The first change of these statements, which may precede the period.
+    begin: HistoryPosition
+    keys: set[_StatementKey] = field(default_factory=set)
+    # The undos among them, each with the change that says which statements it reverts.
+    undos: dict[_StatementKey, Change] = field(default_factory=dict)
+
+    def add_earlier_change(self, position: HistoryPosition, change: Change, *, is_in_period: bool) -> bool:
+        """Add a change if it belongs to a statement of the period, and return whether it does."""
+        key = change.statement_id, change.user
+        if is_in_period:
+            self.first = position
+            self.keys.add(key)
+            _check_statement_count(len(self.keys), UNDO_PERIOD_STATEMENTS)
+        if key not in self.keys:
+            return False
+        self.begin = position
+        if starts_undo(change):
+            self.undos[key] = change
+        return True
+
+
+def _select_period(history: ClusterHistory, request: RecoverRequest, matches: ChangeFilter) -> _Selection:
     """Select the statements that wrote in the request's period, except for undos. Fail if there are none.
 
     The period may include this command's own earlier run, which must not be reverted.
     """
     undo = request.undo
-    if undo.since_name:
-        start = find_undo_start(history, undo.since_name, request.database, lineage)
-    else:
-        start = None
+    if not undo.since_name:
         _check_time_is_covered(history, undo.since_ms)
-    end = find_undo_start(history, undo.until_name, request.database, lineage) if undo.until_name else None
-    if start is not None and end is not None and end < start:
-        raise InvalidRequest(detail="`since=` is later than `until=`")
-    is_in_period = _build_period_filter(history, undo, end)
+    requested_period = resolve_period(undo, lambda name: locate_archived_name(history, name, request.database))
 
-    keys: set[_StatementKey] = set()
-    undos: dict[_StatementKey, Change] = {}
-    # The first and the last change in the period, and the first change of its statements, which may be earlier.
-    first = last = begin = None
+    statements = _find_period_statements(history, undo, requested_period, matches)
+    if statements is None:
+        since = f"`{undo.since_name}`" if undo.since_name else format_time(undo.since_ms)
+        description = f"since {since} that matches the user, database and time range"
+        raise UnknownStatement(statement=description, repository=history.repository.location)
+
+    period = StatementPeriod(
+        user=undo.user if undo.HasField("user") else None,
+        after=history.encode_position(statements.first.previous()),
+        until=history.encode_position(statements.last),
+    )
+    _check_undos_are_inside(history, statements.undos, statements.keys, period)
+    return _Selection(statements.keys - statements.undos.keys(), statements.begin.previous(), period)
+
+
+def _find_period_statements(
+    history: ClusterHistory, undo: UndoSelection, requested_period: HistoryPeriod, matches: ChangeFilter
+) -> _PeriodStatements | None:
+    """Scan the history backwards for the statements that wrote in the period. Return None if there are none.
+
+    A statement that was running at `since_ms` is selected in full. With a name, only its later writes are selected.
+    """
+    period = _decode_earlier_period(history, undo) or requested_period
+    statements = None
     begin_ms = undo.since_ms
-    with closing(scan_history_backwards(history, start)) as changes:
+    with closing(scan_history_backwards(history, requested_period.after)) as changes:
         for position, change in changes:
             if change.time_ms < begin_ms - MAX_STATEMENT_PAUSE_MS:
                 break
             if not matches(change):
                 continue
-            key = change.statement_id, change.user
-            if is_in_period(position, change):
-                keys.add(key)
-                first = position
-                last = last or position
-                _check_statement_count(len(keys), UNDO_PERIOD_STATEMENTS)
-            if key in keys:
-                begin = position
+            is_in_period = period.contains(position, change.time_ms)
+            if statements is None and is_in_period:
+                statements = _PeriodStatements(last=position, first=position, begin=position)
+            if statements is not None and statements.add_earlier_change(position, change, is_in_period=is_in_period):
                 begin_ms = min(begin_ms, change.time_ms)
-                if starts_undo(change):
-                    undos[key] = change
-
-    if first is None or last is None or begin is None:
-        since = f"`{undo.since_name}`" if undo.since_name else format_time(undo.since_ms)
-        statement = f"since {since} that matches the user, database and time range"
-        raise UnknownStatement(statement=statement, repository=history.repository.location)
-    period = StatementPeriod(after=history.encode_position(first.previous()), until=history.encode_position(last))
-    if undo.HasField("user"):
-        period.user = undo.user
-    _check_undos_are_inside(history, undos, keys, period)
-    return _Selection(keys - undos.keys(), begin.previous(), period)
+    return statements
 
 
-def find_undo_start(history: ClusterHistory, name: str, database: str, lineage: Lineage | None) -> HistoryPosition:
-    """Return the position that a restore point, a label or a snapshot id stands for.
+def locate_archived_name(history: ClusterHistory, name: str, database: str = "") -> NamedState:
+    """Like `locate_name`, for a state from which an unbroken archive must lead to the end of the history.
 
     Raises:
-        ChangesSinceNotArchived: no unbroken archive leads from that position to the end of the history.
+        ChangesSinceNotArchived: there is no such archive. The remedy mentions `database`.
         QuiesceError: see `resolve_name`.
     """
-
-    def refuse(detail: str) -> ChangesSinceNotArchived:
-        return build_coverage_error(name, database, detail)
-
-    named = resolve_name(history.repository, name, lineage=lineage)
-    if isinstance(named, NamedRestorePoint):
-        snapshot = None
-        timeline_id = named.timeline.id
-        position = named.position
-    else:
-        snapshot = history.repository.read_manifest(named.snapshot_id)
-        timeline_id = snapshot.timeline_id
-        position = get_snapshot_position(snapshot)
-    start = history.decode_position(TimelinePosition(timeline_id=timeline_id, position=position.to_message()))
-    if start is None:
-        raise refuse("this cluster's archive does not continue that state")
-
-    spans = history.timelines[start.timeline_index].coverage.unbroken_spans
-    span = next((span for span in reversed(spans) if span.after <= start.position), None)
-    if span is None:
-        raise refuse("the archive begins after that state")
-    if gap := history.find_gap_since(start):
-        raise refuse(
-            f"the changes from {format_time(gap.after_ms)} to {format_time(gap.until_ms)} are missing: {gap.gap}"
-        )
-    # A cluster that was rolled back reuses its positions. Only the checkpoint proves that both come from the same log.
-    if snapshot is not None and snapshot.checkpoint_log_time_ms and span.find_checkpoint(snapshot) is None:
-        raise refuse("this cluster's archive does not continue that state")
-    return start
+    state = locate_name(history, name)
+    if state is None:
+        raise build_coverage_error(name, database, "this cluster's archive does not continue that state")
+    if gap := history.find_gap_since(state.position):
+        detail = f"the changes from {format_time(gap.after_ms)} to {format_time(gap.until_ms)} are missing: {gap.gap}"
+        raise build_coverage_error(name, database, detail)
+    if not state.is_in_archive:
+        raise build_coverage_error(name, database, "the archive does not include that state")
+    return state
 
 
 def build_coverage_error(name: str, database: str, detail: str) -> ChangesSinceNotArchived:
@@ -260,30 +277,26 @@ def build_coverage_error(name: str, database: str, detail: str) -> ChangesSinceN
 
 
 def _check_time_is_covered(history: ClusterHistory, since_ms: int) -> None:
-    if gaps := describe_gaps(history, GetHistoryRequest(since_ms=since_ms)):
+    if gaps := describe_gaps(history, HistoryPeriod(since_ms=since_ms)):
         detail = f"statements may be missing. {gaps[-1]} Choose a later time"
         location = history.repository.location
         raise OutsideRecoveryWindow(repository=location, target="the state at `since=`", detail=detail)
 
 
-def _build_period_filter(
-    history: ClusterHistory, undo: UndoSelection, end: HistoryPosition | None
-) -> Callable[[HistoryPosition, Change], bool]:
-    """Return a function that tells whether a change is in the period. Positions from an earlier search come first."""
+def _decode_earlier_period(history: ClusterHistory, undo: UndoSelection) -> HistoryPeriod | None:
+    """Return the period that an earlier search or a dry run has found, so that no newer statements are selected."""
     if undo.resolved.HasField("period"):
         period = undo.resolved.period
     elif undo.HasField("period"):
         period = undo.period
-    elif end is not None:
-        return lambda position, change: undo.since_ms <= change.time_ms and position <= end
     else:
-        return lambda _, change: undo.since_ms <= change.time_ms <= (undo.until_ms or change.time_ms)
+        return None
 
     after = history.decode_position(period.after)
     until = history.decode_position(period.until)
     if after is None or until is None:
         raise InvalidRequest(detail="`period` is not a part of this cluster's history. Repeat the dry run")
-    return lambda position, _: after < position <= until
+    return HistoryPeriod(after=after, until=until)
 
 
 def _check_undos_are_inside(
@@ -327,7 +340,7 @@ class _Summary:
     """What the selected statements did together. Add their changes newest first."""
 
     # Whether the cluster level lets an undo change the schema.
-    reverts_schema: bool
+    can_change_schema: bool
     # One statement that spans all the statements and sums their counts. It has the id of the first.
     total: ArchivedStatement | None = None
     # The statements, in reverse order of their last writes. Only the keys are used.
@@ -347,7 +360,7 @@ class _Summary:
             if describe_irreversible(change):
                 self.irreversible = _PlacedChange(position, change)
                 return
-            if not self.reverts_schema:
+            if not self.can_change_schema:
                 self.skipped_ids.append(change.statement_id)
                 self.first_skipped = _PlacedChange(position, change)
                 return
@@ -374,7 +387,7 @@ def _check_summary(history: ClusterHistory, request: RecoverRequest, summary: _S
         )
 
     total = summary.total
-    if not summary.reverts_schema:
+    if not summary.can_change_schema:
         hint = f", which is the limit below cluster level {UNDO_LEVEL}"
         _check_statement_count(len(summary.ids) + len(summary.skipped_ids), UNDO_STATEMENTS, hint)
     skips_conflicts = request.on_conflict in (ON_CONFLICT_SKIP, ON_CONFLICT_OVERWRITE)

@@ -54,6 +54,7 @@ def test_name_works_wherever_a_time_does(shop: Shop) -> None:
         earlier_history = shop.run("history", "--database", "shop", "--until", "marked", *source)
         assert "tag_a" in earlier_history
         assert "tag_b" not in earlier_history
+        assert "tag_b" in shop.run("history", "--database", "shop", "--since", "latest", *source)
         refused(shop.try_run("snapshots", "save", "marked", "file.snapshot", *source), errors.NotASnapshot)
     refused(shop.try_run("snapshots", "show", "marked"), errors.NotASnapshot)
     assert "marked" in shop.run("restore-points", "list")

@@ -729,7 +729,10 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a repeated undo with a relative time brings the mistake back",
         kill="pytest tests/integration/core/recovery/test_undo_selection.py -k by_time",
         where="quiesce_core.recovery.undo_selection:_select_period",
-        changes={"keys - undos.keys()": "keys", "_check_undos_are_inside(history, undos, keys, period)": "pass"},
+        changes={
+            "statements.keys - statements.undos.keys()": "statements.keys",
+            "_check_undos_are_inside(history, statements.undos, statements.keys, period)": "pass",
+        },
     ),
     Mutant(
         "undo-reverts-whole-records",

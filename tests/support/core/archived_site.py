@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.records import RID
@@ -20,6 +21,7 @@ from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo import undo_statement
 from quiesce_core.recovery.undo_selection import ClusterState, resolve_undo
 from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.archive_format import ArchivedRestorePoint
 from quiesce_core.repository.archive.history import ClusterHistory, open_history
 from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
@@ -90,6 +92,21 @@ class ArchivedSite(Site):
             changes = read_changes(self.replica.state.store, self._end.position)
             self._end = self.archive.append(self._end, changes, self.position, self.time_ms)
 
+    def create_restore_point(self, name: str) -> str:
+        """Name the current position, and return the name."""
+        changes = read_changes(self.replica.state.store, self._end.position)
+        point = ArchivedRestorePoint(name, self.position, self.time_ms, self.user, request_id="")
+        self._end = self.archive.append(self._end, changes, self.position, self.time_ms, [point])
+        return name
+
+    def back_up_with_label(self, label: str) -> str:
+        """Take a snapshot with a label, and return the label."""
+        manifest = self.back_up().manifest
+        snapshot_id = f"{manifest.snapshot_id}-labelled"
+        cluster_id = self.archive.timeline_id
+        self.repository.publish_manifest(replace(manifest, snapshot_id=snapshot_id, cluster_id=cluster_id, label=label))
+        return label
+
     def fail_over(self, position: ChangePosition | None = None) -> None:
         """Continue on a standby that has followed up to a position (default: the end). It gets no snapshot."""
         self.flush()
@@ -131,7 +148,7 @@ class ArchivedSite(Site):
         undo = UndoSelection(statement_ids=[ids] if isinstance(ids, int) else ids, **selection)
         request = RecoverRequest(undo=undo, **options)
         request.on_conflict = OnConflict.Value(f"ON_CONFLICT_{on_conflict.upper()}")
-        resolve_undo(self.open_history(), request, lambda _: True, ClusterState(None, self.replica.state.level.level))
+        resolve_undo(self.open_history(), request, lambda _: True, ClusterState(self.replica.state.level.level))
         self.last_request = request
         manifest = find_snapshot(self.repository, request.snapshot_id)
         until = ChangePosition.from_message(request.point.position)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from typing import Any
 
 import click
@@ -16,7 +17,7 @@ from quiesce import models
 from quiesce.errors import DamagedObject, UnknownSnapshot
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
-from quiesce.records.recovery_target import to_time_ms
+from quiesce.records.recovery_target import to_period_fields
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
@@ -156,15 +157,17 @@ class DirectRoute:
         grace_ms = GRACE_MS if grace_ms is None else grace_ms
         return collect_garbage(self.repository, clock_ms(), grace_ms=grace_ms, dry_run=dry_run).to_message()
 
-    def read_history(self, record: RID | None = None, **filters: Any) -> GetHistoryResponse:
-        """Return the statements or record versions that match `filters`, which are arguments of `get_history`."""
-        for bound in ("since", "until"):
-            value = filters.pop(bound, None)
-            if isinstance(value, str):
-                filters[f"{bound}_restore_point"] = value
-            else:
-                filters[f"{bound}_ms"] = to_time_ms(bound, value)
-        request = GetHistoryRequest(record=None if record is None else record.to_proto(), **filters)
+    def read_history(
+        self,
+        *,
+        record: RID | None = None,
+        since: datetime | str | None = None,
+        until: datetime | str | None = None,
+        **filters: Any,
+    ) -> GetHistoryResponse:
+        """Return the statements or record versions that match the arguments, which are those of `get_history`."""
+        record_id = None if record is None else record.to_proto()
+        request = GetHistoryRequest(record=record_id, **to_period_fields(since, until), **filters)
         return read_history(open_only_history(self.repository, self._source.source_cluster), request)
 
 

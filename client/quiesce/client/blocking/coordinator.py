@@ -835,8 +835,9 @@ class SnapshotRecords(base.SnapshotRecordsBase):
         Args:
             database: the name that the database had at the time.
             record: return the versions of this record instead of statements.
-            since: include only changes since this time, or after the restore point with this name.
-            until: include only changes up to this time, or before the restore point with this name.
+            since: include only changes since this time. A string is the name of a restore point, or the label or id
+                of a snapshot.
+            until: include only changes up to this time or name.
             user: include only changes made by this user.
             class_name: include only statements that changed records of this class.
             min_records: include only statements that changed at least this many records.

@@ -13,7 +13,7 @@ from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
 from quiesce.errors import InvalidRequest
 from quiesce.records import RID, arguments
 from quiesce.records.changes import parse_statement_id
-from quiesce.records.recovery_target import to_target, to_time_ms
+from quiesce.records.recovery_target import to_period_fields, to_target
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_enum_value
 from quiesce.rpc.method import Idempotency, RpcCall
@@ -189,22 +189,13 @@ class AsyncRecoveries(AsyncJobClient):
             >>> coordinator.recoveries.undo(mistake.id).wait().recovery.report.records
             2
         """
-        try:
-            ids = [parse_statement_id(given) if isinstance(given, str) else given for given in statements]
-        except InvalidRequest as error:
-            hint = "To undo everything since a restore point or a label, pass its name with `since=`"
-            raise InvalidRequest(detail=f"{error.fields['detail']}. {hint}") from None
         call = rpc.Recoveries.Run(
             undo=arguments.build_message(
                 UndoSelection,
-                statement_ids=ids,
+                statement_ids=[_to_statement_id(statement) for statement in statements],
                 user=user,
-                since_ms=0 if isinstance(since, str) else to_time_ms("since", since),
-                since_name=since if isinstance(since, str) else "",
                 period=period,
-                # Version 0.6.0 ignores `until_name`, and would undo too much. This early time makes it refuse instead.
-                until_ms=1 if isinstance(until, str) else to_time_ms("until", until),
-                until_name=until if isinstance(until, str) else "",
+                **to_period_fields(since, until),
             ),
             database=database,
             repository=repository,
@@ -247,6 +238,16 @@ class AsyncRecoveries(AsyncJobClient):
         """
         header = arguments.build_message(UploadRequest.Header, file_name=str(path), passphrase=passphrase)
         return stream_models(self._upload(path, rpc.Recoveries.Upload(header=header)), models.UploadResponse)
+
+
+def _to_statement_id(statement: int | str) -> int:
+    if not isinstance(statement, str):
+        return statement
+    try:
+        return parse_statement_id(statement)
+    except InvalidRequest as error:
+        hint = "To undo everything since a restore point or a label, pass its name with `since=`"
+        raise InvalidRequest(detail=f"{error.fields['detail']}. {hint}") from None
 
 
 def _to_conflict_rule(word: ConflictRule | None) -> OnConflict.ValueType:

@@ -22,7 +22,7 @@ from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, Row, arguments
 from quiesce.records.arguments import SqlParameters
 from quiesce.records.point_database import PageSummary
-from quiesce.records.recovery_target import to_target, to_time_ms
+from quiesce.records.recovery_target import to_period_fields, to_target
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import ResponseT, RpcCall
 from quiesce.v1 import records_pb2
@@ -172,8 +172,9 @@ class AsyncSnapshotRecords(ServiceClient):
         Args:
             database: the name that the database had at the time.
             record: return the versions of this record instead of statements.
-            since: include only changes since this time, or after the restore point with this name.
-            until: include only changes up to this time, or before the restore point with this name.
+            since: include only changes since this time. A string is the name of a restore point, or the label or id
+                of a snapshot.
+            until: include only changes up to this time or name.
             user: include only changes made by this user.
             class_name: include only statements that changed records of this class.
             min_records: include only statements that changed at least this many records.
@@ -196,10 +197,7 @@ class AsyncSnapshotRecords(ServiceClient):
         call = rpc.SnapshotRecords.GetHistory(
             database=arguments.check_database_name(database),
             record=None if record is None else arguments.check_record_id("record", record).to_proto(),
-            since_ms=0 if isinstance(since, str) else to_time_ms("since", since),
-            since_restore_point=since if isinstance(since, str) else "",
-            until_ms=0 if isinstance(until, str) else to_time_ms("until", until),
-            until_restore_point=until if isinstance(until, str) else "",
+            **to_period_fields(since, until),
             user=user,
             class_name=class_name,
             min_records=min_records,
@@ -208,9 +206,10 @@ class AsyncSnapshotRecords(ServiceClient):
             max_response_bytes=MESSAGE_BYTES,
         )
         history = await self._stream_result(call)
-        if (call.request.since_restore_point or call.request.until_restore_point) and not history.restore_points:
-            # Version 0.6.0 ignores these fields, and would return other statements too.
-            raise InvalidRequest(detail="this coordinator is too old to know restore points. Pass a time instead")
+        has_name = isinstance(since, str) or isinstance(until, str)
+        if has_name and not (history.HasField("since_position") or history.HasField("until_position")):
+            # Version 0.6.0 ignores the names, and has returned other statements too.
+            raise InvalidRequest(detail="this coordinator is too old to accept a name here. Pass a time instead")
         return models.GetHistoryResponse.from_proto(history)
 
 

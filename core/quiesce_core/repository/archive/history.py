@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from quiesce.errors import DamagedObject
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.changes_pb2 import TimelinePosition
+from quiesce.v1.changes_pb2 import StatementPeriod, TimelinePosition
 from quiesce.v1.recovery_job_pb2 import ArchiveRange
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import ArchiveSpan
@@ -26,14 +26,52 @@ _FIRST_FILE_WITH_CHANGES = 1
 
 
 class HistoryPosition(NamedTuple):
-    """A log position in one of `ClusterHistory.timelines`. Earlier positions of a history sort first."""
+    """A log position in one of several consecutive timelines, such as those of a history. Earlier ones sort first."""
 
     timeline_index: int
     position: ChangePosition
 
+    @classmethod
+    def from_message(cls, message: TimelinePosition, timeline_ids: Sequence[str]) -> HistoryPosition | None:
+        """Return where a position is among these timelines, oldest first, or None if it is in another timeline."""
+        if message.timeline_id not in timeline_ids:
+            return None
+        return cls(timeline_ids.index(message.timeline_id), ChangePosition.from_message(message.position))
+
     def previous(self) -> HistoryPosition:
         """Return the position just before this command."""
         return HistoryPosition(self.timeline_index, self.position.previous())
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryPeriod:
+    """A part of a history. Each end is open, or a time in Unix milliseconds, or a position.
+
+    A position takes precedence, because many changes can have the same time, and clocks can jump. The time beside it
+    then only says roughly where the position is.
+    """
+
+    since_ms: int = 0
+    until_ms: int | None = None
+    # The period excludes `after` and includes `until`.
+    after: HistoryPosition | None = None
+    until: HistoryPosition | None = None
+
+    def begins_after(self, position: HistoryPosition, time_ms: int) -> bool:
+        """Return whether a change at this position and time is too early for the period."""
+        if self.after is not None:
+            return position <= self.after
+        return time_ms < self.since_ms
+
+    def ends_before(self, position: HistoryPosition, time_ms: int) -> bool:
+        """Return whether a change at this position and time is too late for the period."""
+        if self.until is not None:
+            return position > self.until
+        return self.until_ms is not None and time_ms > self.until_ms
+
+    def contains(self, position: HistoryPosition, time_ms: int) -> bool:
+        """Return whether a change at this position and time is in the period."""
+        return not self.begins_after(position, time_ms) and not self.ends_before(position, time_ms)
 
 
 class ChangeRange(NamedTuple):
@@ -47,6 +85,37 @@ class ChangeRange(NamedTuple):
         """Return the range as a message."""
         until = None if self.until is None else self.until.to_message()
         return ArchiveRange(timeline_id=self.archive.timeline_id, after=self.after.to_message(), until=until)
+
+
+class PeriodRanges(NamedTuple):
+    """The result of `clip_ranges`. `includes_start` is false if the period begins before the ranges."""
+
+    ranges: list[ChangeRange]
+    includes_start: bool
+
+
+def clip_ranges(ranges: Sequence[ChangeRange], period: StatementPeriod) -> PeriodRanges:
+    """Return the parts of consecutive ranges that lie within a period. Other timelines count as earlier ones."""
+    timeline_ids = list(dict.fromkeys(change_range.archive.timeline_id for change_range in ranges))
+    first_position = HistoryPosition(0, ranges[0].after)
+    after = HistoryPosition.from_message(period.after, timeline_ids)
+    until = HistoryPosition.from_message(period.until, timeline_ids)
+
+    clipped_ranges = []
+    for archive, range_after, range_until in ranges:
+        index = timeline_ids.index(archive.timeline_id)
+        # Any client can send a period, so it may claim to end after the archive does.
+        range_end = range_until or _read_last_position(archive, default=range_after)
+        start = max(HistoryPosition(index, range_after), after or first_position)
+        end = min(HistoryPosition(index, range_end), until or first_position)
+        if start < end:
+            clipped_ranges.append(ChangeRange(archive, start.position, end.position))
+    return PeriodRanges(clipped_ranges, includes_start=after is not None and after >= first_position)
+
+
+def _read_last_position(archive: Archive, default: ChangePosition) -> ChangePosition:
+    end = archive.read_end()
+    return default if end is None else end.position
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,11 +139,13 @@ class ClusterHistory:
 
     def decode_position(self, message: TimelinePosition) -> HistoryPosition | None:
         """Return where a position is in this history, or None if it is in another timeline, or after a takeover."""
-        position = ChangePosition.from_message(message.position)
-        for index, timeline in enumerate(self.timelines):
-            if timeline.id == message.timeline_id and position <= (timeline.takeover_position or position):
-                return HistoryPosition(index, position)
-        return None
+        decoded = HistoryPosition.from_message(message, [timeline.id for timeline in self.timelines])
+        if decoded is None:
+            return None
+        takeover_position = self.timelines[decoded.timeline_index].takeover_position
+        if takeover_position is not None and decoded.position > takeover_position:
+            return None
+        return decoded
 
     def encode_position(self, position: HistoryPosition) -> TimelinePosition:
         """Return a position as a message. This is the inverse of `decode_position`."""

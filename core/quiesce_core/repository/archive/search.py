@@ -32,7 +32,7 @@ from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, select_changes
 from quiesce_core.repository.archive.archive_format import ArchiveSpan
 from quiesce_core.repository.archive.coverage import read_summarized_files
-from quiesce_core.repository.archive.history import ChangeRange, ClusterHistory, HistoryPosition
+from quiesce_core.repository.archive.history import ChangeRange, ClusterHistory, HistoryPeriod, HistoryPosition
 from quiesce_core.repository.archive.window import Timeline
 
 # Nothing marks the first write of a statement, so a search continues this far beyond the earliest write found.
@@ -171,25 +171,24 @@ class ArchivedStatement:
 
 @dataclass(frozen=True, slots=True)
 class StatementFilter:
-    """Criteria for listing statements. An empty value matches everything. Times are Unix milliseconds.
+    """Criteria for listing statements. An empty value matches everything.
 
-    `database` is the database name at the time of the statement. A statement matches the time range if the period
-    from its first to its last write overlaps that range.
+    `database` is the database name at the time of the statement. A statement matches `period` if the time from its
+    first to its last write overlaps that period.
     """
 
     database: str = ""
     user: str = ""
     class_name: str = ""
-    since_ms: int = 0
-    until_ms: int | None = None
+    period: HistoryPeriod = field(default_factory=HistoryPeriod)
     min_records: int = 0
 
     def matches(self, statement: ArchivedStatement) -> bool:
         """Return whether a statement matches all criteria except database and user, which the caller checks."""
         return (
             statement.records >= self.min_records
-            and statement.last_ms >= self.since_ms
-            and (self.until_ms is None or statement.first_ms <= self.until_ms)
+            and not self.period.begins_after(statement.end, statement.last_ms)
+            and not self.period.ends_before(statement.begin, statement.first_ms)
             and (not self.class_name or self.class_name.lower() in map(str.lower, statement.classes))
         )
 
@@ -237,11 +236,13 @@ def _scan_backwards(
     until_ms: int | None = None,
     containing: bytes = b"",
     after: HistoryPosition | None = None,
+    including: HistoryPosition | None = None,
 ) -> Generator[_HistoryFile]:
     """Yield the change files newest first, starting at `until_ms` or at the end of the history. Gaps are skipped.
 
     `containing` is a fast prefilter: only changes whose serialized form contains these bytes are decoded.
-    The scan ends at `after`, or else at the beginning of the history.
+    The scan starts no earlier than `including`, even if the clocks were set back before that position.
+    It ends at `after`, or else at the beginning of the history.
     """
     # A single timeline is searched beyond its takeover, so that the caller can explain why a later statement is
     # outside the recovery window.
@@ -252,14 +253,14 @@ def _scan_backwards(
         for span in reversed(timeline.list_spans_until_takeover()):
             if after is not None and HistoryPosition(timeline_index, span.until) <= after:
                 return
-            if span.gap or (until_ms is not None and until_ms < span.after_ms):
+            if span.gap:
                 continue
             start = span.after
             if after is not None and after.timeline_index == timeline_index:
                 start = max(start, after.position)
-            until = span.until
-            if until_ms is not None and until_ms < span.until_ms:
-                until = archive.find_position(until_ms)
+            until = _find_position_in_span(archive, span, until_ms)
+            if including is not None and including > HistoryPosition(timeline_index, until):
+                until = min(including, HistoryPosition(timeline_index, span.until)).position
             numbers = archive.find_files(start, min(until, end or until))
             with closing(_scan_files(archive, numbers[::-1])) as files:
                 for file in files:
@@ -267,6 +268,15 @@ def _scan_backwards(
                     changes = _decode_changes(archive, file.number, messages)
                     changes = select_changes(changes, file.span, start, end, database_id=None)
                     yield _HistoryFile(timeline_index, file.span, changes)
+
+
+def _find_position_in_span(archive: Archive, span: ArchiveSpan, time_ms: int | None) -> ChangePosition:
+    """Return the position at a time, or the nearest end of the span. None stands for the end."""
+    if time_ms is None or time_ms >= span.until_ms:
+        return span.until
+    if time_ms < span.after_ms:
+        return span.after
+    return archive.find_position(time_ms)
 
 
 def scan_history_backwards(
@@ -317,8 +327,9 @@ def list_statements(
     """
     collector = _StatementCollector(selection, limit)
     # Start a little after the requested period, because a statement in it may have later writes.
-    start_ms = None if selection.until_ms is None else selection.until_ms + _MAX_LISTED_PAUSE_MS
-    with closing(_scan_backwards(source, start_ms)) as files:
+    period = selection.period
+    start_ms = None if period.until_ms is None else period.until_ms + _MAX_LISTED_PAUSE_MS
+    with closing(_scan_backwards(source, start_ms, including=period.until)) as files:
         for file in files:
             collector.add_file(file)
             if collector.is_done_after(file):
@@ -381,7 +392,7 @@ class _StatementCollector:
 
     def _can_enter_results(self, last: HistoryPosition, last_ms: int) -> bool:
         """Return whether a statement whose last write is at this position and time is recent enough to be listed."""
-        if last_ms < self._selection.since_ms or self._limit <= 0:
+        if self._selection.period.begins_after(last, last_ms) or self._limit <= 0:
             return False
         return len(self._results) < self._limit or last >= self._results[0].end
 

@@ -142,7 +142,7 @@ class Timeline:
         abandoned_ids = {snapshot_id for snapshot in self.snapshots for snapshot_id in snapshot.abandoned_snapshots}
         for snapshot in self.snapshots:
             is_usable = snapshot.snapshot_id not in self.damaged_ids and snapshot.snapshot_id not in abandoned_ids
-            new_base = self._build_base(snapshot) if is_usable else None
+            new_base = self.build_base(snapshot) if is_usable else None
             if new_base is None:
                 continue
             if bases and new_base.span is not None and bases[-1].span is new_base.span:
@@ -156,7 +156,7 @@ class Timeline:
             return []
         return [base.end_at(takeover) for base in bases if base.start <= takeover.position]
 
-    def _build_base(self, snapshot: Manifest) -> RecoveryBase | None:
+    def build_base(self, snapshot: Manifest) -> RecoveryBase | None:
         """Determine how far a restore can go by replaying archived changes on top of a snapshot.
 
         It can go to the end of the unbroken span that contains the snapshot's log position. Without such a span, only
@@ -189,7 +189,7 @@ class Timeline:
 
     def list_foreign_snapshots(self) -> list[Manifest]:
         """Return the snapshots that carry this timeline's id, but come from a different log than its archive."""
-        return [snapshot for snapshot in self.snapshots if self._build_base(snapshot) is None]
+        return [snapshot for snapshot in self.snapshots if self.build_base(snapshot) is None]
 
     def find_base(self, position: ChangePosition) -> RecoveryBase | None:
         """Return the nearest base snapshot from which a position can be restored, or None."""

@@ -28,6 +28,7 @@ from quiesce.text import DAY_MS, clock_ms, format_exact_time, format_time
 from quiesce.v1.changes_pb2 import ChangeLogStatus
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.repository.archive.archive import Archive, format_restore_command
+from quiesce_core.repository.archive.history import HistoryPeriod
 from quiesce_core.repository.archive.lineage_rule import (
     MAX_IDLE_S,
     LineageRule,
@@ -81,6 +82,7 @@ def find_point(
     *,
     lineage: Lineage | None = None,
     is_visible: SnapshotFilter = accept_any_snapshot,
+    database: str = "",
     **options: Any,
 ) -> tuple[Manifest, ResolvedTarget | None]:
     """Return the base snapshot of a recovery point, and the resolved target (None if there is no `target`).
@@ -92,12 +94,18 @@ def find_point(
         named = resolve_name(repository, snapshot_id, source_cluster, lineage, is_visible=is_visible)
         if isinstance(named, NamedSnapshot):
             return read_cluster_manifest(repository, named.snapshot_id, source_cluster), None
-        point = _resolve_restore_point(named, options.get("database", ""))
+        point = _resolve_restore_point(named, database)
         return repository.read_manifest(point.snapshot_id), point
     if snapshot_id != LATEST:
         snapshot_id = find_snapshot_id(repository, snapshot_id, source_cluster, is_visible=is_visible)
     point = resolve_target(
-        repository, target, snapshot_id=snapshot_id, source_cluster=source_cluster, lineage=lineage, **options
+        repository,
+        target,
+        snapshot_id=snapshot_id,
+        source_cluster=source_cluster,
+        lineage=lineage,
+        database=database,
+        **options,
     )
     return repository.read_manifest(point.snapshot_id), point
 
@@ -535,7 +543,7 @@ def _describe_point(archive: Archive, snapshot: Manifest, position: ChangePositi
 def _describe_cut_statements(timeline: Timeline, point: ResolvedTarget, database: str) -> list[str]:
     """Return a warning for each statement that wrote both before and after a point, and so is only partly included."""
     position = ChangePosition.from_message(point.position)
-    selection = StatementFilter(database=database, since_ms=point.time_ms, until_ms=point.time_ms)
+    selection = StatementFilter(database=database, period=HistoryPeriod(since_ms=point.time_ms, until_ms=point.time_ms))
     try:
         statements = list_statements(timeline, selection, _MAX_NAMED_STATEMENTS)
     except DamagedObject as damage:

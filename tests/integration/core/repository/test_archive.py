@@ -18,7 +18,7 @@ from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive import coverage as archive_coverage
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive.coverage import compute_coverage, summarize_full_groups
-from quiesce_core.repository.archive.history import ChangeRange
+from quiesce_core.repository.archive.history import ChangeRange, HistoryPeriod
 from quiesce_core.repository.archive.search import (
     StatementFilter,
     find_statements,
@@ -181,7 +181,7 @@ def test_search_results_do_not_depend_on_summaries(
     assert list_last_indexes() == [index for index in range(40, 1, -1) if index not in (9, 18, 27)]
     assert list_last_indexes(5) == [40, 39, 38, 37, 36]
     assert list_last_indexes(user="ann") == list_last_indexes(min_records=40, class_name="item") == [36]
-    assert list_last_indexes(since_ms=START_MS + 10_000, until_ms=START_MS + 11_000) == [36, 11, 10]
+    assert list_last_indexes(period=HistoryPeriod(START_MS + 10_000, START_MS + 11_000)) == [36, 11, 10]
     assert list_last_indexes(database="other") == list_last_indexes(class_name="Other") == []
     assert list_statements(read_timeline(archive), StatementFilter(), 99)[-1].deleted == 1
     [large] = find_statements(read_timeline(archive), {77}, is_selected=lambda change: change.user == "ann")

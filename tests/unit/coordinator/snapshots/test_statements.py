@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from quiesce.errors import ArchiveBehind, ChangeLogOff, NoArchive, StatementRunning
+from quiesce.errors import ArchiveBehind, ChangeLogOff, NoArchive, StatementRunning, UnknownSnapshot
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.history_pb2 import GetHistoryRequest
@@ -97,10 +97,19 @@ async def test_a_statement_that_still_writes_is_not_undone(world: World) -> None
         await world.resolve_undo(7)
 
 
+async def test_history_does_not_reveal_a_label_that_the_caller_cannot_see(world: World) -> None:
+    world.site.back_up_with_label("private")
+    world.timeline_id = "c1"
+    request = GetHistoryRequest(database=NAME, until_name="private")
+    assert (await world.search.read_history(world, request, lambda _: True)).statements
+    with pytest.raises(UnknownSnapshot):
+        await world.search.read_history(world, request, lambda manifest: not manifest.label)
+
+
 async def test_an_archive_that_is_behind_or_off_is_reported(world: World) -> None:
     async def read_history() -> Any:
         world.timeline_id = "c1"
-        return await world.search.read_history(world, GetHistoryRequest(database=NAME))
+        return await world.search.read_history(world, GetHistoryRequest(database=NAME), lambda _: True)
 
     statement_id = world.site.run("INSERT INTO Note SET n = 1")
     with pytest.raises(ArchiveBehind):

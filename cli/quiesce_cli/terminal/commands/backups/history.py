@@ -15,7 +15,7 @@ from quiesce.rpc.conversion import to_datetime
 from quiesce.text import clock_ms, format_time, parse_duration_ms
 from quiesce.v1.history_pb2 import GetHistoryResponse, RecordVersion, StatementSummary
 from quiesce_cli.json_forms import format_enum
-from quiesce_cli.terminal.completion import complete_databases
+from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
 from quiesce_cli.terminal.options import COUNT, ParsedValue, add_source_cluster_option
 from quiesce_cli.terminal.output import Column, Output, pass_output
 from quiesce_cli.terminal.part_recovery import RECORD_ID, format_field_changes
@@ -55,9 +55,16 @@ NAME_OR_PAST_TIME = ParsedValue("name|time", _parse_name_or_time)
 @click.option(
     "--since",
     type=NAME_OR_PAST_TIME,
-    help='Only show changes since this restore point or time, for example 09:30 or "2 hours ago".',
+    shell_complete=complete_snapshots,
+    help="Only show changes since this restore point, snapshot label, snapshot id or time, for example 09:30 or "
+    '"2 hours ago".',
 )
-@click.option("--until", type=NAME_OR_PAST_TIME, help="Only show changes made up to this restore point or time.")
+@click.option(
+    "--until",
+    type=NAME_OR_PAST_TIME,
+    shell_complete=complete_snapshots,
+    help="Only show changes made up to this name or time.",
+)
 @click.option("--user", metavar="NAME", help="Only show changes made by this user.")
 @click.option("--class", "class_name", metavar="NAME", help="Only show statements that changed this class.")
 @click.option("--min-records", type=COUNT, metavar="N", help="Only show statements that changed at least N records.")

@@ -1,0 +1,96 @@
+"""Resolves the period that `quiesce history` and `quiesce undo` select with `--since` and `--until`.
+
+Each end is a time or a name. A name stands for an exact position in the cluster's history.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import NamedTuple
+
+from quiesce.errors import InvalidRequest
+from quiesce.v1.changes_pb2 import TimelinePosition
+from quiesce.v1.history_pb2 import GetHistoryRequest
+from quiesce.v1.recovery_job_pb2 import UndoSelection
+from quiesce_core.repository.archive.history import ClusterHistory, HistoryPeriod, HistoryPosition
+from quiesce_core.repository.archive.window import get_snapshot_position
+from quiesce_core.repository.snapshots.names import NamedRestorePoint, SnapshotFilter, accept_any_snapshot, resolve_name
+from quiesce_core.snapshot.lineage import Lineage
+
+PeriodRequest = GetHistoryRequest | UndoSelection
+_SINCE_IS_LATER = "`since=` is later than `until=`"
+
+
+class NamedState(NamedTuple):
+    """Where a restore point or a snapshot is in a history, and its time in Unix milliseconds."""
+
+    position: HistoryPosition
+    time_ms: int
+    # False for a snapshot that was taken outside the archive, for example in a gap.
+    is_in_archive: bool
+
+
+def check_period(request: PeriodRequest) -> None:
+    """Raise InvalidRequest if the ends of a period contradict each other. This does not resolve names."""
+    if request.since_ms and request.since_name:
+        raise InvalidRequest(detail="`since_ms` and `since_name` cannot be used together")
+    if request.until_ms and request.until_name:
+        raise InvalidRequest(detail="`until_ms` and `until_name` cannot be used together")
+    if 0 < request.until_ms < request.since_ms:
+        raise InvalidRequest(detail=_SINCE_IS_LATER)
+
+
+def resolve_period(request: PeriodRequest, locate: Callable[[str], NamedState]) -> HistoryPeriod:
+    """Return the period that a request selects. `locate` wraps `locate_name`, and refuses what the caller cannot use.
+
+    Raises:
+        InvalidRequest: the period ends before it begins.
+    """
+    period = HistoryPeriod(since_ms=request.since_ms, until_ms=request.until_ms or None)
+    if request.since_name:
+        start = locate(request.since_name)
+        period = replace(period, since_ms=start.time_ms, after=start.position)
+    if request.until_name:
+        end = locate(request.until_name)
+        period = replace(period, until_ms=end.time_ms, until=end.position)
+
+    if period.after is not None and period.until is not None:
+        is_reversed = period.until < period.after
+    else:
+        is_reversed = period.until_ms is not None and period.until_ms < period.since_ms
+    if is_reversed:
+        raise InvalidRequest(detail=_SINCE_IS_LATER)
+    return period
+
+
+def locate_name(
+    history: ClusterHistory, name: str, is_visible: SnapshotFilter = accept_any_snapshot
+) -> NamedState | None:
+    """Return the state that a restore point, a label or a snapshot id stands for, or None if it is in another history.
+
+    Raises:
+        QuiesceError: see `resolve_name`.
+    """
+    named = resolve_name(history.repository, name, lineage=_find_lineage(history), is_visible=is_visible)
+    if isinstance(named, NamedRestorePoint):
+        message = TimelinePosition(timeline_id=named.timeline.id, position=named.position.to_message())
+        position = history.decode_position(message)
+        return None if position is None else NamedState(position, named.time_ms, is_in_archive=True)
+
+    snapshot = history.repository.read_manifest(named.snapshot_id)
+    message = TimelinePosition(timeline_id=snapshot.timeline_id, position=get_snapshot_position(snapshot).to_message())
+    position = history.decode_position(message)
+    if position is None:
+        return None
+    # A cluster that was rolled back reuses its positions, so the snapshot may still come from another log.
+    base = history.timelines[position.timeline_index].build_base(snapshot)
+    return None if base is None else NamedState(position, base.start_ms, is_in_archive=base.span is not None)
+
+
+def _find_lineage(history: ClusterHistory) -> Lineage | None:
+    """Return the lineage of the history's newest snapshot. Later timelines cannot have a restore point yet."""
+    for timeline in reversed(history.timelines):
+        if timeline.snapshots:
+            return Lineage.from_manifest(timeline.snapshots[-1])
+    return None
