@@ -54,5 +54,5 @@ class ServiceNotOffered(InvalidRequest, status=Status.UNIMPLEMENTED):
     template = (
         "This port does not offer the service {service}. Check that node and coordinator addresses are not swapped. "
         "Coordinators (port 7100 by default) serve backups, snapshots, policies and jobs. Nodes (port 7101 by default) "
-        "serve databases and records."
+        "serve databases and records. If the address is right, the daemon is older than this client; upgrade it."
     )
