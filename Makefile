@@ -7,7 +7,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
 # A shell that was opened before rustup was installed does not have ~/.cargo/bin on its PATH.
-# Debian installs haproxy in /usr/sbin, which is only on the PATH of root.
+# Debian installs haproxy and nginx in /usr/sbin, which is only on the PATH of root.
 export PATH := $(HOME)/.cargo/bin:$(PATH):/usr/sbin
 # Let Python cache its bytecode, because each process would otherwise take twice as long to start.
 export PYTHONDONTWRITEBYTECODE :=

@@ -45,6 +45,7 @@ PACKAGES_BY_GROUP = {
         Package("fish", "4.6.0", ("fish",)),
         Package("zsh", "5.9", ("zsh",)),
         Package("haproxy", DEBIAN, ("haproxy",)),
+        Package("nginx", DEBIAN, ("nginx",)),
         Package("prometheus", DEBIAN, ("promtool",)),
     ],
     "bench": [

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import csv
 import gzip
 import itertools
 import json
@@ -26,7 +25,7 @@ import grpc
 import pytest
 
 from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
-from dev.harness.paths import ROOT, program
+from dev.harness.paths import ROOT
 from dev.harness.waiting import until
 from quiesce import RID, Client
 from quiesce.addresses import split_address
@@ -47,6 +46,7 @@ from tests.support.e2e.backup import Backup, wait_until_drainable
 from tests.support.e2e.metrics import scrape
 from tests.support.e2e.raw import blocking_channel
 from tests.support.e2e.web import build_patient_web_daemon, wait_for_web
+from tests.support.proxies import HAProxy, run_haproxy
 
 pytestmark = [pytest.mark.timeout(600)]
 # The database of the clients. Complete backups are of EMPTY, so that they are short.
@@ -120,44 +120,20 @@ def web(cluster: Cluster) -> Iterator[Web]:
     daemon.stop()
 
 
-@dataclass(frozen=True)
-class HAProxy:
-    """The addresses of a running HAProxy: for clients, and for its statistics."""
-
-    address: str
-    statistics_port: int
-
-    def servers(self) -> dict[int, dict[str, str]]:
-        """Return the statistics of each node. `stot` counts its connections. Empty: HAProxy does not listen yet."""
-        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.statistics_port)) as connection:
-            connection.sendall(b"show stat quiesce 4 -1\n")
-            with connection.makefile() as lines:
-                return {int(row["svname"].removeprefix("node-")): row for row in csv.DictReader(lines)}
-        return {}
-
-    def wait_until_up(self, nodes: set[int]) -> None:
-        """Wait until exactly these nodes pass the health check."""
-        until(lambda: {n for n, row in self.servers().items() if row["status"] == "UP"} == nodes, 20, f"{nodes} are up")
+@pytest.fixture(scope="module")
+def haproxy_address() -> str:
+    return f"127.0.0.1:{free_ports(1)[0]}"
 
 
 @pytest.fixture(scope="module")
-def haproxy(cluster: Cluster) -> Iterator[HAProxy]:
+def haproxy(cluster: Cluster, haproxy_address: str) -> Iterator[HAProxy]:
     """HAProxy with the configuration in deploy/. Only the ports differ."""
-    executable = program("haproxy", "Debian's package haproxy")
-    port, statistics_port = free_ports(2)
-    config = (ROOT / "deploy/haproxy/haproxy.cfg").read_text().replace(":7110", f"127.0.0.1:{port}")
+    config = (ROOT / "deploy/haproxy/haproxy.cfg").read_text().replace(":7110", haproxy_address)
     for node, address in cluster.members.items():
         metrics_port = cluster.metrics[address].rpartition(":")[2]
         config = config.replace(f"127.0.0.1:710{node} port 720{node}", f"{address} port {metrics_port}")
-    path = cluster.directory / "haproxy.cfg"
-    path.write_text(f"{config}global\n    stats socket 127.0.0.1:{statistics_port}\n")
-    with subprocess.Popen([executable, "-db", "-q", "-f", path]) as process:
-        try:
-            running = HAProxy(f"127.0.0.1:{port}", statistics_port)
-            running.wait_until_up(set(cluster.members))
-            yield running
-        finally:
-            process.kill()
+    with run_haproxy(config, cluster.directory / "haproxy") as running:
+        yield running
 
 
 def back_up(cluster: Cluster, node_id: int = 0) -> jobs_pb2.Job:
@@ -261,36 +237,40 @@ def test_short_requests_succeed_during_a_backup(cluster: Cluster, web: Web, role
 
 
 @pytest.mark.promise("P2")
-def test_haproxy_keeps_old_connections_and_sends_new_ones_elsewhere(cluster: Cluster, haproxy: HAProxy) -> None:
+def test_haproxy_keeps_old_connections_and_sends_new_ones_elsewhere(
+    cluster: Cluster, haproxy: HAProxy, haproxy_address: str
+) -> None:
     node = cluster.followers()[0]
     haproxy.wait_until_up(set(cluster.members))
     with contextlib.ExitStack() as stack:
         requests = {
-            "plain": plain_reads(stack, haproxy.address, {}),
-            "retry": plain_reads(stack, haproxy.address, RETRY),
+            "plain": plain_reads(stack, haproxy_address, {}),
+            "retry": plain_reads(stack, haproxy_address, RETRY),
         }
         for request in [*requests.values()] * 3:
             request()
-        connections = haproxy.servers()[node]["stot"]
+        connections = haproxy.fetch_servers()[node]["stot"]
         assert int(connections) > 0
         with repeating(requests), slow_backup(cluster, node):
             haproxy.wait_until_up(set(cluster.members) - {node})
-            read_on_new_connections = plain_reads(stack, haproxy.address, {})
+            read_on_new_connections = plain_reads(stack, haproxy_address, {})
             for request in [read_on_new_connections, *requests.values()] * 3:
                 request()
-            assert haproxy.servers()[node]["stot"] == connections
+            assert haproxy.fetch_servers()[node]["stot"] == connections
 
 
 @pytest.mark.long
-def test_haproxy_limits_the_connections_of_one_address(cluster: Cluster, haproxy: HAProxy) -> None:
+def test_haproxy_limits_the_connections_of_one_address(
+    cluster: Cluster, haproxy: HAProxy, haproxy_address: str
+) -> None:
     def count_connections() -> int:
-        return sum(int(row["stot"]) for row in haproxy.servers().values())
+        return sum(int(row["stot"]) for row in haproxy.fetch_servers().values())
 
     haproxy.wait_until_up(set(cluster.members))
     limit = 200  # connections per source address, from haproxy.cfg
     before = count_connections()
     with contextlib.ExitStack() as stack:
-        connect = partial(socket.create_connection, split_address(haproxy.address), 30, ("127.0.0.9", 0))
+        connect = partial(socket.create_connection, split_address(haproxy_address), 30, ("127.0.0.9", 0))
         for _ in range(limit):
             stack.enter_context(connect())
         until(lambda: count_connections() == before + limit, 30, "the nodes accept the connections")
@@ -298,7 +278,7 @@ def test_haproxy_limits_the_connections_of_one_address(cluster: Cluster, haproxy
             with contextlib.suppress(ConnectionError), connect() as refused:
                 assert refused.recv(1) == b""
         assert count_connections() == before + limit
-        plain_reads(stack, haproxy.address, {})()
+        plain_reads(stack, haproxy_address, {})()
 
 
 def count_client_calls(cluster: Cluster, node: int) -> float:
