@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from quiesce.contexts import Contexts, get_contexts_path, read_contexts
+from quiesce.contexts import Contexts, encode_contexts, get_contexts_path, read_contexts
 from quiesce_core.base.durable_files import write_user_file
 
 
@@ -17,8 +17,7 @@ def write_contexts(contexts: Contexts) -> None:
     Raises:
         FileUnusable: the file cannot be written.
     """
-    content = msgspec.json.format(msgspec.json.encode(contexts), indent=2) + b"\n"
-    write_user_file(get_contexts_path(), content, secret=True, replace=True)
+    write_user_file(get_contexts_path(), encode_contexts(contexts), secret=True, replace=True)
 
 
 def store_token(context_name: str, token: str, cluster_id: str = "") -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from quiesce.contexts import ClusterContext
 from quiesce.errors import FileUnusable
-from quiesce.rpc.credentials import Credentials
+from quiesce.rpc.credentials import Credentials, should_verify_host
 from quiesce_core.server.access import KEY_HOLDER
 from quiesce_core.server.certificates import has_authority, sign_token_with_authority
 
@@ -42,7 +42,7 @@ def build_key_holder_credentials(context_name: str, context: ClusterContext) -> 
 
     # Report an unusable key now, rather than in the middle of a call.
     get_token()
-    return Credentials(ca=context.ca, token=get_token, insecure=False)
+    return Credentials(ca=context.ca, token=get_token, insecure=False, verify_host=should_verify_host(context))
 
 
 @functools.lru_cache(maxsize=1)

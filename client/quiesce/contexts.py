@@ -17,6 +17,10 @@ import msgspec
 if TYPE_CHECKING:
     from quiesce.errors import FileUnusable
 
+# The file stores `verify_host` as a prefix of `ca`, because version 0.6.0 rejects a file with an unknown field. That
+# version keeps the prefix when it rewrites the file, and refuses such a context instead of connecting without TLS.
+_VERIFY_HOST_PREFIX = "verify-host:"
+
 
 class ClusterContext(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The addresses and credentials of one cluster."""
@@ -25,13 +29,20 @@ class ClusterContext(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     coordinator: str
     # The cluster that responded when the context was added, or empty if it was unreachable.
     cluster_id: str = ""
-    # The path to the cluster's CA certificate, or empty if the cluster does not use TLS.
+    # The path to the CA certificate. Empty if the cluster does not use TLS, or if `verify_host` uses the system's CAs.
     ca: str = ""
     # A user's token, for example from `quiesce users login`.
     token: str = ""
     # Whether commands authenticate with the CA's key, which is stored next to `ca`, because the cluster has no user for
     # this context yet. `quiesce init --from-kit` sets this, and saving a token ends it. Applications never use the key.
     uses_ca_key: bool = False
+    # Whether a server's certificate must contain the host name of its address, instead of the name `quiesce`.
+    verify_host: bool = False
+
+    @property
+    def uses_tls(self) -> bool:
+        """Whether the context connects with TLS."""
+        return bool(self.ca) or self.verify_host
 
     @property
     def is_insecure(self) -> bool:
@@ -39,7 +50,12 @@ class ClusterContext(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         # Deferred, because it imports `quiesce.errors`, which takes 60 ms.
         from quiesce.addresses import is_loopback
 
-        return not self.ca and not all(map(is_loopback, f"{self.cluster},{self.coordinator}".split(",")))
+        return not self.uses_tls and not all(map(is_loopback, f"{self.cluster},{self.coordinator}".split(",")))
+
+    def has_hosts(self, addresses: str) -> bool:
+        """Return whether the host of each of the comma-separated addresses belongs to this context, on any port."""
+        own_hosts = _expand_hosts(f"{self.cluster},{self.coordinator}")
+        return all(not own_hosts.isdisjoint(_expand_hosts(address)) for address in addresses.split(","))
 
 
 # The built-in context, which points to the cluster that `quiesce up` starts.
@@ -102,7 +118,20 @@ def read_contexts() -> Contexts:
         raise _build_file_error(file, str(error)) from None
     if contexts.current_name not in contexts.get_all():
         raise _build_file_error(file, f"`current` refers to context `{contexts.current}`, which does not exist")
+    for name, context in contexts.contexts.items():
+        if context.ca.startswith(_VERIFY_HOST_PREFIX):
+            ca = context.ca.removeprefix(_VERIFY_HOST_PREFIX)
+            contexts.contexts[name] = msgspec.structs.replace(context, ca=ca, verify_host=True)
     return contexts
+
+
+def encode_contexts(contexts: Contexts) -> bytes:
+    """Return the content of the contexts file."""
+    document = msgspec.to_builtins(contexts)
+    for context in document["contexts"].values():
+        if context.pop("verify_host"):
+            context["ca"] = _VERIFY_HOST_PREFIX + context["ca"]
+    return msgspec.json.format(msgspec.json.encode(document), indent=2) + b"\n"
 
 
 def find_context_by_address(addresses: str, selected_name: str = "") -> tuple[str, ClusterContext] | None:
@@ -132,6 +161,10 @@ def _expand_addresses(addresses: str) -> set[str]:
     from quiesce.addresses import expand_address
 
     return {endpoint for address in addresses.split(",") for endpoint in expand_address(address)}
+
+
+def _expand_hosts(addresses: str) -> set[str]:
+    return {endpoint.rpartition(":")[0] for endpoint in _expand_addresses(addresses)}
 
 
 def _build_file_error(file: Path, detail: str) -> FileUnusable:

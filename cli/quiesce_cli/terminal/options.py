@@ -523,7 +523,7 @@ def _select_context(ctx: click.Context, _param: click.Parameter, value: str | No
     if any(os.environ.get(name) for name in ("QUIESCE_CLUSTER", "QUIESCE_COORDINATOR", "QUIESCE_CA")):
         os.environ.pop("QUIESCE_TOKEN", None)
     # The context decides which servers are trusted.
-    for name in ("QUIESCE_CA", "QUIESCE_INSECURE"):
+    for name in ("QUIESCE_CA", "QUIESCE_INSECURE", "QUIESCE_VERIFY_HOST"):
         os.environ.pop(name, None)
 
 

@@ -16,6 +16,7 @@ from starlette.requests import Request
 from quiesce.client import AsyncClient
 from quiesce.errors import LogInFailed, NotApplied
 from quiesce.limits import HTTP_IMPORT_EXPORT_S, HTTP_REQUEST_S, HTTP_UNAUTHENTICATED_S, HTTP_WAIT_S
+from quiesce.rpc.credentials import uses_tls
 from quiesce_cli.web.capacity import WebCapacity
 from quiesce_cli.web.connections import HttpConnection
 from quiesce_cli.web.requests import WebSession
@@ -58,7 +59,7 @@ class Authenticator:
     def __init__(self, client: AsyncClient, cluster: str, sessions: WebSessions, capacity: WebCapacity) -> None:
         self._client = client
         self._cluster = cluster
-        self._has_users = bool(client.credentials["ca"])
+        self._has_users = uses_tls(client.credentials)
         self._sessions = sessions
         self._capacity = capacity
         self._delays = LogInDelays(time.monotonic)

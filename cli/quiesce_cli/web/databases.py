@@ -27,6 +27,7 @@ from quiesce.client.sql.statements import StatementThread
 from quiesce.errors import QuiesceError
 from quiesce.limits import HTTP_WAIT_S
 from quiesce.records.schema import Schema
+from quiesce.rpc.credentials import uses_tls
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA
@@ -241,7 +242,7 @@ async def handle_import(request: WebRequest) -> Response:
     the whole file has been imported and verified, so a failed import leaves it unchanged.
     """
     session = request.session
-    if session.client.credentials["ca"]:
+    if uses_tls(session.client.credentials):
         # Only clusters with TLS enforce rights. The nodes check this right too, but only after the whole upload.
         caller = Caller.from_user((await session.client.users.who_am_i()).proto)
         caller.authorize_request(ImportHeader(database=session.database), RIGHT_SCHEMA)

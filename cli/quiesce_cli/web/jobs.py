@@ -14,6 +14,7 @@ from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import DeadlineExceeded, InvalidRequest, NotAllowed
 from quiesce.limits import REQUESTED_BACKUPS, STATUS_POLICIES, STATUS_RECENT_JOBS, STATUS_REQUEST_S
 from quiesce.rpc.conversion import to_protos
+from quiesce.rpc.credentials import uses_tls
 from quiesce.unicode import to_lower_case
 from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_CANCEL, Right
 from quiesce.v1.jobs_pb2 import JOB_STATE_QUEUED, Job
@@ -94,7 +95,7 @@ def _require_json(request: WebRequest) -> None:
 
 async def _fetch_caller(client: AsyncClient) -> Caller | None:
     """Return the client's user with its current rights, or None if the cluster has no users and allows everything."""
-    if not client.credentials["ca"]:
+    if not uses_tls(client.credentials):
         return None
     return Caller.from_user((await client.users.who_am_i()).proto)
 

@@ -18,7 +18,7 @@ from quiesce.client.sql.statements import StatementThread, execute_command
 from quiesce.errors import DeadlineExceeded, MaxResponseBytesExceeded, NotAuthenticated, wrap_errors_after_change
 from quiesce.limits import HTTP_REQUESTS, HTTP_STATEMENT_S
 from quiesce.records import Document, RecordKind, encode_columns, encode_document
-from quiesce.rpc.credentials import AUTHORIZATION, BEARER, FORWARDED_HOST
+from quiesce.rpc.credentials import AUTHORIZATION, BEARER, FORWARDED_HOST, uses_tls
 from quiesce.rpc.tls import TrustedAuthorities
 from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.v1 import query_pb2, query_pb2_grpc, records_pb2
@@ -54,7 +54,7 @@ class QueryService(query_pb2_grpc.QueryServicer):
         self._sessions = sessions
         self._capacity = capacity
         self._cluster = cluster
-        self._shared = None if shared.credentials["ca"] else shared
+        self._shared = None if uses_tls(shared.credentials) else shared
         self._credentials = shared.credentials
         # Caches each client's user, together with the entry's expiry on the monotonic clock.
         self._callers: WeakKeyDictionary[AsyncClient, tuple[Caller, float]] = WeakKeyDictionary()
@@ -63,7 +63,9 @@ class QueryService(query_pb2_grpc.QueryServicer):
         """Return an authorizer that identifies callers before their requests are read. The nodes check rights again."""
         if self._shared is not None:
             return None
-        authorizer = Authorizer(TrustedAuthorities(Path(self._credentials["ca"])).load_certificates)
+        ca = self._credentials["ca"]
+        # The system's authorities vouch for the ingress, and must never make a caller a daemon.
+        authorizer = Authorizer(TrustedAuthorities(Path(ca)).load_certificates if ca else lambda: b"")
         authorizer.authenticate_user = self._find_caller
         return authorizer
 

@@ -34,7 +34,7 @@ from quiesce.errors import (
     UnknownDatabase,
     wrap_errors_after_change,
 )
-from quiesce.rpc.credentials import FORWARDED_HOST, Credentials
+from quiesce.rpc.credentials import FORWARDED_HOST, Credentials, uses_tls
 from quiesce_cli.web.authentication import Authenticator, Exchange
 from quiesce_cli.web.capacity import WebCapacity, build_nesting_error
 from quiesce_cli.web.connections import SHUTDOWN_GRACE_S, CountingListener, HttpConnection, HttpServer
@@ -169,7 +169,7 @@ class WebServer:
         links: LoginLinks | None = None,
     ) -> None:
         self._links = links
-        self._has_users = bool(client.credentials["ca"])
+        self._has_users = uses_tls(client.credentials)
         self._host_names = {"localhost", *(name.lower() for name in names)}
         self._studio = studio
         self._files = PageFiles()

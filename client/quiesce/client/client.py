@@ -51,6 +51,7 @@ class AsyncClient:
         ca: str | Path | None = None,
         token: TokenSource | None = None,
         insecure: bool | None = None,
+        verify_host: bool | None = None,
         timeout: Duration | None = None,
         name: str = "",
         follow_primary: bool | None = None,
@@ -68,6 +69,9 @@ class AsyncClient:
             token: a user's token, or a function that returns the current token. An empty string sends no token.
                 Defaults to QUIESCE_TOKEN, or else to the token of that context, unless its CA differs from `ca`.
             insecure: if `ca` is not set, connect without TLS, even to remote hosts, and ignore the defaults above.
+            verify_host: send the host name of each address in the TLS handshake, and require it in the server's
+                certificate instead of the name `quiesce`. Use it behind an ingress. It enables TLS: without `ca`, the
+                system's CAs are trusted. Defaults to QUIESCE_VERIFY_HOST, or else to the context that supplies `ca`.
             timeout: the time limit for a call, including retries, in seconds or as a timedelta (default: 10 seconds).
                 For a scan or a watch, it limits the time without a response.
             name: a name for this client, which the cluster stores with the client's sessions.
@@ -78,6 +82,7 @@ class AsyncClient:
             InvalidRequest: the URL is malformed, or has an unknown option.
             SecretWithoutTls: a token is set, but TLS is not enabled.
             PlainTextRefused: an address may be remote, and neither TLS nor `insecure` is enabled.
+            InvalidConfiguration: QUIESCE_VERIFY_HOST is invalid, or the system's CAs cannot be read.
             FileUnusable: the CA certificate or the contexts file cannot be read.
         """
         parsed = parse_url(url)
@@ -87,6 +92,7 @@ class AsyncClient:
             ca=parsed.ca if ca is None else ca,
             token=parsed.token if token is None else token,
             insecure=parsed.insecure if insecure is None else insecure,
+            verify_host=parsed.verify_host if verify_host is None else verify_host,
         )
         if timeout is None:
             timeout = parsed.timeout or CLIENT_TIMEOUT_S
@@ -126,7 +132,7 @@ class AsyncClient:
 
     @property
     def credentials(self) -> Credentials:
-        """The effective `ca`, `token` and `insecure` arguments, for creating other clients of the same cluster."""
+        """The effective `ca`, `token`, `insecure` and `verify_host`, for creating other clients of the same cluster."""
         return self._calls.connections.credentials.copy()
 
     @property

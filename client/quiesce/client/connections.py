@@ -33,10 +33,10 @@ from quiesce.errors import (
 from quiesce.records import arguments
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.channel import wait_for_pending_results
-from quiesce.rpc.credentials import Credentials, Metadata, build_auth_metadata
+from quiesce.rpc.credentials import Credentials, Metadata, build_auth_metadata, uses_tls
 from quiesce.rpc.leader_hints import REQUIRE_LEADER_KEY, LeaderCallback, send_request
 from quiesce.rpc.method import ResponseT, RpcCall
-from quiesce.rpc.tls import TrustedAuthorities, read_authority_ends
+from quiesce.rpc.tls import TrustedAuthorities, read_authority_ends, read_system_authorities
 from quiesce.v1 import records_pb2_grpc
 from quiesce.v1.records_pb2 import ScanRequest
 
@@ -153,7 +153,9 @@ class ConnectionPool(ProcessLocal):
         self._write_batcher = Batcher()
         self._on_forwarded = on_forwarded
         self._authorities = TrustedAuthorities(Path(credentials["ca"])) if credentials["ca"] else None
-        self._trusted_certificates = b""
+        # The system's CAs are spread over hundreds of files, so they are read only once.
+        trusts_system = credentials["verify_host"] and not credentials["ca"]
+        self._trusted_certificates = read_system_authorities() if trusts_system else b""
         self._by_address: dict[str, Connection] = {}
         # Connections that get no new calls, but may still have running ones.
         self._retired: list[Connection] = []
@@ -200,7 +202,7 @@ class ConnectionPool(ProcessLocal):
 
         connection = self._by_address.get(address)
         if connection is None:
-            channel = open_channel(address, self.credentials, self._authorities)
+            channel = open_channel(address, self.credentials, self._trusted_certificates)
             on_leader = partial(self._on_forwarded, address) if self._on_forwarded else None
             connection = Connection(address, channel, self.read_batcher, self._write_batcher, on_leader)
             self._by_address[address] = connection
@@ -573,7 +575,7 @@ def _describe_connect_failure(detail: str, credentials: Credentials) -> str:
     """Reduce gRPC's verbose connection error to a short explanation of the cause."""
     if "WRONG_VERSION_NUMBER" in detail:
         return "the server does not use TLS"
-    if detail.endswith("Socket closed") and not credentials["ca"]:
+    if detail.endswith("Socket closed") and not uses_tls(credentials):
         return (
             "Socket closed. If the cluster uses TLS, select its context with --context, "
             "set QUIESCE_CA, pass `ca=` to the Python client, or set `certificates` in the daemon's configuration"

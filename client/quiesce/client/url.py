@@ -34,6 +34,7 @@ class ConnectionUrl:
     ca: str | None = None
     token: str | None = field(default=None, repr=False)
     insecure: bool = False
+    verify_host: bool | None = None
     # None selects the default, which differs between Client and Coordinator.
     timeout: float | None = None
     name: str = ""
@@ -121,6 +122,7 @@ _OPTION_PARSERS: dict[str, Callable[[str, str], object]] = {
     "ca": _parse_string,
     "token": _parse_string,
     "insecure": _parse_boolean,
+    "verify_host": _parse_boolean,
     "timeout": _parse_seconds,
     "name": _parse_string,
     "follow_primary": _parse_boolean,

@@ -12,8 +12,8 @@ from pathlib import Path
 import grpc.aio
 
 from quiesce.limits import CHANNEL_OPTIONS
-from quiesce.rpc.credentials import Credentials, check_connection_allowed, resolve_credentials
-from quiesce.rpc.tls import DNS_NAME, TrustedAuthorities
+from quiesce.rpc.credentials import Credentials, check_connection_allowed, resolve_credentials, uses_tls
+from quiesce.rpc.tls import DNS_NAME, TrustedAuthorities, read_system_authorities
 
 _FLUSH_TIMEOUT_S = 1.0
 # gRPC reads these settings once, when it first starts, and has no API for them.
@@ -45,21 +45,17 @@ def _apply_grpc_defaults() -> Iterator[None]:
                 os.unsetenv(name)
 
 
-def open_channel(
-    address: str,
-    credentials: Credentials | None = None,
-    authorities: TrustedAuthorities | None = None,
-) -> grpc.aio.Channel:
+def open_channel(address: str, credentials: Credentials | None = None, authorities: bytes = b"") -> grpc.aio.Channel:
     """Return a channel to `host:port`. It connects on first use, and reconnects when necessary.
 
     Args:
         address: `host:port`.
         credentials: determines the trusted CA (default: resolved as for a client). The channel does not send the
             token, so each call must add it.
-        authorities: the loaded `ca` file of the credentials, if the caller has already read it.
+        authorities: the CA certificates that the credentials trust, if the caller has already read them.
 
     Raises:
-        FileUnusable: the CA certificate cannot be read.
+        FileUnusable, InvalidConfiguration: the CA certificates cannot be read.
         SecretWithoutTls, PlainTextRefused: the connection needs TLS.
     """
     credentials = credentials or resolve_credentials(address)
@@ -72,15 +68,18 @@ def open_channel(
     uses_proxy = bool(os.environ.get("grpc_proxy"))  # noqa: SIM112 - gRPC's name
     options.append(("grpc.enable_http_proxy", int(uses_proxy)))
 
-    if not credentials["ca"]:
+    if not uses_tls(credentials):
         with _apply_grpc_defaults():
             return grpc.aio.insecure_channel(address, options=options)
-    authorities = authorities or TrustedAuthorities(Path(credentials["ca"]))
-    # All daemon certificates share one DNS name. Verifying it instead of the host allows addresses to change.
-    options.append(("grpc.ssl_target_name_override", DNS_NAME))
-    certificates = authorities.load_certificates()
+
+    if not authorities:
+        ca = credentials["ca"]
+        authorities = TrustedAuthorities(Path(ca)).load_certificates() if ca else read_system_authorities()
+    if not credentials["verify_host"]:
+        # All daemon certificates share one DNS name. Verifying it instead of the host allows addresses to change.
+        options.append(("grpc.ssl_target_name_override", DNS_NAME))
     with _apply_grpc_defaults():
-        return grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(certificates), options)
+        return grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(authorities), options)
 
 
 async def wait_for_pending_results() -> None:

@@ -19,7 +19,13 @@ from typing import NamedTuple
 
 from quiesce.errors import FileUnusable
 from quiesce.rpc import tls
-from quiesce.rpc.credentials import INSECURE_VARIABLE, Credentials, find_default_credentials, is_insecure_by_default
+from quiesce.rpc.credentials import (
+    INSECURE_VARIABLE,
+    Credentials,
+    find_default_credentials,
+    is_insecure_by_default,
+    should_verify_host,
+)
 
 # The files in a daemon's certificate directory, named as in Kubernetes' cert-manager.
 AUTHORITY = "ca.crt"
@@ -59,7 +65,7 @@ class DaemonCertificate:
     @property
     def credentials(self) -> Credentials:
         """Client credentials that grant full access."""
-        return Credentials(ca=self.authorities.path, token=self.get_signed_token, insecure=False)
+        return Credentials(ca=self.authorities.path, token=self.get_signed_token, insecure=False, verify_host=False)
 
     def get_signed_token(self) -> str:
         """Return a short-lived token signed with this certificate's key.
@@ -141,10 +147,14 @@ def allow_plain_text() -> None:
 def get_daemon_credentials() -> Credentials:
     """Return this daemon's own credentials, never falling back to a user's. Raises FileUnusable."""
     certificate = get_process_certificate()
-    return certificate.credentials if certificate else Credentials(ca="", token="", insecure=is_insecure_by_default())
+    if certificate is None:
+        return Credentials(ca="", token="", insecure=is_insecure_by_default(), verify_host=False)
+    return certificate.credentials
 
 
 def find_command_credentials(addresses: str, context_name: str = "") -> Credentials:
     """Return a command's credentials: a daemon certificate if one is configured, or else the user's defaults."""
     certificate = get_process_certificate()
-    return certificate.credentials if certificate else find_default_credentials(addresses, context_name)
+    if certificate is None:
+        return find_default_credentials(addresses, context_name)
+    return certificate.credentials | {"verify_host": should_verify_host()}

@@ -20,7 +20,7 @@ from quiesce.client.connections import ConnectionPool
 from quiesce.client.watchdog import HEALTH_CHECK
 from quiesce.errors import DeadlineExceeded, ServerOverloaded, Unavailable
 from quiesce.rpc import methods_pb2 as rpc
-from quiesce.rpc.credentials import AUTHORIZATION, Credentials, Metadata
+from quiesce.rpc.credentials import AUTHORIZATION, Credentials, Metadata, uses_tls
 from quiesce.rpc.method import ResponseT, RpcCall, RpcMethod
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.calls import Context, build_origin_metadata, get_header
@@ -52,8 +52,7 @@ class LeaderConnections(ConnectionPool):
     """The connections over which a daemon forwards calls. Of its `credentials`, they use only the authority."""
 
     def __init__(self, credentials: Credentials, *, cluster_id: str = "") -> None:
-        without_token = Credentials(ca=credentials["ca"], token="", insecure=credentials["insecure"])
-        super().__init__(without_token, cluster_id=cluster_id)
+        super().__init__(credentials | {"token": ""}, cluster_id=cluster_id)
 
     async def probe_leader(self, address: str, timeout_s: float) -> Unavailable | None:
         """Send a health check, and return None if the leader answers. The returned error is marked as `never_sent`.
@@ -81,6 +80,6 @@ def build_forwarded_call(call: RpcCall[ResponseT], context: Context, credentials
     metadata: Metadata = ((FORWARDED_KEY, "1"), *build_origin_metadata(context, with_proof=CALLER.get() is None))
     token = get_header(context, AUTHORIZATION)
     # A token is never sent in plain text. Without TLS, the leader would not check it anyway.
-    if token is not None and credentials["ca"]:
+    if token is not None and uses_tls(credentials):
         metadata += ((AUTHORIZATION, token),)
     return replace(call, metadata=metadata)

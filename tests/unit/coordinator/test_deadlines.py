@@ -22,7 +22,7 @@ from quiesce_core.server.calls import detach_from_call, get_caller_timeout_s, is
 from quiesce_core.server.daemon_client import DaemonClient
 from tests.support.cluster.network import MemoryServer
 
-PLAIN = Credentials(ca="", token="", insecure=True)
+PLAIN = Credentials(ca="", token="", insecure=True, verify_host=False)
 HOUR_S = 3_600
 
 

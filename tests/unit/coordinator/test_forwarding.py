@@ -31,7 +31,7 @@ async def run_policy_during_takeover(successor_address: str, answer_s: float) ->
         await asyncio.sleep(answer_s)
         return Policy(paused=True)
 
-    forwarder = LeaderForwarder(leadership, mock.Mock(), Credentials(ca="", token="", insecure=True))
+    forwarder = LeaderForwarder(leadership, mock.Mock(), Credentials(ca="", token="", insecure=True, verify_host=False))
     forwarder.connections = mock.Mock(call=answer_late, probe_leader=mock.AsyncMock(return_value=None))
     context = mock.Mock(invocation_metadata=tuple, time_remaining=lambda: None, peer=lambda: "ipv4:127.0.0.1:1")
     return await forwarder.wrap_handler("/quiesce.v1.Policies/Create", refuse)(CreatePolicyRequest(), context)

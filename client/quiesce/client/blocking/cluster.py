@@ -66,6 +66,7 @@ class Client(base.BlockingClient[AsyncClient]):
         ca: str | Path | None = None,
         token: TokenSource | None = None,
         insecure: bool | None = None,
+        verify_host: bool | None = None,
         timeout: Duration | None = None,
         name: str = "",
         follow_primary: bool | None = None,
@@ -83,6 +84,9 @@ class Client(base.BlockingClient[AsyncClient]):
             token: a user's token, or a function that returns the current token. An empty string sends no token.
                 Defaults to QUIESCE_TOKEN, or else to the token of that context, unless its CA differs from `ca`.
             insecure: if `ca` is not set, connect without TLS, even to remote hosts, and ignore the defaults above.
+            verify_host: send the host name of each address in the TLS handshake, and require it in the server's
+                certificate instead of the name `quiesce`. Use it behind an ingress. It enables TLS: without `ca`, the
+                system's CAs are trusted. Defaults to QUIESCE_VERIFY_HOST, or else to the context that supplies `ca`.
             timeout: the time limit for a call, including retries, in seconds or as a timedelta (default: 10 seconds).
                 For a scan or a watch, it limits the time without a response.
             name: a name for this client, which the cluster stores with the client's sessions.
@@ -93,11 +97,19 @@ class Client(base.BlockingClient[AsyncClient]):
             InvalidRequest: the URL is malformed, or has an unknown option.
             SecretWithoutTls: a token is set, but TLS is not enabled.
             PlainTextRefused: an address may be remote, and neither TLS nor `insecure` is enabled.
+            InvalidConfiguration: QUIESCE_VERIFY_HOST is invalid, or the system's CAs cannot be read.
             FileUnusable: the CA certificate or the contexts file cannot be read.
         """
         super().__init__(
             AsyncClient(
-                url, ca=ca, token=token, insecure=insecure, timeout=timeout, name=name, follow_primary=follow_primary
+                url,
+                ca=ca,
+                token=token,
+                insecure=insecure,
+                verify_host=verify_host,
+                timeout=timeout,
+                name=name,
+                follow_primary=follow_primary,
             )
         )
         self.raw = RawClient(self._thread, self._async_client.raw)
@@ -115,7 +127,7 @@ class Client(base.BlockingClient[AsyncClient]):
 
     @property
     def credentials(self) -> Credentials:
-        """The effective `ca`, `token` and `insecure` arguments, for creating other clients of the same cluster."""
+        """The effective `ca`, `token`, `insecure` and `verify_host`, for creating other clients of the same cluster."""
         return self._async_client.credentials
 
     @property

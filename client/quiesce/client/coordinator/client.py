@@ -54,6 +54,7 @@ class AsyncCoordinator:
         ca: str | Path | None = None,
         token: TokenSource | None = None,
         insecure: bool | None = None,
+        verify_host: bool | None = None,
         timeout: Duration | None = None,
         repository_wait: Duration = 0,
     ) -> None:
@@ -61,11 +62,12 @@ class AsyncCoordinator:
 
         Args:
             url: a connection URL, such as `quiesce://db1:7100,db2:7100?ca=ca.crt`, or just the coordinator addresses.
-                The default port is 7100. The URL options `ca`, `token`, `insecure` and `timeout` are supported.
+                The default port is 7100. The URL options are `ca`, `token`, `insecure`, `verify_host` and `timeout`.
                 A database name and the other client options are accepted but ignored.
             ca: the path to the cluster's CA certificate, which enables TLS. See AsyncClient for the defaults.
             token: a user's token, or a function that returns the current token.
             insecure: if `ca` is not set, connect without TLS, even to remote hosts, and ignore the default credentials.
+            verify_host: verify the host name of each address, against `ca` or the system's CAs. See AsyncClient.
             timeout: the time limit for a call, including retries (default: 60 seconds). A job, an import or another
                 call that reports its progress may take any time, and there it limits the time without a response.
             repository_wait: how long to keep retrying a call, with logged warnings, while its repository is
@@ -73,7 +75,7 @@ class AsyncCoordinator:
                 always wait.
 
         Raises:
-            SecretWithoutTls, PlainTextRefused, FileUnusable: as for AsyncClient.
+            SecretWithoutTls, PlainTextRefused, InvalidConfiguration, FileUnusable: as for AsyncClient.
         """
         parsed = parse_url(url, DEFAULT_COORDINATOR_PORT)
         addresses = parsed.addresses
@@ -84,6 +86,7 @@ class AsyncCoordinator:
             ca=parsed.ca if ca is None else ca,
             token=parsed.token if token is None else token,
             insecure=parsed.insecure if insecure is None else insecure,
+            verify_host=parsed.verify_host if verify_host is None else verify_host,
         )
         repository_wait_s = to_seconds("repository_wait", repository_wait) if repository_wait else 0.0
         self._dispatcher = CoordinatorDispatcher(

@@ -34,6 +34,7 @@ from botocore.config import Config
 from botocore.configprovider import ConfiguredEndpointProvider
 
 from quiesce.errors import InvalidConfiguration
+from quiesce.rpc.tls import list_authority_variables, read_authorities
 from quiesce_core.base.paths import VIRTUAL_STYLE, Bucket, Provider, parse_endpoint
 from quiesce_core.repository.storage.sas_token import (
     KEY_VARIABLES,
@@ -54,7 +55,6 @@ _SETTING_VARIABLE = re.compile(r"(AWS|AZURE|GOOGLE|SSL_CERT)_.*|HOME|(?i:.*_prox
 _HEADER_VALUE = re.compile(r"[!-~]([ -~]*[!-~])?")
 _ENCRYPTION_VARIABLES = ("AWS_SERVER_SIDE_ENCRYPTION", "AWS_SSE_KMS_KEY_ID", "AWS_SSE_CUSTOMER_KEY_BASE64")
 _REGION = re.compile(r"[A-Za-z0-9_.-]+")
-_PEM_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[\sA-Za-z0-9+/=]+-----END CERTIFICATE-----")
 # Descriptions of the credential sources other than profiles, by botocore's method name.
 _CREDENTIAL_SOURCES = {
     "env": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
@@ -362,31 +362,14 @@ def _find_proxy(server: str) -> str:
 
 def _read_authorities(bundle: str) -> bytes:
     """Return the CA certificates from the file `bundle`, SSL_CERT_FILE and SSL_CERT_DIR, concatenated as PEM."""
-    certificates: list[bytes] = []
-    sources = [("AWS_CA_BUNDLE or `ca_bundle`", bundle), ("SSL_CERT_FILE", os.environ.get("SSL_CERT_FILE", ""))]
-    sources += [("SSL_CERT_DIR", directory) for directory in os.environ.get("SSL_CERT_DIR", "").split(os.pathsep)]
-    for variable, value in sources:
-        if not value:
-            continue
-        path = Path(value).expanduser()
-        try:
-            files = sorted(filter(Path.is_file, path.iterdir())) if path.is_dir() else [path]
-            file_certificates = [pem for file in files for pem in _PEM_CERTIFICATE.findall(file.read_bytes())]
-        except OSError as error:
-            detail = f"{variable} points to {path}, which cannot be read: {error.strerror}. Correct it, or unset it"
-            raise InvalidConfiguration(detail=detail) from None
-        if not file_certificates and not path.is_dir():
-            detail = f"{variable} points to {path}, which contains no certificate. Use a file in PEM format"
-            raise InvalidConfiguration(detail=detail)
-        certificates += file_certificates
-    return b"\n".join(dict.fromkeys(certificates))
+    bundle_sources = [("AWS_CA_BUNDLE or `ca_bundle`", bundle)] if bundle else []
+    return read_authorities(bundle_sources + list_authority_variables())
 
 
 def create_trust_file(authorities: bytes) -> str | None:
     """Return the path of a single file with all trusted certificates, as botocore requires, or None for its default."""
     # As in OpenSSL and obstore, these variables replace the system's certificates.
-    is_replaced = os.environ.get("SSL_CERT_FILE") or os.environ.get("SSL_CERT_DIR")
-    machine_file = None if is_replaced else ssl.get_default_verify_paths().cafile
+    machine_file = None if list_authority_variables() else ssl.get_default_verify_paths().cafile
     return _join_authorities(machine_file, authorities) if authorities else machine_file
 
 

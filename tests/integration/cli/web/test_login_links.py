@@ -125,7 +125,9 @@ def prints_link(
     stream: io.StringIO, *, token: TokenSource = USER_TOKEN, address: str = ADDRESS, output_format: str = "text"
 ) -> bool:
     output = Output(output_format=output_format, out=stream)
-    links = create_login_links(output, "http", address, Credentials(ca="ca.crt", token=token, insecure=False))
+    links = create_login_links(
+        output, "http", address, Credentials(ca="ca.crt", token=token, insecure=False, verify_host=False)
+    )
     if links is not None:
         links.print_link()
     return re.search(r"#login=\S{32}$", stream.getvalue()) is not None

@@ -726,7 +726,7 @@ class BrokenStream:
 
 
 async def test_broken_stream_reports_actual_wait_time() -> None:
-    connections = ConnectionPool({"ca": "", "token": "", "insecure": True})
+    connections = ConnectionPool({"ca": "", "token": "", "insecure": True, "verify_host": False})
     responses = connections.read_stream(
         "a:1", lambda _: lambda *_, **__: BrokenStream(), None, "Watch", first_timeout_s=9000.0, idle_timeout_s=9000.0
     )

@@ -147,11 +147,16 @@ def test_default_token_is_not_used_with_another_authority(
     else:
         monkeypatch.setenv("QUIESCE_CA", str(ca))
         monkeypatch.setenv("QUIESCE_TOKEN", "secret")
-    assert AsyncClient("db:1").credentials == {"ca": ca, "token": "secret", "insecure": False}
+    assert AsyncClient("db:1").credentials == {"ca": ca, "token": "secret", "insecure": False, "verify_host": False}
     assert AsyncClient("db:1", ca=ca).credentials["token"] == "secret"
     assert AsyncClient("db:1", ca=other_ca).credentials["token"] == ""
     assert AsyncClient("db:1", token="").credentials["token"] == ""
-    assert AsyncClient("db:1", insecure=True).credentials == {"ca": "", "token": "", "insecure": True}
+    assert AsyncClient("db:1", insecure=True).credentials == {
+        "ca": "",
+        "token": "",
+        "insecure": True,
+        "verify_host": False,
+    }
 
 
 @pytest.mark.parametrize("client_class", CLIENT_CLASSES)

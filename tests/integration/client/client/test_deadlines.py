@@ -29,7 +29,7 @@ from quiesce.v1.jobs_pb2 import Job, ListJobsResponse
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING, Member, MemberList, NodeStatus
 from tests.support.client.scripted_servers import ScriptedServers, hang
 
-PLAIN = Credentials(ca="", token="", insecure=True)
+PLAIN = Credentials(ca="", token="", insecure=True, verify_host=False)
 TIMEOUT_S = 1.5
 # A call that has not ended by then ignores its timeout. The margin is for a busy machine.
 GIVE_UP_S = TIMEOUT_S + 8

@@ -29,7 +29,7 @@ from quiesce_node.api.forwarding import NodeForwarder
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.gate import ServingGate
 
-PLAIN_TEXT = Credentials(ca="", token="", insecure=True)
+PLAIN_TEXT = Credentials(ca="", token="", insecure=True, verify_host=False)
 IN_SESSION = WriteRequest(session_id=1, sequence=1)
 # A call that hangs until this deadline fails its test with DeadlineExceeded.
 PATIENT_S = 30

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+import msgspec
 
 from quiesce.contexts import LOCAL, ClusterContext, get_contexts_path, read_contexts
 from quiesce_cli.context_file import write_contexts
@@ -56,9 +57,16 @@ def list_contexts(output: Output) -> None:
 @click.option("--cluster", default="", metavar="HOST:PORT,…", help="Addresses of one or more nodes.")
 @click.option("--coordinator", default="", metavar="HOST:PORT,…", help="Addresses of one or more coordinators.")
 @click.option("--ca", type=DIRECTORY, metavar="FILE", help="CA certificate to trust, if the cluster uses TLS.")
+@click.option(
+    "--verify-host/--no-verify-host",
+    default=None,
+    help="Verify the host name of each address, as an ingress requires. Without --ca, trust the system's CAs.",
+)
 @click.option("--insecure", is_flag=True, help="Allow unencrypted connections to a remote cluster that has no TLS.")
 @pass_output
-def add_context(output: Output, name: str, cluster: str, coordinator: str, ca: Path | None, insecure: bool) -> None:
+def add_context(
+    output: Output, name: str, cluster: str, coordinator: str, ca: Path | None, verify_host: bool | None, insecure: bool
+) -> None:
     """Add or update a context.
 
     $ quiesce context add dev --cluster a:7101 --coordinator a:7100 --ca ca.crt
@@ -73,8 +81,8 @@ def add_context(output: Output, name: str, cluster: str, coordinator: str, ca: P
     from quiesce.client.connections import split_addresses
     from quiesce.rpc.credentials import Credentials
 
-    if insecure and ca:
-        raise click.UsageError("--ca and --insecure cannot be used together.")
+    if insecure and (ca or verify_host):
+        raise click.UsageError(f"{'--ca' if ca else '--verify-host'} and --insecure cannot be used together.")
 
     contexts = read_contexts()
     previous = contexts.get_all().get(name)
@@ -84,41 +92,44 @@ def add_context(output: Output, name: str, cluster: str, coordinator: str, ca: P
         coordinator = coordinator or previous.coordinator
         if not ca and previous.ca and not insecure:
             ca = Path(previous.ca)
+        if verify_host is None and not insecure:
+            verify_host = previous.verify_host
         insecure = insecure or previous.is_insecure
     if not (name and cluster and coordinator):
         raise click.UsageError("A new context requires a name, --cluster and --coordinator.")
     cluster = ",".join(split_addresses(cluster))
     coordinator = ",".join(split_addresses(coordinator))
-    is_remote_without_tls = ClusterContext(cluster, coordinator, ca=str(ca or "")).is_insecure
-    if is_remote_without_tls and not insecure:
+    context = ClusterContext(cluster, coordinator, ca=str(ca or ""), verify_host=bool(verify_host))
+    if context.is_insecure and not insecure:
         raise click.UsageError(
             "Refusing to connect to remote hosts in plain text. "
-            "Add --ca FILE, or --insecure if the cluster does not use TLS."
+            "Add --ca FILE or --verify-host, or --insecure if the cluster does not use TLS."
         )
 
-    # Tokens are only sent over TLS, so a context without a CA does not keep its token.
-    token = previous.token if previous and ca else ""
-    credentials = Credentials(ca=ca or "", token=token, insecure=insecure)
+    token = previous.token if previous and _may_keep_token(previous, context) else ""
+    credentials = Credentials(ca=context.ca, token=token, insecure=insecure, verify_host=context.verify_host)
     uses_ca_key = False
     if previous and previous.uses_ca_key and previous.ca == str(ca):
         from quiesce_cli.key_holder import build_key_holder_credentials
 
         uses_ca_key = True
-        credentials = build_key_holder_credentials(name, previous)
-    # The check above allows omitting both options only for a cluster on this machine. Try its default credentials.
-    is_local_without_options = not (ca or insecure)
+        credentials = build_key_holder_credentials(name, context)
+    # The check above allows omitting all options only for a cluster on this machine. Try its default credentials.
+    is_local_without_options = not (context.uses_tls or insecure)
     # The id is empty if the request fails. The context is saved anyway.
     cluster_id = fetch_cluster_id(cluster, find_credentials(cluster) if is_local_without_options else credentials)
 
     verb = "changed" if name in contexts.contexts else "added"
-    contexts.contexts[name] = ClusterContext(cluster, coordinator, cluster_id, str(ca or ""), token, uses_ca_key)
+    contexts.contexts[name] = msgspec.structs.replace(
+        context, cluster_id=cluster_id, token=token, uses_ca_key=uses_ca_key
+    )
     contexts.current = contexts.current or name
     write_contexts(contexts)
 
     text = f"Context `{name}` {verb}."
     if contexts.current == name:
         text += " It is the current context."
-    if ca is not None and not (token or uses_ca_key):
+    if context.uses_tls and not (token or uses_ca_key):
         output.print_message("To get a token, log in: quiesce users login")
     elif token and not cluster_id:
         output.print_message(
@@ -128,6 +139,15 @@ def add_context(output: Output, name: str, cluster: str, coordinator: str, ca: P
     elif not cluster_id:
         output.print_message("The cluster is unreachable. Check the addresses.")
     output.print_result({"name": name, "current": contexts.current == name, "cluster_id": cluster_id}, text)
+
+
+def _may_keep_token(previous: ClusterContext, updated: ClusterContext) -> bool:
+    """Return whether an updated context still leads only to the servers for which its token was saved."""
+    if not updated.uses_tls:
+        return False
+    if previous.verify_host or updated.verify_host:
+        return previous.has_hosts(f"{updated.cluster},{updated.coordinator}")
+    return True
 
 
 @context_group.command("use")

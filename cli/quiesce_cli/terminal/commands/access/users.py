@@ -277,11 +277,11 @@ def _connect_with_token(cluster: str, token: str) -> Client:
 
 
 def _find_tls_context(cluster: str) -> tuple[str, ClusterContext]:
-    """Return the name and settings of the context for these addresses, which must include a CA certificate."""
+    """Return the name and settings of the context for these addresses, which must use TLS."""
     named_context = find_context_by_address(cluster, get_selected_context())
-    if named_context is None or not named_context[1].ca:
+    if named_context is None or not named_context[1].uses_tls:
         raise click.UsageError(
-            f"No context with a CA certificate is configured for {cluster}. Add one with --ca first. "
+            f"No context with TLS is configured for {cluster}. Add one with --ca or --verify-host first. "
             "See `quiesce context add --help`."
         )
     return named_context
