@@ -105,6 +105,11 @@ UPLOAD_S = 3_600
 USERS = 1_000
 TOKENS = 100
 USER_DATABASES = 100
+# Size of the token that a daemon signs, and the certificates of intermediate authorities in it.
+DAEMON_TOKEN_BYTES = 14 << 10
+DAEMON_TOKEN_INTERMEDIATES = 8
+# Size of a call's metadata. A forwarded call may contain the tokens of two daemons.
+METADATA_BYTES = 2 * DAEMON_TOKEN_BYTES + (4 << 10)
 # Assertions per restore drill.
 ASSERTIONS = 20
 # Timeout in seconds for each assertion, and the memory limit of the process that checks them.
@@ -359,6 +364,9 @@ CHANNEL_OPTIONS: list[tuple[str, int]] = [
 SERVER_OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_receive_message_length", MESSAGE_BYTES),
     ("grpc.max_send_message_length", MESSAGE_BYTES),
+    # Between these two limits, gRPC would reject calls at random.
+    ("grpc.max_metadata_size", METADATA_BYTES),
+    ("grpc.absolute_max_metadata_size", METADATA_BYTES),
     # If a client drops off the network during a scan, TCP does not detect it, because no data is in flight. Without
     # these pings, the scan would hold its slot and its view of the store for hours. A client that is only suspended
     # is disconnected after a minute.

@@ -28,6 +28,12 @@ class NotAuthenticated(NotApplied, status=Status.UNAUTHENTICATED):
     )
 
 
+class CertificateRejected(NotAuthenticated):
+    """Authentication failed: the caller signed its token with a certificate that the server does not accept."""
+
+    template = "The server rejected the caller's certificate: {detail}. Run `quiesce doctor` on both hosts."
+
+
 class NotAllowed(NotApplied, status=Status.PERMISSION_DENIED):
     """Permission denied: the roles of the user do not include the necessary right."""
 

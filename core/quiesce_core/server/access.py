@@ -360,7 +360,7 @@ class Authorizer:
     def list_authority_fingerprints(self) -> list[str]:
         """Return the fingerprints of the authorities whose certificates grant full access to this server."""
         # Imported lazily, because the cryptography libraries are slow to load.
-        from quiesce_core.server.signed_tokens import compute_authority_fingerprints
+        from quiesce_core.server.certificate_chains import compute_authority_fingerprints
 
         return compute_authority_fingerprints(self._authorities())
 

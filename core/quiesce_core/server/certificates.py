@@ -30,15 +30,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from quiesce.errors import FileUnusable, InvalidRequest
 from quiesce.rpc.tls import DNS_NAME, read_file
 from quiesce_core.base.durable_files import build_write_error, fsync, write_user_file
+from quiesce_core.server.certificate_chains import compute_expiry, get_common_name, get_dns_names, get_ip_addresses
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 from quiesce_core.server.expiry import CertificateExpiry
-from quiesce_core.server.signed_tokens import (
-    compute_expiry,
-    get_common_name,
-    get_dns_names,
-    get_ip_addresses,
-    sign_token_with_key,
-)
+from quiesce_core.server.signed_tokens import sign_token_with_key
 
 _AUTHORITY_KEY = "ca.key"
 # The new CA key during a rotation. The file exists only until `add_authority` finishes.

@@ -2,30 +2,47 @@
 
 A token is a JSON Web Token (JWT), signed with the daemon's private key, with the certificate in its header (RFC 7515,
 section 4.1.6). Coordinators and nodes therefore need no other secret, and can authenticate even without a leader.
+
+The certificates of intermediate authorities are in a header field of their own, because version 0.6.0 rejects a token
+with more than one certificate in `x5c`.
 """
 
 from __future__ import annotations
 
 import base64
-import functools
-import hashlib
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import jwt
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from quiesce.errors import FileUnusable, NotAuthenticated, QuiesceError
-from quiesce.rpc.tls import DNS_NAME
-from quiesce_core.server.expiry import CertificateExpiry
+from quiesce.errors import CertificateRejected, FileUnusable, NotAuthenticated
+from quiesce.limits import DAEMON_TOKEN_BYTES, DAEMON_TOKEN_INTERMEDIATES
+from quiesce.rpc.tls import read_file
+from quiesce_core.server.certificate_chains import get_common_name, is_issued_by, verify_chain
 
 _TOKEN_TTL_S = 600
 # The clock skew tolerated between daemons.
 _LEEWAY_S = 300
 _ALGORITHMS = ("ES256", "ES384", "ES512", "EdDSA", "RS256")
+_INTERMEDIATES_FIELD = "intermediates"
+# Version 0.6.0 accepts 8 KiB of metadata, and a forwarded call contains two tokens.
+_SMALL_TOKEN_BYTES = 3_500
+# What the libraries raise for a token or a certificate that they cannot parse.
+_PARSE_ERRORS = (
+    jwt.PyJWTError,
+    ValueError,
+    KeyError,
+    TypeError,
+    UnsupportedAlgorithm,
+    x509.DuplicateExtension,
+    x509.InvalidVersion,
+    x509.UnsupportedGeneralNameType,
+)
 
 
 class _VerifiedClaims(NamedTuple):
@@ -41,7 +58,7 @@ def sign_token(certificate_path: Path, key_path: Path, ttl_s: int = _TOKEN_TTL_S
     `on_behalf_of` is the user that the process is acting for, if any.
 
     Raises:
-        FileUnusable: a file cannot be read.
+        FileUnusable: a file cannot be read, or the certificate chain is too large for a token.
     """
     claims: dict[str, Any] = {"exp": int(time.time()) + ttl_s}
     if on_behalf_of:
@@ -51,7 +68,7 @@ def sign_token(certificate_path: Path, key_path: Path, ttl_s: int = _TOKEN_TTL_S
 
 def sign_token_with_key(certificate: x509.Certificate, private_key: Any) -> str:
     """Return a short-lived token like `sign_token`, for a certificate and key that exist only in memory."""
-    return _encode_claims(certificate, private_key, {"exp": int(time.time()) + _TOKEN_TTL_S})
+    return _encode_claims(certificate, [], private_key, {"exp": int(time.time()) + _TOKEN_TTL_S})
 
 
 def sign_statement(certificate_path: Path, key_path: Path, statement: str) -> str:
@@ -70,20 +87,53 @@ def is_statement_signed(signature: str, authorities: bytes, statement: str) -> b
 
 def _sign_claims(certificate_path: Path, key_path: Path, claims: dict[str, Any]) -> str:
     try:
-        certificate = x509.load_pem_x509_certificate(certificate_path.read_bytes())
+        certificate, *issuers = x509.load_pem_x509_certificates(certificate_path.read_bytes())
         private_key: Any = load_pem_private_key(key_path.read_bytes(), None)
-    except (OSError, ValueError) as error:
+    except (OSError, *_PARSE_ERRORS) as error:
         raise FileUnusable(
             file=certificate_path, detail=f"the certificate or its key cannot be read: {error}"
         ) from None
     if private_key.public_key() != certificate.public_key():
         raise FileUnusable(file=certificate_path, detail=f"it does not match the key {key_path}")
-    return _encode_claims(certificate, private_key, claims)
+
+    # A root is useless in a token, because the receiver trusts only its own `ca.crt`.
+    intermediates = [issuer for issuer in dict.fromkeys(issuers) if not is_issued_by(issuer, issuer)]
+    token = _encode_claims(certificate, intermediates, private_key, claims)
+    if intermediates and len(token) > _SMALL_TOKEN_BYTES:
+        # Version 0.6.0 needs the intermediates in `ca.crt`. Sending them too could exceed its limit during an upgrade.
+        intermediates = _omit_trusted(intermediates, certificate_path.with_name("ca.crt"))
+        token = _encode_claims(certificate, intermediates, private_key, claims)
+
+    if len(intermediates) > DAEMON_TOKEN_INTERMEDIATES or len(token) > DAEMON_TOKEN_BYTES:
+        raise FileUnusable(
+            file=certificate_path,
+            detail=f"a token with its {len(intermediates)} intermediates has {len(token)} bytes, but the limits are "
+            f"{DAEMON_TOKEN_INTERMEDIATES} intermediates and {DAEMON_TOKEN_BYTES} bytes. Move the intermediates to the "
+            "ca.crt of all daemons",
+        )
+    return token
 
 
-def _encode_claims(certificate: x509.Certificate, private_key: Any, claims: dict[str, Any]) -> str:
-    chain = [base64.b64encode(certificate.public_bytes(Encoding.DER)).decode()]
-    return jwt.encode(claims, private_key, algorithm=_select_jwt_algorithm(private_key), headers={"x5c": chain})
+def _omit_trusted(intermediates: list[x509.Certificate], authorities_path: Path) -> list[x509.Certificate]:
+    """Return the intermediates that are not in a `ca.crt`, or all of them if that file is unusable."""
+    try:
+        trusted = x509.load_pem_x509_certificates(read_file(authorities_path))
+    except (FileUnusable, ValueError):
+        return intermediates
+    return [intermediate for intermediate in intermediates if intermediate not in trusted]
+
+
+def _encode_claims(
+    certificate: x509.Certificate, intermediates: Sequence[x509.Certificate], private_key: Any, claims: dict[str, Any]
+) -> str:
+    headers = {"x5c": [_encode_certificate(certificate)]}
+    if intermediates:
+        headers[_INTERMEDIATES_FIELD] = [_encode_certificate(intermediate) for intermediate in intermediates]
+    return jwt.encode(claims, private_key, algorithm=_select_jwt_algorithm(private_key), headers=headers)
+
+
+def _encode_certificate(certificate: x509.Certificate) -> str:
+    return base64.b64encode(certificate.public_bytes(Encoding.DER)).decode()
 
 
 def _select_jwt_algorithm(key: Any) -> str:
@@ -97,7 +147,8 @@ def verify_token(token: str, authorities: bytes) -> tuple[str, float]:
     """Verify a token, and return the signing daemon's name and the token's expiry in Unix seconds.
 
     Raises:
-        NotAuthenticated: the token has expired, or was not signed with a valid certificate from these authorities.
+        CertificateRejected: the certificate is not a daemon's, or the signer's clock differs too much from ours.
+        NotAuthenticated: the token is malformed, too large, or was not signed with the certificate's key.
     """
     verified = _verify_claims(token, authorities, required="exp")
     return verified.signer, min(verified.claims["exp"] + _LEEWAY_S, verified.chain_expires_s)
@@ -106,112 +157,37 @@ def verify_token(token: str, authorities: bytes) -> tuple[str, float]:
 def _verify_claims(token: str, authorities: bytes, *, required: str) -> _VerifiedClaims:
     """Verify a JWT's certificate and signature, and that it contains the `required` claim. Raises NotAuthenticated."""
     try:
-        (chain,) = jwt.get_unverified_header(token)["x5c"]
-        certificate = x509.load_der_x509_certificate(base64.b64decode(chain))
-        chain_expires_s = _verify_certificate(certificate, x509.load_pem_x509_certificates(authorities))
-        if DNS_NAME not in get_dns_names(certificate):
-            # A company-wide authority may also issue certificates to servers that are not our daemons.
-            raise NotAuthenticated(detail=f"the caller's certificate does not contain the DNS name `{DNS_NAME}`")
+        certificate, *intermediates = _read_chain(token)
+        path = verify_chain(certificate, intermediates, authorities)
         key: Any = certificate.public_key()
         claims = jwt.decode(token, key, algorithms=_ALGORITHMS, leeway=_LEEWAY_S, options={"require": [required]})
-    except QuiesceError:
+    except NotAuthenticated:
         raise
-    except (jwt.PyJWTError, ValueError, KeyError, TypeError) as error:
+    except jwt.ExpiredSignatureError:
+        raise CertificateRejected(
+            detail="the daemon's token has expired. Either the clocks differ, or the daemon cannot read its key"
+        ) from None
+    except _PARSE_ERRORS as error:
         raise NotAuthenticated(detail=f"the daemon token is not valid: {error}") from None
+    chain_expires_s = min(link.not_valid_after_utc for link in path).timestamp()
     return _VerifiedClaims(claims, get_common_name(certificate.subject) or "daemon", chain_expires_s)
+
+
+def _read_chain(token: str) -> list[x509.Certificate]:
+    """Return the unverified certificates in a token, the signer's first. Raises one of _PARSE_ERRORS.
+
+    Anyone can send a token, so its limits are checked before any certificate is parsed.
+    """
+    if len(token) > DAEMON_TOKEN_BYTES:
+        raise ValueError(f"it is longer than {DAEMON_TOKEN_BYTES} bytes")
+    header = jwt.get_unverified_header(token)
+    (certificate,) = header["x5c"]
+    intermediates = header.get(_INTERMEDIATES_FIELD, [])
+    if len(intermediates) > DAEMON_TOKEN_INTERMEDIATES:
+        raise ValueError(f"it contains more than {DAEMON_TOKEN_INTERMEDIATES} intermediates")
+    return [x509.load_der_x509_certificate(base64.b64decode(encoded)) for encoded in (certificate, *intermediates)]
 
 
 def read_token_user(token: str) -> str:
     """Return a token's `on_behalf_of` user. The token must already have passed `verify_token`."""
     return str(jwt.decode(token, options={"verify_signature": False}).get("sub", ""))
-
-
-def compute_authority_fingerprints(authorities: bytes) -> list[str]:
-    """Return the sorted SHA-256 hashes of the authorities' public keys, which stay the same across renewals."""
-    keys = (
-        certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-        for certificate in x509.load_pem_x509_certificates(authorities)
-    )
-    return sorted({hashlib.sha256(key).hexdigest() for key in keys})
-
-
-def get_dns_names(certificate: x509.Certificate) -> tuple[str, ...]:
-    """Return the DNS names for which a certificate is valid."""
-    return tuple(_get_alternative_names(certificate).get_values_for_type(x509.DNSName))
-
-
-def get_ip_addresses(certificate: x509.Certificate) -> tuple[str, ...]:
-    """Return the IP addresses for which a certificate is valid."""
-    return tuple(map(str, _get_alternative_names(certificate).get_values_for_type(x509.IPAddress)))
-
-
-def _get_alternative_names(certificate: x509.Certificate) -> x509.SubjectAlternativeName:
-    try:
-        return certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except x509.ExtensionNotFound:
-        return x509.SubjectAlternativeName([])
-
-
-@functools.lru_cache(maxsize=4)
-def compute_expiry(chain: bytes, authorities: bytes) -> CertificateExpiry:
-    """Return the expiry of the first certificate in `chain` and of its issuers. Both arguments are in PEM format.
-
-    Authorities outside the certificate's chain are ignored, such as the old authority during a rotation.
-
-    Raises:
-        ValueError: an argument contains no certificate.
-    """
-    certificate, *intermediates = x509.load_pem_x509_certificates(chain)
-    issuers = _find_issuers(certificate, [*intermediates, *x509.load_pem_x509_certificates(authorities)])
-    return CertificateExpiry(
-        certificate_name=get_common_name(certificate.subject),
-        certificate_expires_ms=int(certificate.not_valid_after_utc.timestamp() * 1000),
-        authority_expires_ms=min((int(issuer.not_valid_after_utc.timestamp() * 1000) for issuer in issuers), default=0),
-    )
-
-
-def get_common_name(name: x509.Name) -> str:
-    """Return the common name from a certificate's subject or issuer, or "" if there is none."""
-    attributes = name.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-    return str(attributes[0].value) if attributes else ""
-
-
-def _is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
-    """Return whether a certificate was signed directly by this authority."""
-    try:
-        certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
-        return False
-    return True
-
-
-def _find_issuers(certificate: x509.Certificate, authorities: list[x509.Certificate]) -> list[x509.Certificate]:
-    """Return a certificate's chain of issuers among `authorities`, starting with its direct issuer."""
-    candidates = [authority for authority in authorities if _is_issued_by(certificate, authority)]
-    if not candidates:
-        return []
-    # A renewed authority keeps its key, and the file may contain both of its certificates.
-    issuer = max(candidates, key=lambda authority: authority.not_valid_after_utc)
-    return [issuer, *_find_issuers(issuer, [authority for authority in authorities if authority not in candidates])]
-
-
-def _verify_certificate(certificate: x509.Certificate, authorities: list[x509.Certificate]) -> float:
-    """Check a certificate's issuer and validity period, and return its chain's earliest expiry in Unix seconds.
-
-    Raises:
-        NotAuthenticated: the certificate is untrusted or not yet valid, or its chain has expired.
-    """
-    issuers = _find_issuers(certificate, authorities)
-    if not issuers:
-        raise NotAuthenticated(detail="the caller's certificate was issued by an untrusted authority")
-    # On a tie, report the authority, because reissuing the certificate would not help.
-    first_to_expire = min(*issuers, certificate, key=lambda link: link.not_valid_after_utc)
-    expires = first_to_expire.not_valid_after_utc
-    if expires.timestamp() < time.time():
-        name = "the caller's certificate" if first_to_expire is certificate else "the certificate authority"
-        raise NotAuthenticated(detail=f"{name} expired on {expires:%Y-%m-%d}")
-    if time.time() < certificate.not_valid_before_utc.timestamp():
-        raise NotAuthenticated(
-            detail=f"the caller's certificate is not valid before {certificate.not_valid_before_utc:%Y-%m-%d}"
-        )
-    return expires.timestamp()

@@ -60,7 +60,7 @@ def read_certificate_expiry() -> CertificateExpiry:
     if own_certificate is None:
         return CertificateExpiry()
     # Imported lazily, because it takes 100 ms.
-    from quiesce_core.server.signed_tokens import compute_expiry
+    from quiesce_core.server.certificate_chains import compute_expiry
 
     try:
         chain = read_file(own_certificate.directory / CERTIFICATE)

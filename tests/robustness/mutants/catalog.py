@@ -610,7 +610,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "every-certificate-of-the-authority-is-a-daemon",
         breaks="each server of a company whose authority issues the certificates may read and delete everything",
         kill="pytest tests/unit/core/server/test_access.py -k certificate_without_daemon",
-        where="quiesce_core.server.signed_tokens:_verify_claims",
+        where="quiesce_core.server.certificate_chains:verify_chain",
         changes={"DNS_NAME not in get_dns_names(certificate)": "False"},
     ),
     # P15: The bucket and the recovery kit are enough.

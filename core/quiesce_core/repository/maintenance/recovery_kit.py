@@ -54,8 +54,8 @@ from quiesce_core.repository.storage.format_file import (
 )
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.storage.storage import ObjectStore
+from quiesce_core.server.certificate_chains import compute_authority_fingerprints
 from quiesce_core.server.certificates import compute_fingerprints, export_authority, import_authority
-from quiesce_core.server.signed_tokens import compute_authority_fingerprints
 from quiesce_core.snapshot.containers import compute_digest
 from quiesce_core.snapshot.manifest import Manifest
 

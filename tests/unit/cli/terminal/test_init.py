@@ -25,8 +25,8 @@ from quiesce_core.daemon.configuration import read_toml
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_key_file, read_kit
 from quiesce_core.repository.keys.kit_file import format_kit
+from quiesce_core.server.certificate_chains import compute_authority_fingerprints
 from quiesce_core.server.certificates import create_authority
-from quiesce_core.server.signed_tokens import compute_authority_fingerprints
 from quiesce_node.config import KEYS, NodeConfig, parse_node_config
 from quiesce_node.data_directory import DataDirectory
 from quiesce_node.restore_mode import needs_restore
