@@ -56,7 +56,13 @@ EXEMPT = {
     "nodes/quiesce_node/state/replicated_state.py": "only for the names of its own directories",
 }
 # Modules of the client whose texts are no names and no values: bytes, keywords, HTTP headers, error messages.
-EXEMPT_IN_CLIENT = {"orientdb/json_text.py", "orientdb/reader.py", "parsing/console_statements.py", "web/server.py"}
+EXEMPT_IN_CLIENT = {
+    "orientdb/json_text.py",
+    "orientdb/reader.py",
+    "parsing/console_statements.py",
+    "web/origins.py",
+    "web/server.py",
+}
 
 
 def replicated_modules() -> dict[str, ast.Module]:

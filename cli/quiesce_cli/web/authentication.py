@@ -11,6 +11,7 @@ import contextlib
 import time
 from dataclasses import replace
 
+import structlog
 from starlette.requests import Request
 
 from quiesce.client import AsyncClient
@@ -47,6 +48,18 @@ class Exchange:
         """Reset the request's deadline to `timeout_s` seconds from now."""
         self.timeout_s = timeout_s
         self.deadline.reschedule(asyncio.get_running_loop().time() + timeout_s)
+
+    def log_refusal(self, status: int, reason: str) -> None:
+        """Log that this server has refused the request. `reason` is the message that the caller gets."""
+        # Log lines are rate-limited by event, so a flood of one kind of refusal does not hide the other kinds.
+        structlog.get_logger().warning(
+            f"request refused with status {status}",
+            method=self.request.method,
+            # Later segments may contain a statement, with its values.
+            path="/".join(self.request.scope["path"].split("/")[:3])[:200],
+            source=self.host,
+            reason=reason,
+        )
 
 
 class Authenticator:

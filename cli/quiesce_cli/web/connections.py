@@ -10,12 +10,13 @@ import contextlib
 import socket
 import ssl
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import uvicorn
 from starlette.types import ASGIApp
 
-from quiesce.errors import ServerOverloaded
+from quiesce.errors import FileUnusable, ServerOverloaded
 from quiesce.limits import HTTP_HEADER_BYTES, HTTP_HEADER_S
 from quiesce_core.server.shares import Pool, Principal, Slot
 
@@ -146,3 +147,17 @@ class HttpServer(uvicorn.Server):
     def capture_signals(self) -> Iterator[None]:
         """Leave signal handling to the caller."""
         yield
+
+
+def create_https_context(certificate: Path, key: Path) -> ssl.SSLContext:
+    """Return a server-side TLS context.
+
+    Raises:
+        FileUnusable: a file cannot be read, or the certificate does not match the key.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    try:
+        context.load_cert_chain(certificate, key)
+    except (OSError, ssl.SSLError) as error:
+        raise FileUnusable(file=certificate, detail=f"loading it with the key {key} failed: {error}") from None
+    return context

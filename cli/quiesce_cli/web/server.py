@@ -9,16 +9,14 @@ import asyncio
 import base64
 import contextlib
 import logging
-import mimetypes
+import re
 import socket
 import ssl
-import zipfile
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from http import HTTPStatus
-from ipaddress import ip_address
 from pathlib import Path
-from urllib.parse import unquote, urlsplit
+from urllib.parse import unquote, unquote_plus
 
 from starlette.datastructures import Headers
 from starlette.requests import ClientDisconnect, Request
@@ -28,9 +26,10 @@ from starlette.types import Message, Receive, Scope, Send
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     DeadlineExceeded,
-    FileUnusable,
     NotAuthenticated,
     QuiesceError,
+    RequestTooLarge,
+    TooManyLogIns,
     UnknownDatabase,
     wrap_errors_after_change,
 )
@@ -48,7 +47,9 @@ from quiesce_cli.web.databases import (
     read_database,
 )
 from quiesce_cli.web.documents import create_document, delete_document, read_document, run_batch, update_document
+from quiesce_cli.web.files import PageFiles, Studio, build_refusal_page
 from quiesce_cli.web.login_links import LoginLinks
+from quiesce_cli.web.origins import OriginPolicy, PublicUrl
 from quiesce_cli.web.query import QUERY_SERVICE, QueryService, create_query_server
 from quiesce_cli.web.requests import (
     JSON,
@@ -63,7 +64,6 @@ from quiesce_cli.web.requests import (
 from quiesce_cli.web.sessions import WebSessions
 from quiesce_cli.web.statements import run_command, run_query
 from quiesce_cli.web.status import (
-    PageFiles,
     StatusPage,
     build_login_required_response,
     build_page_error_response,
@@ -78,6 +78,8 @@ _PAGE_COOKIE = "QUIESCE"
 # The cookie value that marks a closed session.
 _NO_SESSION = "-"
 _HEADERS = {"Cache-Control": "no-cache, no-store, max-age=0, must-revalidate", "X-Content-Type-Options": "nosniff"}
+# The daemons log the calls that they refuse, and `WebCapacity` logs overload. Neither logs these refusals.
+_OWN_REFUSALS = (TooManyLogIns, RequestTooLarge)
 
 Handler = Callable[[WebRequest], Awaitable[Response]]
 
@@ -118,43 +120,19 @@ DATABASE_ROUTES: dict[tuple[str, str], Handler] = {
     ("PATCH", "document"): update_document,
     ("DELETE", "document"): delete_document,
 }
-
-
-class Studio:
-    """Serves OrientDB Studio's static files from its official ZIP archive."""
-
-    def __init__(self, archive: Path) -> None:
-        """Load the files into memory.
-
-        Raises:
-            FileUnusable: the file is unreadable, or is not a Studio archive.
-        """
-        try:
-            with zipfile.ZipFile(archive) as files:
-                names = [
-                    name for name in files.namelist() if name.startswith("www/") and not name.endswith(("/", ".map"))
-                ]
-                self._files = {name.removeprefix("www/"): files.read(name) for name in names}
-        except (OSError, zipfile.BadZipFile) as error:
-            raise FileUnusable(file=archive, detail=error) from None
-        if "index.html" not in self._files:
-            raise FileUnusable(file=archive, detail="it is not an OrientDB Studio archive (www/index.html is missing)")
-
-    def serve_file(self, name: str) -> Response:
-        """Return a response with the named file. Raises HttpError if it does not exist."""
-        content = self._files.get(name)
-        if content is None:
-            raise HttpError(HTTPStatus.NOT_FOUND, f"File not found in Studio: {name[:200]}")
-        media_type = mimetypes.guess_type(name)[0] or "application/octet-stream"
-        # Forbid framing to prevent clickjacking.
-        return Response(content, HTTPStatus.OK, {"X-Frame-Options": "DENY"}, media_type=media_type)
+# The first segment of every path that this server answers.
+ENDPOINTS = frozenset(
+    {"status", "studio", "disconnect"}
+    | {path.partition("/")[0] for path in STATIC_RESPONSES}
+    | {endpoint for _, endpoint in LOG_IN_FORM_ROUTES | SERVER_ROUTES | DATABASE_ROUTES}
+)
 
 
 class WebServer:
     """The ASGI application that serves OrientDB's HTTP interface and the status page for one cluster.
 
-    `names` lists the host names, besides `localhost`, that browsers may use to reach this server. Without `links`,
-    users can log in only with a password.
+    `names` lists the host names, besides `localhost`, that browsers may use to reach this server, and `public_url` is
+    its address behind a reverse proxy. Without `links`, users can log in only with a password.
     """
 
     def __init__(
@@ -164,13 +142,16 @@ class WebServer:
         address: str,
         *,
         names: frozenset[str] = frozenset(),
+        public_url: PublicUrl | None = None,
         studio: Studio | None = None,
         coordinator: str = "",
         links: LoginLinks | None = None,
     ) -> None:
         self._links = links
         self._has_users = uses_tls(client.credentials)
-        self._host_names = {"localhost", *(name.lower() for name in names)}
+        self._origins = OriginPolicy(names, public_url)
+        self._base_path = "/" if public_url is None else public_url.path
+        self._has_https_proxy = public_url is not None and public_url.is_https
         self._studio = studio
         self._files = PageFiles()
         self._status = StatusPage(cluster, coordinator)
@@ -204,7 +185,7 @@ class WebServer:
             await send({**message, "body": body[last_offset:]})
 
         connection = self.connections.get(scope.get("client") or ("", 0))
-        exchange = Exchange(Request(scope, receive), connection)
+        exchange = Exchange(Request(_remove_base_path(scope, self._base_path), receive), connection)
         # Pass the client's address to the nodes, which record it and use it to count failed logins.
         FORWARDED_HOST.set(exchange.host)
         with contextlib.suppress(ClientDisconnect):
@@ -229,7 +210,7 @@ class WebServer:
             try:
                 response = await self._route_request(exchange)
             except (QuiesceError, HttpError) as error:
-                response = build_error_response(error)
+                response = _report_error(exchange, error)
             except ClientDisconnect:
                 raise
             except Exception:  # noqa: BLE001 - the client gets an error without details
@@ -238,7 +219,8 @@ class WebServer:
 
             for name, value in _HEADERS.items():
                 response.headers.setdefault(name, value)
-            if request.scope["scheme"] == "https" and (cookie := response.headers.get("Set-Cookie")):
+            is_https = self._has_https_proxy or request.scope["scheme"] == "https"
+            if is_https and (cookie := response.headers.get("Set-Cookie")):
                 response.headers["Set-Cookie"] = f"{cookie}; Secure"
             await response(request.scope, request.receive, send)
 
@@ -247,16 +229,22 @@ class WebServer:
         request = exchange.request
         raw_path = request.scope["raw_path"].decode("ascii", "replace").strip("/")
         path = unquote(raw_path)
-        in_studio = path.split("/")[0] == "studio"
-        _check_origin(request.headers, self._host_names, allow_navigation=in_studio or path == "")
+        self._origins.check_host(request.headers)
 
+        # The page's files are public. If they were refused, the page could not show why its other requests are.
         is_read = request.method in ("GET", "HEAD")
         if is_read and (file := self._files.serve_file(path, request.headers)):
             return file
+        # Other sites may link to Studio, whose files contain no data.
+        in_studio = path.split("/")[0] == "studio"
+        is_link_to_studio = is_read and in_studio and request.headers.get("sec-fetch-mode") == "navigate"
+        if not is_link_to_studio:
+            self._origins.check_origin(request.headers)
+
         if is_read and in_studio and self._studio is not None:
             name = path.removeprefix("studio").strip("/")
             if not name:
-                return Response(None, HTTPStatus.FOUND, {"Location": "/studio/index.html"})
+                return Response(None, HTTPStatus.FOUND, {"Location": f"{self._base_path}studio/index.html"})
             return self._studio.serve_file(name)
         if path == "disconnect":
             return self._disconnect(request)
@@ -264,10 +252,12 @@ class WebServer:
             return STATIC_RESPONSES[path]()
 
         # Split before decoding, because an SQL statement in the path may contain escaped slashes.
-        endpoint, *arguments = map(unquote, raw_path.split("/"))
+        endpoint, *segments = raw_path.split("/")
+        endpoint = unquote(endpoint)
         if endpoint == "status":
-            return await self._serve_status_request(exchange, arguments)
-        return await self._serve_orientdb_request(exchange, endpoint, arguments)
+            return await self._serve_status_request(exchange, [unquote(segment) for segment in segments])
+        # OrientDB decodes each segment with Java's URLDecoder, for which `+` means a space.
+        return await self._serve_orientdb_request(exchange, endpoint, [unquote_plus(segment) for segment in segments])
 
     async def _serve_orientdb_request(self, exchange: Exchange, endpoint: str, arguments: list[str]) -> Response:
         """Authenticate a request to OrientDB's API as its route requires, and call the route's handler.
@@ -288,7 +278,11 @@ class WebServer:
             session, cookie = await self._find_or_start_session(exchange, database)
         else:
             path = "/".join((endpoint, *arguments))
-            raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, f"Command not found: {path[:200]}")
+            message = f"Command not found: {path[:200]}"
+            if endpoint not in ENDPOINTS and _wants_page(request):
+                # The first segment may be a prefix that the proxy has added.
+                message += f". {self._origins.describe_proxy_remedy()}"
+            raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, message)
 
         web_request = WebRequest(request, arguments, session, self.capacity, exchange.cleanup)
         try:
@@ -297,9 +291,9 @@ class WebServer:
             if isinstance(error, NotAuthenticated):
                 # The cluster rejected the cached token, so make the next request log in again.
                 self.sessions.drop_login(session.client)
-            response = build_error_response(error)
+            response = _report_error(exchange, error)
         if cookie:
-            response.headers["Set-Cookie"] = _format_session_cookie(cookie)
+            response.headers["Set-Cookie"] = self._format_session_cookie(cookie)
         return response
 
     # --- sessions
@@ -308,7 +302,7 @@ class WebServer:
         credentials = _parse_basic_auth(exchange.request.headers)
         session = None if credentials is None else await self._authenticator.log_in(exchange, *credentials)
         if session is None:
-            raise _build_unauthorized_error(exchange.request.headers, database)
+            raise self._build_unauthorized_error(exchange.request.headers, database)
         return replace(session, database=database)
 
     async def _find_session_for_log_in_form(self, exchange: Exchange) -> WebSession:
@@ -339,7 +333,7 @@ class WebServer:
             await session.client.raw.get_definition(database)
         except UnknownDatabase:
             # As in OrientDB, do not reveal which databases exist.
-            raise _build_unauthorized_error(request.headers, database) from None
+            raise self._build_unauthorized_error(request.headers, database) from None
         except NotAuthenticated:
             self.sessions.drop_login(session.client)
             raise
@@ -371,24 +365,37 @@ class WebServer:
             else:
                 self._authenticator.admit(exchange, session)
             request = WebRequest(exchange.request, arguments, session, self.capacity, exchange.cleanup)
-            if arguments == ["session"]:
-                return await self._handle_page_session(exchange, request, cookie, user)
-            if request.method == "POST" and arguments == ["redeem-link"]:
-                return await self._log_in_with_link(exchange, request, cookie)
-            if request.method == "POST" and arguments == ["print-link"] and self._links is not None:
-                self._links.print_link()
-                return Response(None, HTTPStatus.NO_CONTENT)
-            needs_login = user is None
-            if needs_login:
-                return build_login_required_response()
-            return await _call_handler(request, self._status.respond)
+            return await self._route_status_request(exchange, request, cookie, user)
         except NotAuthenticated:
             # The cluster no longer accepts the session's token.
             if session is not None:
                 self.sessions.drop_login(session.client)
-            return build_login_required_response()
+            return _refuse_page_request(exchange, "Log in first.")
         except QuiesceError as error:
-            return build_page_error_response(error)
+            response = build_page_error_response(error)
+            if isinstance(error, _OWN_REFUSALS):
+                exchange.log_refusal(response.status_code, error.message())
+            return response
+
+    async def _route_status_request(
+        self, exchange: Exchange, request: WebRequest, cookie: str, user: str | None
+    ) -> Response:
+        """Dispatch an admitted request under /status/. `user` is None if the caller must log in first."""
+        match request.method, request.arguments:
+            case _, ["session"]:
+                return await self._handle_page_session(exchange, request, cookie, user)
+            case "POST", ["redeem-link"]:
+                return await self._log_in_with_link(exchange, request, cookie)
+            case "POST", ["print-link"] if self._links is not None:
+                self._links.print_link()
+                return Response(None, HTTPStatus.NO_CONTENT)
+            case "GET", ["confirm-login"]:
+                if user is None:
+                    raise self._build_lost_cookie_error(has_cookie=bool(cookie))
+                return Response(None, HTTPStatus.NO_CONTENT)
+        if user is None:
+            return _refuse_page_request(exchange, "Log in first.")
+        return await _call_handler(request, self._status.respond)
 
     async def _handle_page_session(
         self, exchange: Exchange, request: WebRequest, cookie: str, user: str | None
@@ -402,7 +409,7 @@ class WebServer:
         if request.method == "POST":
             session = await self._authenticator.log_in(exchange, *parse_login_body(await request.read_body()))
             if session is None:
-                return build_login_required_response("Incorrect user name or password.")
+                return _refuse_page_request(exchange, "Incorrect user name or password.")
             cookie = self.sessions.add(session)
         return _build_page_cookie_response(cookie)
 
@@ -413,13 +420,14 @@ class WebServer:
         """
         secret = parse_link_body(await request.read_body())
         if self._links is None or not self._links.redeem_link(secret):
-            return build_login_required_response("This login link has expired, or was already used.")
+            return _refuse_page_request(exchange, "This login link has expired, or was already used.")
         try:
             session = await self._authenticator.log_in_with_token(exchange, self._links.token)
         except NotAuthenticated:
-            return build_login_required_response(
+            return _refuse_page_request(
+                exchange,
                 "The cluster rejects the token with which this server was started. Log in with a password, or run "
-                "`quiesce users login` and restart the server."
+                "`quiesce users login` and restart the server.",
             )
         self.sessions.end_session(cookie)
         return _build_page_cookie_response(self.sessions.add(session))
@@ -427,8 +435,33 @@ class WebServer:
     def _disconnect(self, request: Request) -> Response:
         """Log out. As in OrientDB, respond with 401 so that the browser discards its cached password."""
         self.sessions.end_session(request.cookies.get(_COOKIE, ""))
-        headers = {"Set-Cookie": _format_session_cookie(_NO_SESSION), "Connection": "close"}
+        headers = {"Set-Cookie": self._format_session_cookie(_NO_SESSION), "Connection": "close"}
         return build_error_response(HttpError(HTTPStatus.UNAUTHORIZED, "Logged out", headers))
+
+    def _build_lost_cookie_error(self, *, has_cookie: bool) -> HttpError:
+        """Explain why the request that follows a successful login has no session."""
+        if has_cookie:
+            cause = (
+                "this server does not know the session. Sessions are kept in memory, so a proxy must send all requests "
+                "of a browser to the same `quiesce web`."
+            )
+        else:
+            cause = (
+                "the session cookie did not come back. Check that the browser allows cookies, and that no proxy "
+                f"removes them. {self._origins.describe_proxy_remedy()}"
+            )
+        return HttpError(HTTPStatus.UNAUTHORIZED, f"The login succeeded, but {cause}")
+
+    def _build_unauthorized_error(self, headers: Headers, database: str) -> HttpError:
+        response_headers = {"Set-Cookie": self._format_session_cookie(_NO_SESSION)}
+        if headers.get("x-requested-with") != "XMLHttpRequest":
+            # This header makes the browser prompt for a password. Scripts do not need it, as they show their own form.
+            realm = re.sub(r"[^A-Za-z0-9_$-]", "", database)
+            response_headers["WWW-Authenticate"] = f'Basic realm="OrientDB db-{realm}"'
+        return HttpError(HTTPStatus.UNAUTHORIZED, "401 Unauthorized.", response_headers)
+
+    def _format_session_cookie(self, value: str) -> str:
+        return f"{_COOKIE}={value}; Path={self._base_path}; HttpOnly; SameSite=Strict"
 
 
 async def _call_handler(request: WebRequest, handler: Handler) -> Response:
@@ -445,36 +478,35 @@ async def _call_handler(request: WebRequest, handler: Handler) -> Response:
     return response
 
 
-def _check_origin(headers: Headers, host_names: set[str], *, allow_navigation: bool) -> None:
-    """Reject cross-site request forgery (CSRF) and DNS rebinding attacks.
+def _remove_base_path(scope: Scope, base_path: str) -> Scope:
+    """Return a request's scope with a path relative to this server, also if the proxy has kept its prefix."""
+    # A proxy that removes `/quiesce` and adds `/` sends two slashes.
+    raw_path = b"/" + scope["raw_path"].lstrip(b"/")
+    if (raw_path + b"/").startswith(base_path.encode()):
+        raw_path = b"/" + raw_path[len(base_path) :]
+    return {**scope, "raw_path": raw_path, "path": unquote(raw_path)}
 
-    Any website can make a visitor's browser send requests to this server. The `Origin` or `Sec-Fetch-Site` header
-    reveals such a request. If the site points its own DNS name at our address, the `Host` header reveals it instead.
 
-    Args:
-        headers: the request headers.
-        host_names: the allowed host names. IP addresses are always allowed, because a site cannot impersonate one.
-        allow_navigation: whether other sites may link to this path, which is safe if the path returns no data.
+def _wants_page(request: Request) -> bool:
+    """Return whether a browser will show the response to a person. Browsers send `Sec-Fetch-Mode` only over HTTPS."""
+    return request.headers.get("accept", "").startswith("text/html,application/xhtml+xml")
 
-    Raises:
-        HttpError: the request is rejected.
-    """
-    host = headers.get("host", "")
-    try:
-        name = urlsplit(f"//{host}").hostname or ""
-        is_allowed_host = name in host_names or bool(ip_address(name))
-    except ValueError:
-        is_allowed_host = False
-    if not is_allowed_host:
-        detail = f"Host `{host[:200]}` is not allowed. To allow it, pass the host name to `quiesce web` with `--name`."
-        raise HttpError(HTTPStatus.FORBIDDEN, detail)
 
-    origin = headers.get("origin")
-    has_other_origin = origin is not None and origin.partition("://")[2] != host
-    is_cross_site = headers.get("sec-fetch-site", "none") not in ("none", "same-origin")
-    is_allowed_link = allow_navigation and headers.get("sec-fetch-mode") == "navigate"
-    if has_other_origin or (is_cross_site and not is_allowed_link):
-        raise HttpError(HTTPStatus.FORBIDDEN, "Cross-site requests are not allowed.")
+def _report_error(exchange: Exchange, error: QuiesceError | HttpError) -> Response:
+    """Return the response for an error, and log the error if it is a refusal by this server."""
+    response = build_error_response(error)
+    if isinstance(error, _OWN_REFUSALS):
+        exchange.log_refusal(response.status_code, error.message())
+    elif isinstance(error, HttpError):
+        exchange.log_refusal(response.status_code, error.content)
+        if _wants_page(exchange.request):
+            return build_refusal_page(error)
+    return response
+
+
+def _refuse_page_request(exchange: Exchange, message: str) -> Response:
+    exchange.log_refusal(HTTPStatus.UNAUTHORIZED, message)
+    return build_login_required_response(message)
 
 
 def _parse_basic_auth(headers: Headers) -> tuple[str, str] | None:
@@ -489,38 +521,11 @@ def _parse_basic_auth(headers: Headers) -> tuple[str, str] | None:
     return (name, password) if name and colon else None
 
 
-def _build_unauthorized_error(headers: Headers, database: str) -> HttpError:
-    response_headers = {"Set-Cookie": _format_session_cookie(_NO_SESSION)}
-    if headers.get("x-requested-with") != "XMLHttpRequest":
-        # This header makes the browser prompt for a password. Scripts do not need it, as they show their own form.
-        realm = "".join(
-            character for character in database if character.isascii() and (character.isalnum() or character in "_-$")
-        )
-        response_headers["WWW-Authenticate"] = f'Basic realm="OrientDB db-{realm}"'
-    return HttpError(HTTPStatus.UNAUTHORIZED, "401 Unauthorized.", response_headers)
-
-
 def _build_page_cookie_response(cookie: str) -> Response:
-    headers = {"Set-Cookie": f"{_PAGE_COOKIE}={cookie}; Path=/status/; HttpOnly; SameSite=Strict"}
+    # Without `Path`, the browser uses the directory of the request as it sees it, such as /quiesce/status. That is
+    # right both through a proxy and for direct requests.
+    headers = {"Set-Cookie": f"{_PAGE_COOKIE}={cookie}; HttpOnly; SameSite=Strict"}
     return Response(None, HTTPStatus.NO_CONTENT, headers)
-
-
-def _format_session_cookie(value: str) -> str:
-    return f"{_COOKIE}={value}; Path=/; HttpOnly; SameSite=Strict"
-
-
-def create_https_context(certificate: Path, key: Path) -> ssl.SSLContext:
-    """Return a server-side TLS context.
-
-    Raises:
-        FileUnusable: a file cannot be read, or the certificate does not match the key.
-    """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    try:
-        context.load_cert_chain(certificate, key)
-    except (OSError, ssl.SSLError) as error:
-        raise FileUnusable(file=certificate, detail=f"loading it with the key {key} failed: {error}") from None
-    return context
 
 
 async def serve_web(
@@ -533,6 +538,7 @@ async def serve_web(
     coordinator: str = "",
     links: LoginLinks | None = None,
     names: frozenset[str] = frozenset(),
+    public_url: PublicUrl | None = None,
     studio: Path | None = None,
     https: ssl.SSLContext | None = None,
     grpc: str = "",
@@ -550,6 +556,7 @@ async def serve_web(
         coordinator: the coordinator addresses. If empty, the status page shows no backups.
         links: the login links that the status page accepts, if any.
         names: host names that browsers may use.
+        public_url: the address of the status page behind a reverse proxy, if there is one.
         studio: the ZIP archive of OrientDB Studio, or None to disable Studio.
         https: a context from `create_https_context`, or None for plain HTTP.
         grpc: `host:port` for gRPC clients. If empty, gRPC is disabled.
@@ -563,7 +570,16 @@ async def serve_web(
     async with AsyncClient(cluster, name=f"web {address}", **credentials) as client:
         # Raise the process's open file limit, which is often too low for the maximum number of connections.
         reserve_connection_limit()
-        web = WebServer(client, cluster, address, names=names, studio=files, coordinator=coordinator, links=links)
+        web = WebServer(
+            client,
+            cluster,
+            address,
+            names=names,
+            public_url=public_url,
+            studio=files,
+            coordinator=coordinator,
+            links=links,
+        )
         grpc_server = None
         if grpc:
             query_service = QueryService(web.sessions, web.capacity, cluster, client)

@@ -1,4 +1,4 @@
-"""Serves the status page at `/`, and the JSON API under `/status/` that the page calls.
+"""Serves the JSON API under `/status/` that the status page calls.
 
 Each request runs with the logged-in user's rights. The page can start and cancel backups, but cannot change any data.
 """
@@ -7,18 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gzip
-import hashlib
-import mimetypes
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from http import HTTPStatus
-from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 from zoneinfo import ZoneInfo
 
-from starlette.datastructures import Headers
 from starlette.responses import Response
 
 from quiesce.client import AsyncClient, AsyncCoordinator
@@ -47,12 +42,6 @@ from quiesce_coordinator.health.report import fetch_health
 from quiesce_coordinator.health.state import NODE_STATUS_TIMEOUT_S
 from quiesce_core.snapshot.lineage import Lineage
 
-# Forbids loading resources from other hosts, and embedding the page in a frame.
-_CONTENT_SECURITY_POLICY = (
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
-    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
-)
-_PAGE_DIRECTORY = Path(__file__).with_name("page")
 # Placeholder responses for when no coordinator address is configured.
 _NO_COORDINATOR_HEADLINE = Headline(Urgency.NOTE, ("Unknown: `quiesce web` was started without --coordinator.",))
 _NO_BACKUPS: dict[str, dict[str, Any]] = {
@@ -65,46 +54,6 @@ _NO_BACKUPS: dict[str, dict[str, Any]] = {
     "readable-snapshots": {"snapshots": [], "unreadable": []},
 }
 Result = TypeVar("Result")
-
-
-class _PageFile(NamedTuple):
-    gzipped_content: bytes
-    media_type: str
-    etag: str
-
-
-class PageFiles:
-    """The page's static files, held in memory and keyed by URL path. index.html is served at the empty path."""
-
-    def __init__(self, directory: Path = _PAGE_DIRECTORY) -> None:
-        self._files: dict[str, _PageFile] = {}
-        for path in directory.rglob("*.*"):
-            content = path.read_bytes()
-            media_type = mimetypes.guess_type(path.name)[0] or "application/octet-stream"
-            etag = f'"{hashlib.sha256(content).hexdigest()[:32]}"'
-            name = path.relative_to(directory).as_posix()
-            url_path = "" if name == "index.html" else f"status/{name}"
-            self._files[url_path] = _PageFile(gzip.compress(content, mtime=0), media_type, etag)
-
-    def serve_file(self, path: str, headers: Headers) -> Response | None:
-        """Return a response for a static file, honoring ETags and gzip support, or None if the path is unknown."""
-        if path not in self._files:
-            return None
-        content, media_type, etag = self._files[path]
-        # `no-cache` makes the browser revalidate its copy every time, so an upgrade takes effect immediately.
-        response_headers = {
-            "ETag": etag,
-            "Cache-Control": "no-cache",
-            "Content-Security-Policy": _CONTENT_SECURITY_POLICY,
-            "Vary": "Accept-Encoding",
-        }
-        if headers.get("if-none-match") == etag:
-            return Response(None, HTTPStatus.NOT_MODIFIED, response_headers)
-        if "gzip" in headers.get("accept-encoding", ""):
-            return Response(
-                content, HTTPStatus.OK, response_headers | {"Content-Encoding": "gzip"}, media_type=media_type
-            )
-        return Response(gzip.decompress(content), HTTPStatus.OK, response_headers, media_type=media_type)
 
 
 class StatusPage:
@@ -317,7 +266,7 @@ def build_page_error_response(error: QuiesceError) -> Response:
     )
 
 
-def build_login_required_response(message: str = "Log in first.") -> Response:
+def build_login_required_response(message: str) -> Response:
     """Return the 401 response for a request without a valid session."""
     return _build_error_response(HTTPStatus.UNAUTHORIZED, "NOT_AUTHENTICATED", message)
 

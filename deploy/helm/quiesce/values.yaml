@@ -127,6 +127,9 @@ web:
   tlsSecret: ""
   # The host names that browsers use, in addition to the Service's own names.
   names: []
+  # The page's address behind an ingress, such as https://example.com/quiesce/. The ingress must connect to the
+  # quiesce-web Service with HTTPS, so set `tlsSecret` too.
+  publicUrl: ""
   # Do not use the daemons' service account, which may have access to the buckets.
   serviceAccountName: default
   resources:

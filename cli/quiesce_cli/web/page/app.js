@@ -44,6 +44,12 @@ function useRoute() {
   return route;
 }
 
+/** Start a session. Throws RequestError also if its cookie does not come back, as behind a misconfigured proxy. */
+async function logIn(path, credentials) {
+  await fetchJson(path, credentials);
+  await fetchJson("confirm-login");
+}
+
 /** Tell a person without a password how to log in. `hasLinks` is true if the server prints login links. */
 function LoginHint({ hasLinks }) {
   const [result, setResult] = useState("");
@@ -64,14 +70,14 @@ function LoginHint({ hasLinks }) {
 /** Ask for a user name and password, create a session, and then call `onLogIn`. */
 function LoginForm({ session, onLogIn }) {
   const [error, setError] = useState("");
-  const shownError = error || session.linkError;
+  const shownError = error || session.loginError;
   const [busy, setBusy] = useState(false);
   async function submitForm(event) {
     event.preventDefault();
     setBusy(true);
     const { user, password } = Object.fromEntries(new FormData(event.target));
     try {
-      await fetchJson("session", { user, password });
+      await logIn("session", { user, password });
       onLogIn();
     } catch (requestError) {
       setError(requestError.message);
@@ -139,7 +145,7 @@ function Layout({ session, onLogOut }) {
   const lastEndedJobId = jobs.data?.jobs.find((job) => job.ended_ms)?.id;
   useEffect(() => { if (backups.data) backups.reload(); }, [lastEndedJobId]);
   const sessionExpired = [nodes, backups].some((resource) => resource.error?.status === 401);
-  useEffect(() => { if (sessionExpired) onLogOut(); }, [sessionExpired]);
+  useEffect(() => { if (sessionExpired) onLogOut("The session has ended. Log in again."); }, [sessionExpired]);
 
   // Keep the last known cluster name while all nodes are unreachable.
   const [clusterName, setClusterName] = useState("");
@@ -169,7 +175,7 @@ function Layout({ session, onLogOut }) {
       </ul>
       <div class="session">
         <small>Time zone: ${timeZone}</small>
-        ${session.studio && html`<a href="studio/">OrientDB Studio</a>`}
+        ${session.studio && html`<a href="studio/index.html">OrientDB Studio</a>`}
         ${session.user && html`<span>${session.user}</span><button type="button" onClick=${logOut}>Log out</button>`}
       </div>
     </nav>
@@ -187,7 +193,7 @@ async function redeemLoginLink() {
   const secret = location.hash.slice(LOGIN_LINK_PREFIX.length);
   // Remove the secret from the address bar and from the tab's history.
   location.replace("#/backups");
-  return fetchJson("redeem-link", { secret }).then(() => "", (error) => error.message);
+  return logIn("redeem-link", { secret }).then(() => "", (error) => error.message);
 }
 
 function App() {
@@ -196,7 +202,7 @@ function App() {
     const linkError = await redeemLoginLink();
     const loaded = await fetchJson("session").catch((error) => ({ error }));
     // The error is only of interest if it leaves the user at the login form.
-    setSession(loaded.user === null ? { ...loaded, linkError } : loaded);
+    setSession(loaded.user === null ? { ...loaded, loginError: linkError } : loaded);
   }
   useLayoutEffect(() => {
     loadSession();
@@ -208,7 +214,9 @@ function App() {
   if (session === undefined) return null;
   if (session.error) return html`<main><p role="alert"><${Message} text=${session.error.message} /></p></main>`;
   if (session.user === null) return html`<${LoginForm} session=${session} onLogIn=${loadSession} />`;
-  return html`<${Layout} session=${session} onLogOut=${() => setSession({ ...session, user: null })} />`;
+  const showLoginForm = (loginError) => setSession({ ...session, user: null, loginError });
+  return html`<${Layout} session=${session} onLogOut=${showLoginForm} />`;
 }
 
+document.querySelector(".not-loaded").remove();
 render(html`<${App} />`, document.body);

@@ -10,6 +10,15 @@ export class RequestError extends Error {
   }
 }
 
+const PROXY_ANSWER = "PROXY_ANSWER";
+const CHECK_UPSTREAM = "Check that `quiesce web` is running, and that the proxy can reach it.";
+const PROXY_REMEDIES = {
+  413: "Raise the proxy's limit on the size of a request, which is `client_max_body_size` in nginx.",
+  502: CHECK_UPSTREAM,
+  503: CHECK_UPSTREAM,
+  504: "Raise the proxy's timeout, which is `proxy_read_timeout` in nginx.",
+};
+
 let clockOffsetMs = 0;
 
 /** Return the current time on the `quiesce web` server, because the browser's clock may be wrong. */
@@ -28,10 +37,18 @@ export async function fetchJson(path, body, method = body === undefined ? "GET" 
   const offsetMs = Date.parse(response.headers.get("date")) - Date.now();
   clockOffsetMs = Math.abs(offsetMs) > 2000 ? offsetMs : 0;
   if (response.status === 204) return null;
-  const content = await response.json().catch(() => ({}));
-  if (response.ok) return content;
-  const message = content.message ?? `The request failed with HTTP status ${response.status}.`;
+  const content = await response.json().catch(() => null);
+  if (response.ok && content) return content;
+  // Refusals that precede routing have the format of OrientDB's interface.
+  const message = content?.reason ? content.message : content?.errors?.[0]?.content;
+  if (!message) throw new RequestError(response.status, describeProxyAnswer(response.status), PROXY_ANSWER);
   throw new RequestError(response.status, message, content.reason);
+}
+
+/** Explain a response that has none of the formats of `quiesce web`. */
+function describeProxyAnswer(status) {
+  const remedy = PROXY_REMEDIES[status] ?? "Check the proxy's log, and reload the page if the proxy has its own login.";
+  return `A proxy in front of \`quiesce web\` answered with HTTP status ${status}. ${remedy}`;
 }
 
 /**
@@ -218,8 +235,10 @@ const Sentence = ({ parts }) => parts.map((part) => {
 });
 
 /** Return the headline for a failed request. Outages are not explained here, because they appear as conditions. */
-const describeError = ({ status, message }) =>
-  (status === 0 || status >= 500 ? "Currently unknown." : summarizeError(message));
+function describeError({ status, message, reason }) {
+  if (reason === PROXY_ANSWER) return message;
+  return status === 0 || status >= 500 ? "Currently unknown." : summarizeError(message);
+}
 
 export const isDatabaseAbsent = (error) => ["DATABASE_NOT_AT_POINT", "DATABASE_NOT_IN_SNAPSHOT"].includes(error?.reason);
 

@@ -29,6 +29,9 @@ spec:
         {{- range $web.names }}
         - --name={{ . }}
         {{- end }}
+        {{- with $web.publicUrl }}
+        - {{ printf "--public-url=%s" . | quote }}
+        {{- end }}
         # The web server acts with its users' rights, so it is not given the daemons' keys or credentials.
         env:
         - {name: QUIESCE_CA, value: /etc/quiesce-ca/ca.crt}

@@ -126,7 +126,7 @@ def prints_link(
 ) -> bool:
     output = Output(output_format=output_format, out=stream)
     links = create_login_links(
-        output, "http", address, Credentials(ca="ca.crt", token=token, insecure=False, verify_host=False)
+        output, f"http://{address}/", address, Credentials(ca="ca.crt", token=token, insecure=False, verify_host=False)
     )
     if links is not None:
         links.print_link()

@@ -21,8 +21,9 @@ from quiesce.v1.conditions_pb2 import HealthReport
 from quiesce.v1.databases_pb2 import Database
 from quiesce_cli.web import requests
 from quiesce_cli.web.authentication import Authenticator
+from quiesce_cli.web.files import Studio
 from quiesce_cli.web.requests import WebSession
-from quiesce_cli.web.server import Studio, WebServer
+from quiesce_cli.web.server import WebServer
 from quiesce_cli.web.sessions import WebSessions
 from quiesce_core.server.certificates import create_authority
 from quiesce_core.server.shares import SOLE_USER

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from typing import TYPE_CHECKING
 
 from quiesce.addresses import is_loopback, join_address
 from quiesce.errors import AddressInUse
@@ -14,13 +15,16 @@ from quiesce_core.server.access import is_daemon_token
 from quiesce_core.server.server import open_listening_socket
 from quiesce_node.offline.cluster_layout import ClusterLayout
 
+if TYPE_CHECKING:
+    from quiesce_cli.web.origins import PublicUrl
+
 _LOCAL_HOST = "127.0.0.1"
 # Not the default port of `quiesce web`, which users also start beside `quiesce up`, for example to get Studio.
 LOCAL_PAGE_PORT = 7180
 
 
-def create_login_links(output: Output, scheme: str, address: str, credentials: Credentials) -> LoginLinks | None:
-    """Return the login links for a server that runs with `credentials`, or None if it must not offer any.
+def create_login_links(output: Output, url: str, address: str, credentials: Credentials) -> LoginLinks | None:
+    """Return the login links for the page at `url`, or None if its server, at `address`, must not offer any.
 
     Links are printed only to a terminal, because pipes and files usually end up in logs that other people can read.
     They also require a user's token: a session must never have a daemon's rights, which cannot be revoked.
@@ -31,7 +35,7 @@ def create_login_links(output: Output, scheme: str, address: str, credentials: C
         return None
     if output.structured or not output.is_terminal or not is_loopback(address):
         return None
-    return LoginLinks(f"{scheme}://{address}/", token, output.print_text)
+    return LoginLinks(url, token, output.print_text)
 
 
 def open_local_page_socket() -> socket.socket:
@@ -46,7 +50,11 @@ def open_local_page_socket() -> socket.socket:
 
 
 async def serve_local_page(
-    listener: socket.socket, layout: ClusterLayout, credentials: Credentials, links: LoginLinks | None
+    listener: socket.socket,
+    layout: ClusterLayout,
+    credentials: Credentials,
+    links: LoginLinks | None,
+    public_url: PublicUrl | None,
 ) -> None:
     """Serve the status page of a local cluster on `listener`. When cancelled, shut the server down gracefully."""
     # Loading the web server would slow down every start, so leave that until the page is opened.
@@ -59,7 +67,16 @@ async def serve_local_page(
     address = join_address(*listener.getsockname())
     stop = asyncio.Event()
     serving = asyncio.create_task(
-        serve_web(nodes, address, listener, stop, credentials=credentials, coordinator=layout.coordinator, links=links)
+        serve_web(
+            nodes,
+            address,
+            listener,
+            stop,
+            credentials=credentials,
+            coordinator=layout.coordinator,
+            links=links,
+            public_url=public_url,
+        )
     )
     try:
         await asyncio.wait([serving])

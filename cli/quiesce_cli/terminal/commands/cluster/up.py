@@ -17,6 +17,7 @@ import secrets
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -48,6 +49,7 @@ from quiesce_cli.terminal.commands.cluster.status_page import (
     open_local_page_socket,
     serve_local_page,
 )
+from quiesce_cli.terminal.commands.cluster.web import public_url_option
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.formatting import get_os_user_name
 from quiesce_cli.terminal.options import DIRECTORY, FIRST_PORT, NEW_REPOSITORY, count_option, resolve_addresses
@@ -66,6 +68,9 @@ from quiesce_node.offline.cluster_layout import (
     read_layout,
     write_layout,
 )
+
+if TYPE_CHECKING:
+    from quiesce_cli.web.origins import PublicUrl
 
 _CERTIFICATES_DIRECTORY = "certs"
 _ADMIN_USER = "admin"
@@ -115,6 +120,7 @@ _DEFAULT_PORT = 7100
 @click.option(
     "--insecure", is_flag=True, help="Disable TLS and authentication. Anyone who can reach the ports gets full access."
 )
+@public_url_option
 @click.pass_context
 def start_local_cluster(
     ctx: click.Context,
@@ -126,6 +132,7 @@ def start_local_cluster(
     host: str,
     metrics_port: int | None,
     insecure: bool,
+    public_url: PublicUrl | None,
 ) -> None:
     """Start a cluster and a coordinator on this machine. Ctrl-C stops all processes.
 
@@ -168,7 +175,9 @@ def start_local_cluster(
             allow_plain_text()
         certificates = None if insecure else _issue_certificates(data / _CERTIFICATES_DIRECTORY, layout)
         children = build_daemon_commands(data, layout, metrics_port, certificates)
-        asyncio.run(_run_cluster(output, data, layout, children, certificates, is_new=existing_layout is None))
+        asyncio.run(
+            _run_cluster(output, data, layout, children, certificates, public_url, is_new=existing_layout is None)
+        )
 
 
 @contextlib.contextmanager
@@ -229,6 +238,7 @@ async def _run_cluster(
     layout: ClusterLayout,
     children: dict[str, list[str]],
     certificates: Path | None,
+    public_url: PublicUrl | None,
     *,
     is_new: bool,
 ) -> None:
@@ -239,7 +249,7 @@ async def _run_cluster(
     processes = Supervisor(children, directory / "logs", output.print_message)
     output.print_message(f"Starting {format_amount(len(layout.members), 'nodes')} and a coordinator in {directory}")
     page = asyncio.create_task(
-        _announce_and_serve_page(output, directory, layout, certificates, processes, is_new=is_new)
+        _announce_and_serve_page(output, directory, layout, certificates, processes, public_url, is_new=is_new)
     )
     # The daemons stop after the page, which needs them to finish its requests and to revoke its sessions' tokens.
     # They also stop if the task fails because the cluster did not start.
@@ -277,6 +287,7 @@ async def _announce_and_serve_page(
     layout: ClusterLayout,
     certificates: Path | None,
     processes: Supervisor,
+    public_url: PublicUrl | None,
     *,
     is_new: bool,
 ) -> None:
@@ -288,7 +299,7 @@ async def _announce_and_serve_page(
 
     with open_local_page_socket() as listener:
         page_address = join_address(*listener.getsockname())
-        page_url = f"http://{page_address}/"
+        page_url = str(public_url or f"http://{page_address}/")
         json_form = {
             "cluster_id": cluster_id,
             "cluster_name": layout.cluster_name,
@@ -306,10 +317,12 @@ async def _announce_and_serve_page(
 
         # This process has a daemon's rights, which the web server must not get.
         credentials = get_daemon_credentials() | {"token": context.token}
-        links = create_login_links(output, "http", page_address, credentials)
+        if public_url is not None:
+            output.print_message(f"The proxy must pass requests on to http://{page_address}")
+        links = create_login_links(output, page_url, page_address, credentials)
         if links is not None:
             links.print_link()
-        await serve_local_page(listener, layout, credentials, links)
+        await serve_local_page(listener, layout, credentials, links, public_url)
 
 
 async def _store_cluster_context(

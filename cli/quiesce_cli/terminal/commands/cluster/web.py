@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
@@ -13,7 +14,29 @@ from quiesce.addresses import is_loopback
 from quiesce_cli.terminal.options import ServerCommand, cluster_option, coordinator_option, find_credentials
 from quiesce_cli.terminal.output import Output, pass_output
 
+if TYPE_CHECKING:
+    from quiesce_cli.web.origins import PublicUrl
+
 EXISTING_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+
+
+def _parse_public_url(_ctx: click.Context, _param: click.Parameter, text: str | None) -> PublicUrl | None:
+    if not text:
+        return None
+    from quiesce_cli.web.origins import PublicUrl
+    from quiesce_cli.web.server import ENDPOINTS
+
+    return PublicUrl.parse(text, reserved_segments=ENDPOINTS)
+
+
+public_url_option = click.option(
+    "--public-url",
+    envvar="QUIESCE_WEB_PUBLIC_URL",
+    show_envvar=True,
+    callback=_parse_public_url,
+    metavar="URL",
+    help="Address of the status page behind a reverse proxy, as browsers see it, such as https://example.com/quiesce/.",
+)
 
 
 @click.command(name="web", cls=ServerCommand)
@@ -34,6 +57,7 @@ EXISTING_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
     metavar="HOST",
     help="Host name that browsers may use to reach this server, besides localhost and IP addresses. Can be repeated.",
 )
+@public_url_option
 @click.option(
     "--certificate",
     type=EXISTING_FILE,
@@ -55,6 +79,7 @@ def run_web_server(
     grpc: str | None,
     studio: Path | None,
     names: tuple[str, ...],
+    public_url: PublicUrl | None,
     certificate: Path | None,
     key: Path | None,
     insecure: bool,
@@ -71,7 +96,8 @@ def run_web_server(
     """
     from quiesce.addresses import parse_address
     from quiesce_cli.terminal.commands.cluster.status_page import create_login_links
-    from quiesce_cli.web.server import create_https_context, serve_web
+    from quiesce_cli.web.connections import create_https_context
+    from quiesce_cli.web.server import serve_web
     from quiesce_core.daemon.process import configure_logs
     from quiesce_core.server.server import open_listening_socket
 
@@ -88,8 +114,10 @@ def run_web_server(
         )
 
     scheme = "https" if https else "http"
-    url = f"{scheme}://{address}/"
+    url = str(public_url or f"{scheme}://{address}/")
     lines = [f"The status page is at {url}", "OrientDB's HTTP interface is at the same address."]
+    if public_url is not None:
+        lines.append(f"The proxy must pass requests on to {scheme}://{address}")
     if grpc:
         lines.append(f"SQL for gRPC clients is at {grpc}")
     if studio is not None:
@@ -101,7 +129,7 @@ def run_web_server(
         lines.append("Without --coordinator, the status page shows no backups.")
 
     credentials = find_credentials(cluster)
-    links = create_login_links(output, scheme, address, credentials)
+    links = create_login_links(output, url, address, credentials)
 
     def announce_ready() -> None:
         output.print_result({"address": address, "studio": studio is not None}, "\n".join(lines))
@@ -122,6 +150,7 @@ def run_web_server(
                 coordinator=coordinator,
                 links=links,
                 names=frozenset(names),
+                public_url=public_url,
                 studio=studio,
                 https=https,
                 grpc=grpc,
