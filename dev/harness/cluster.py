@@ -31,7 +31,7 @@ from quiesce_core.server import signed_tokens
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 
-CREDENTIAL_VARIABLES = ("QUIESCE_CERTIFICATES", "QUIESCE_CA", "QUIESCE_TOKEN", "QUIESCE_VERIFY_HOST")
+CREDENTIAL_VARIABLES = ("QUIESCE_CERTIFICATES", "QUIESCE_CA", "QUIESCE_TOKEN")
 # Options of nodes for tests that rely on who leads. An election then needs 4 to 8 s without a leader. By default it
 # needs 1 to 2 s, and a busy machine can hold a process up for that long.
 STABLE_LEADER = {"election-timeout": "4s"}
