@@ -7,10 +7,10 @@ never saved or printed, and a command never falls back to them because a user's 
 
 from __future__ import annotations
 
-import functools
 import time
 from pathlib import Path
 
+from quiesce.caching import cache_once
 from quiesce.contexts import ClusterContext
 from quiesce.errors import FileUnusable
 from quiesce.rpc.credentials import Credentials, should_verify_host
@@ -45,7 +45,7 @@ def build_key_holder_credentials(context_name: str, context: ClusterContext) -> 
     return Credentials(ca=context.ca, token=get_token, insecure=False, verify_host=should_verify_host(context))
 
 
-@functools.lru_cache(maxsize=1)
+@cache_once(1)
 def _sign_token(directory: Path, _period: int) -> str:
     """Sign a token, which is reused until the number of the refresh period changes."""
     return sign_token_with_authority(directory, KEY_HOLDER)

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from functools import cache
 
 from quiesce import unicode_tables as tables
+from quiesce.caching import cache_once
 
 _ESCAPE = re.compile(r"\\(?:\\|x([0-9a-f]{2})|u([0-9a-f]{4})|U([0-9a-f]{8}))")
 # The length of `\U0001f600`.
@@ -101,7 +101,7 @@ def _unescape_printable(escape: re.Match[str]) -> str:
     return character if is_printable(character) else escape[0]
 
 
-@cache
+@cache_once()
 def _decode_mapping(table: str) -> dict[int, str]:
     mapping = {}
     for run in table.split():
@@ -119,17 +119,17 @@ def _build_character_class(table: str) -> str:
     return "[" + "".join(rf"\U{first:08x}-\U{last:08x}" for first, last in _decode_ranges(table)) + "]"
 
 
-@cache
+@cache_once()
 def _decode_space_characters() -> str:
     return "".join(chr(code) for first, last in _decode_ranges(tables.SPACES) for code in range(first, last + 1))
 
 
-@cache
+@cache_once()
 def _compile_printable_regex() -> re.Pattern[str]:
     return re.compile(_build_character_class(tables.PRINTABLE) + "*+")
 
 
-@cache
+@cache_once()
 def _compile_final_sigma_regex() -> re.Pattern[str]:
     """Compile the Final_Sigma condition from table 3-17 of the Unicode Standard."""
     cased = _build_character_class(tables.CASED)

@@ -151,7 +151,8 @@ class _DatasetWriter:
 
         zone = self._schema.time_zone
         if zone is not UTC:
-            self._find_day = functools.lru_cache(_CACHED_DAYS)(functools.partial(_find_day, zone))
+            find_day = functools.partial(_find_day, zone)
+            self._find_day = functools.lru_cache(_CACHED_DAYS)(find_day)  # noqa: TID251 - cheap
         self._destination.begin([report.directory for report in self._reports])
 
     def write_scan_message(self, message: bytes) -> None:

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
+from quiesce.caching import load_in_task
 from quiesce.client import AsyncCoordinator
 from quiesce.errors import QuiesceError, RepositoryMissing, build_error_from_reason
 from quiesce.limits import STATUS_JOBS, STATUS_POLICIES, STATUS_SNAPSHOTS
@@ -358,6 +359,10 @@ class BackupReader:
         The coordinator has to read every manifest for this, so the result is cached for a minute, or until another
         backup finishes and changes `last_job_id`.
         """
+        key = (self, repository, last_job_id)
+        return await load_in_task(key, lambda: self._get_or_fetch_snapshots(repository, last_job_id))
+
+    async def _get_or_fetch_snapshots(self, repository: str, last_job_id: str) -> list[SnapshotSummary]:
         cached = self._snapshot_cache.get(
             repository, _CachedSnapshots(last_job_id="", cached_at_s=-math.inf, snapshots=[])
         )

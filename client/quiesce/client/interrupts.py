@@ -10,16 +10,17 @@ collector can free one of the client's asyncio tasks at any time, and then only 
 from __future__ import annotations
 
 import _thread
-import functools
 import signal
 import sys
 import threading
 import time
 
+from quiesce.caching import cache_once
+
 _POLL_INTERVAL_S = 0.001
 
 
-@functools.cache
+@cache_once()
 def repeat_ignored_interrupts() -> None:
     """Install a hook that repeats a Ctrl-C that hit a finalizer. It passes on everything else."""
     previous_hook = sys.unraisablehook

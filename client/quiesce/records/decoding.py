@@ -10,12 +10,13 @@ therefore decoded as plain JSON, as in OrientDB. Otherwise one such record would
 from __future__ import annotations
 
 import base64
+import functools
 import math
 import re
 from collections.abc import Callable, Iterator
 from datetime import date, datetime, timedelta
 from decimal import Decimal
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -74,7 +75,7 @@ def decode_document(body: bytes, *, where: str = "the record") -> Document:
         raise InvalidDocument(where=where, detail="it is nested too deeply") from None
 
 
-@lru_cache(maxsize=1_024)
+@functools.lru_cache(maxsize=1_024)  # noqa: TID251 - cheap
 def choose_field_decoder(field_types: bytes, name: str) -> Callable[[bytes], Any]:
     """Return the function that decodes the JSON of one field in the same way as `decode_document`.
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Any, Protocol
 
 from quiesce.errors import InvalidRequest
@@ -170,7 +170,7 @@ def create_edge(
 
 
 # Cached because a bulk load uses the same few classes, and decoding a message is much faster than building it.
-@lru_cache(maxsize=64)
+@functools.lru_cache(maxsize=64)  # noqa: TID251 - cheap
 def _encode_empty_edge(class_name: str) -> bytes:
     body = encode_document({"@class": class_name})
     operation = arguments.build_operation("create", kind=_DOCUMENT, body=body, class_name=class_name, is_edge=True)

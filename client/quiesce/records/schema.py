@@ -7,9 +7,9 @@ import json
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from datetime import UTC, tzinfo
-from functools import cached_property
 from zoneinfo import ZoneInfo
 
+from quiesce.caching import cached_attribute
 from quiesce.errors import InvalidRequest, UnknownClass, UnknownIndex, UnknownRecordCluster
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
@@ -40,17 +40,17 @@ class Schema:
         """The name of the time zone in which SQL parses and displays times."""
         return str(json.loads(self.definition.preserved.get(TIME_ZONE_SECTION, b'"UTC"')))
 
-    @cached_property
+    @cached_attribute
     def time_zone(self) -> tzinfo:
         """The time zone in which SQL parses and displays times. Raises InvalidRequest if it is not installed."""
         return load_time_zone(self.time_zone_name)
 
-    @cached_property
+    @cached_attribute
     def classes(self) -> dict[str, ClassDefinition]:
         """The classes by lower-case name."""
         return {to_lower_case(definition.name): definition for definition in self.definition.classes}
 
-    @cached_property
+    @cached_attribute
     def subclasses(self) -> dict[str, list[str]]:
         """The direct subclasses of each superclass. All names are in lower case."""
         subclasses: dict[str, list[str]] = {}
@@ -59,24 +59,24 @@ class Schema:
                 subclasses.setdefault(to_lower_case(parent), []).append(name)
         return subclasses
 
-    @cached_property
+    @cached_attribute
     def indexes(self) -> dict[str, IndexDefinition]:
         """The indexes by name. Case matters, because `P.id` and `P.ID` index different fields."""
         return {index.name: index for index in self.definition.indexes}
 
-    @cached_property
+    @cached_attribute
     def clusters(self) -> dict[int, RecordCluster]:
         """The record clusters by id."""
         return {cluster.id: cluster for cluster in self.definition.clusters}
 
-    @cached_property
+    @cached_attribute
     def _clusters_by_name(self) -> dict[str, RecordCluster]:
         by_name = {to_lower_case(cluster.name): cluster for cluster in self.definition.clusters}
         by_id_string = {str(cluster.id): cluster for cluster in self.definition.clusters}
         # A name takes precedence over an id with the same digits.
         return by_id_string | by_name
 
-    @cached_property
+    @cached_attribute
     def owners(self) -> dict[int, ClassDefinition]:
         """The class that owns each record cluster, by record cluster id."""
         return {cluster_id: owner for owner in self.definition.classes for cluster_id in owner.cluster_ids}

@@ -7,9 +7,9 @@ The grammar is in docs/formats/record.md.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
 from urllib.parse import quote, unquote
 
 # Separates a field's name from its shape.
@@ -111,7 +111,7 @@ def _parse_shape_uncached(text: str) -> Shape:
     return shape
 
 
-_parse_shape_cached = lru_cache(4096)(_parse_shape_uncached)
+_parse_shape_cached = functools.lru_cache(4096)(_parse_shape_uncached)  # noqa: TID251 - cheap
 
 
 class _ShapeParser:

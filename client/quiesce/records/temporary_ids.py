@@ -5,13 +5,13 @@ A temporary id has a position below -1. See docs/decisions/0110-transactions.md.
 
 from __future__ import annotations
 
-import functools
 import itertools
 import os
 import re
 import secrets
 from collections.abc import Iterator, Mapping
 
+from quiesce.caching import cache_once
 from quiesce.records.types import RID
 
 # OrientDB's link without a target.
@@ -22,7 +22,7 @@ _QUOTED_ID = re.compile(rb'"(?<!\\")(%b)"' % _TEMPORARY_ID.encode())
 _ALLOCATED_POSITIONS = range(-(10**13) + 1, -(10**12) + 1)
 
 
-@functools.cache
+@cache_once()
 def _get_position_counter(_pid: int) -> Iterator[int]:
     """Return this process's counter. It is cached by process id, so that a forked child gets its own.
 

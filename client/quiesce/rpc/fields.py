@@ -74,7 +74,7 @@ def list_model_fields(message_descriptor: Any) -> Iterator[ModelField]:
             yield ModelField(name, classify_field(field), field)
 
 
-@functools.cache
+@functools.cache  # noqa: TID251 - cheap
 def classify_field(field: Any) -> FieldKind:
     """Return the meaning of a field, given its descriptor."""
     if field.message_type is not None:
@@ -92,7 +92,7 @@ def classify_field(field: Any) -> FieldKind:
     return kinds.get(field.type, FieldKind.PLAIN)
 
 
-@functools.cache
+@functools.cache  # noqa: TID251 - cheap
 def list_enum_words(enum: Any) -> dict[int, str]:
     """Map each enum number to a readable name, such as `catching up` for SERVING_STATE_CATCHING_UP."""
     prefix = re.sub(r"(?<!^)(?=[A-Z])", "_", enum.name).upper() + "_"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+from quiesce.caching import load_in_task
 from quiesce.client.access import AsyncUsers
 from quiesce_core.server.access import Caller
 
@@ -34,6 +35,9 @@ class CallerCache:
             NotAuthenticated: the token is unknown, revoked or expired, or its user is locked.
             NoAnswer, NoLeader: the cluster is unavailable.
         """
+        return await load_in_task((self, token, confirmed), lambda: self._get_or_fetch_caller(token, confirmed))
+
+    async def _get_or_fetch_caller(self, token: str, confirmed: bool) -> Caller:
         caller = self.find_cached_caller(token, confirmed)
         if caller is None:
             user = await self._users.who_am_i(token, confirmed=confirmed)

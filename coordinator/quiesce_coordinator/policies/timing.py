@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import lru_cache
 from typing import Protocol
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from cronsim import CronSim, CronSimError
 
+from quiesce.caching import cache_once
 from quiesce.errors import InvalidRequest
 from quiesce.text import format_exact_duration
 
@@ -207,7 +207,7 @@ def check_zone(zone: str) -> None:
 
 
 # Cached, because a policy is validated every time it is read.
-@lru_cache(maxsize=1_024)
+@cache_once(1_024)
 def _validate_cron(expression: str, zone: str) -> None:
     check_zone(zone)
     if len(expression.split()) != 5:

@@ -53,6 +53,6 @@ def get_store_timeouts() -> StoreTimeouts:
     return _parse_timeouts(os.environ.get(TEST_VARIABLE) or "{}")
 
 
-@functools.cache
+@functools.cache  # noqa: TID251 - cheap
 def _parse_timeouts(text: str) -> StoreTimeouts:
     return msgspec.json.decode(text, type=StoreTimeouts)

@@ -7,8 +7,8 @@ record are replaced, the other fields are preserved byte for byte.
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from functools import lru_cache
 from os.path import commonprefix
 from typing import NamedTuple
 
@@ -94,7 +94,7 @@ def read_fields(record: RawRecord | None) -> StoredFields:
     return split_body(record.body)
 
 
-@lru_cache(_CACHED_BODIES)
+@functools.lru_cache(_CACHED_BODIES)  # noqa: TID251 - cheap
 def split_body(body: bytes) -> StoredFields:
     """Split a document body into its fields, each with its `@fieldTypes` entries."""
     values = _decode_raw_fields(body)

@@ -17,12 +17,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator
-from functools import cached_property
 from itertools import chain, groupby
 from operator import attrgetter
 from shlex import quote
 from typing import NamedTuple
 
+from quiesce.caching import cached_attribute
 from quiesce.errors import DatabaseReplacedSince, UnknownDatabase
 from quiesce.limits import UNDO_OTHER_RECORDS
 from quiesce.records import RID, RawRecord
@@ -293,7 +293,7 @@ class _StatementTracer:
                 if trace.current is not None:
                     trace.add_version(None, author, graph)
 
-    @cached_property
+    @cached_attribute
     def _ids_by_cluster(self) -> dict[int, list[RID]]:
         ids_by_cluster: dict[int, list[RID]] = {}
         for rid in self._record_ids:

@@ -10,13 +10,13 @@ after a crash. Records, tasks and traces are stored as MessagePack, which msgspe
 from __future__ import annotations
 
 import contextlib
+import functools
 import shutil
 import sqlite3
 import struct
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import lru_cache
 from itertools import chain, groupby
 from typing import Any, TypeVar
 
@@ -469,7 +469,7 @@ def _pack_id(rid: RID) -> bytes:
 
 
 # A stored task or trace repeats its id in each version of the record, and building an id is slow.
-@lru_cache(maxsize=1)
+@functools.lru_cache(maxsize=1)  # noqa: TID251 - cheap
 def _unpack_id(key: bytes) -> RID:
     return RID(*_ID.unpack(key))
 

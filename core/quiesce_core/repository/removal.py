@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 
+from quiesce.caching import cached_attribute
 from quiesce.errors import (
     DamagedObject,
     LastSnapshot,
@@ -25,7 +26,6 @@ from quiesce.errors import (
 )
 from quiesce.text import clock_ms
 from quiesce_core.base import event_log
-from quiesce_core.base.cached_attribute import cached_attribute
 from quiesce_core.base.paths import is_bucket_address
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window

@@ -5,10 +5,10 @@ The body format is described in docs/formats/record.md.
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Callable, Container, Sequence
 from decimal import Decimal, InvalidOperation
-from functools import cache, lru_cache
 from itertools import accumulate, repeat
 from typing import Any
 
@@ -44,7 +44,7 @@ class _ClassHeader(msgspec.Struct):
 
 _decode_header = msgspec.json.Decoder(_ClassHeader).decode
 # Caching helps because a list can only hold millions of fractions if they are short, and therefore repeat.
-_decode_value = msgspec.json.Decoder(float_hook=lru_cache(1_024)(Decimal)).decode
+_decode_value = msgspec.json.Decoder(float_hook=functools.lru_cache(1_024)(Decimal)).decode  # noqa: TID251 - cheap
 _split_document = msgspec.json.Decoder(dict[str, Raw]).decode
 _split_container = msgspec.json.Decoder(list[Raw] | dict[str, Raw]).decode
 
@@ -101,7 +101,7 @@ def make_field_reader(fields: Sequence[str], opaque_fields: Container[str] = ())
     names = ("@class", *fields)
 
     # Created on first use, because most classes never need it.
-    @cache
+    @functools.cache  # noqa: TID251 - one thread
     def get_splitter() -> Callable[[bytes], tuple[Any, ...]]:
         return _make_struct_decoder(fields, Raw) if fits_struct else _make_generic_splitter(fields)
 

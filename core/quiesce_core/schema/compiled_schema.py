@@ -9,8 +9,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
-from functools import cached_property
 
+from quiesce.caching import cached_attribute
 from quiesce.errors import EngineCluster
 from quiesce.indexing import IndexPlan, check_usable, is_updated_by_writes, plan_index
 from quiesce.records.schema import Schema
@@ -68,51 +68,51 @@ class CompiledSchema(Schema):
         self._plans: dict[str, ClassPlan] = {}
         self._cluster_plans: dict[int, ClassPlan | None] = {}
 
-    @cached_property
+    @cached_attribute
     def size(self) -> int:
         """The size of the definition in bytes, including its regular expressions."""
         return measure_definition_bytes(self.definition)
 
-    @cached_property
+    @cached_attribute
     def digest(self) -> bytes:
         """A hash of the definition, which includes the id of the database. It is never stored."""
         return hashlib.sha256(self.definition.SerializeToString(deterministic=True)).digest()
 
-    @cached_property
+    @cached_attribute
     def declared_class_names(self) -> frozenset[str]:
         """The names of the classes, in the capitalization in which they were declared."""
         return frozenset(definition.name for definition in self.classes.values())
 
-    @cached_property
+    @cached_attribute
     def version_floors(self) -> Mapping[int, VersionFloor]:
         """The definition's version floors by record cluster id. Every write needs them, and protobuf maps are slow."""
         return dict(self.definition.version_floors)
 
-    @cached_property
+    @cached_attribute
     def cluster_labels(self) -> dict[int, tuple[str, bool]]:
         """For each record cluster id: the owning class's name ("" if none), and whether an import is filling it."""
         names = {cluster: definition.name for cluster, definition in self.owners.items()}
         return {cluster: (names.get(cluster, ""), self.is_cluster_importing(cluster)) for cluster in self.clusters}
 
-    @cached_property
+    @cached_attribute
     def engine_clusters(self) -> frozenset[int]:
         """The ids of OrientDB's internal record clusters, whose records are never exported or imported."""
         return frozenset(
             cluster.id for cluster in self.definition.clusters if to_lower_case(cluster.name) in ENGINE_CLUSTERS
         )
 
-    @cached_property
+    @cached_attribute
     def building_indexes(self) -> list[IndexDefinition]:
         """The indexes that are being built."""
         return [index for index in self.definition.indexes if is_updated_by_writes(index) and not index.maintained]
 
-    @cached_property
+    @cached_attribute
     def dictionary_prefixes(self) -> frozenset[bytes]:
         """The key prefixes of the DICTIONARY indexes that writes update."""
         plans = (plan_index(self.id, index) for index in self.definition.indexes if is_updated_by_writes(index))
         return frozenset(plan.prefix for plan in plans if plan.replaces_duplicates)
 
-    @cached_property
+    @cached_attribute
     def _updated_indexes(self) -> dict[str, list[IndexDefinition]]:
         """The indexes that writes update, by the lower-case name of their class."""
         indexes: dict[str, list[IndexDefinition]] = {}

@@ -11,8 +11,8 @@ limit. A timeout would not work, because replicas could reach different decision
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import lru_cache
 
+from quiesce.caching import cache_once
 from quiesce.errors import InvalidSchemaChange
 from quiesce.limits import PATTERN_STEPS
 from quiesce.unicode import format_short_repr
@@ -87,7 +87,7 @@ def _list_patterns(properties: Iterable[PropertyDefinition]) -> list[str]:
     return [declared.regexp for declared in properties if declared.HasField("regexp")]
 
 
-@lru_cache(_CACHED_PATTERNS)
+@cache_once(_CACHED_PATTERNS)
 def _compile_cached(text: str, max_steps: int | None) -> tuple[Pattern | str, int]:
     """Return the compiled pattern or an error message, and the number of steps that compiling took."""
     # Errors are returned rather than raised so that they are cached too, because they are just as costly to find.

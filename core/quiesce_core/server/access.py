@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import functools
 import hashlib
 import inspect
 import secrets
@@ -18,7 +19,6 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass
-from functools import cache, cached_property
 from typing import Any, NamedTuple, cast
 
 import structlog
@@ -27,6 +27,7 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.descriptor_pb2 import MethodOptions
 from google.protobuf.message import Message
 
+from quiesce.caching import cached_attribute
 from quiesce.errors import (
     CoordinatorNotLeader,
     JobTakenOver,
@@ -163,7 +164,7 @@ class Caller:
         rights = frozenset[Right.ValueType]().union(*(ROLE_RIGHTS.get(role, ()) for role in user.roles))
         return cls(user.name, rights | {RIGHT_CONNECT}, frozenset(user.databases))
 
-    @cached_property
+    @cached_attribute
     def principal(self) -> Principal:
         """The identity used for admission control. The `operator` and `backup` roles count as administrators."""
         if RIGHT_COORDINATE in self.rights:
@@ -233,7 +234,7 @@ def _list_assertions(request: Message) -> Sequence[Assertion]:
     return request.assertions if isinstance(request, RunDrillRequest) else ()
 
 
-@cache
+@functools.cache  # noqa: TID251 - cheap
 def _find_existing_fields(descriptor: Descriptor, names: tuple[str, ...]) -> tuple[str, ...]:
     """Return the subset of `names` that a message type defines. Cached, because the lookup takes 50 µs."""
     return tuple(name for name in names if name in descriptor.fields_by_name)

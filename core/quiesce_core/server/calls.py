@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import time
 from collections.abc import AsyncIterator
 from contextvars import ContextVar
@@ -26,6 +25,7 @@ from urllib.parse import unquote
 
 import grpc.aio
 
+from quiesce.caching import cache_once
 from quiesce.limits import DEFAULT_WAIT_S
 from quiesce.rpc.credentials import FORWARDED_FOR, Metadata
 from quiesce.rpc.method import SILENCE_KEY
@@ -242,7 +242,7 @@ def _get_cache_period() -> int:
     return int(time.monotonic() / _PROOF_CACHE_S)
 
 
-@functools.lru_cache(maxsize=1)
+@cache_once(1)
 def _sign_proof(directory: Path, _cache_period: int) -> str:
     # Imported lazily, because it takes 100 ms and a server without certificates never needs it.
     from quiesce_core.server.signed_tokens import sign_statement
@@ -250,7 +250,7 @@ def _sign_proof(directory: Path, _cache_period: int) -> str:
     return sign_statement(directory / CERTIFICATE, directory / KEY, _PROOF_STATEMENT)
 
 
-@functools.lru_cache(maxsize=_CACHED_PROOFS)
+@cache_once(_CACHED_PROOFS)
 def _verify_proof(proof: str, authorities: bytes, _cache_period: int) -> bool:
     from quiesce_core.server.signed_tokens import is_statement_signed
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import time
 from collections.abc import Sequence
@@ -17,6 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509 import verification
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from quiesce.caching import cache_once
 from quiesce.errors import CertificateRejected
 from quiesce.rpc.tls import DNS_NAME
 from quiesce_core.server.expiry import CertificateExpiry
@@ -149,7 +149,7 @@ def _get_alternative_names(certificate: x509.Certificate) -> x509.SubjectAlterna
     return _find_extension(certificate, x509.SubjectAlternativeName) or x509.SubjectAlternativeName([])
 
 
-@functools.lru_cache(maxsize=4)
+@cache_once(4)
 def compute_expiry(chain: bytes, authorities: bytes) -> CertificateExpiry:
     """Return the expiry of the first certificate in `chain` and of its issuers. Both arguments are in PEM format.
 

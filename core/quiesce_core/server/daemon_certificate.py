@@ -10,13 +10,13 @@ so far, the previous versions stay in use.
 
 from __future__ import annotations
 
-import functools
 import os
 import ssl
 import time
 from pathlib import Path
 from typing import NamedTuple
 
+from quiesce.caching import cache_once
 from quiesce.errors import FileUnusable
 from quiesce.rpc import tls
 from quiesce.rpc.credentials import (
@@ -124,7 +124,7 @@ class DaemonCertificate:
         return context
 
 
-_load_certificate = functools.cache(DaemonCertificate)
+_load_certificate = cache_once()(DaemonCertificate)
 
 
 def get_process_certificate() -> DaemonCertificate | None:

@@ -16,6 +16,7 @@ In this file, `_post` passes work to the Raft thread, and `_call_on_loop` passes
 from __future__ import annotations
 
 import asyncio
+import functools
 import itertools
 import secrets
 import shutil
@@ -23,7 +24,7 @@ import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import partial
 from operator import itemgetter
 from pathlib import Path
 from typing import TypeVar, cast
@@ -797,7 +798,7 @@ def encode_protobuf_field(field_number: int, data: bytes) -> bytes:
     return _encode_field_header(field_number, len(data)) + data
 
 
-@lru_cache(maxsize=4096)
+@functools.lru_cache(maxsize=4096)  # noqa: TID251 - cheap
 def _encode_field_header(field_number: int, length: int) -> bytes:
     # The tag with wire type 2 (length-delimited) is followed by the length as a varint.
     header = bytearray((field_number << 3 | 2,))

@@ -8,9 +8,9 @@ All replicas must store identical bytes, so changing any result or string in thi
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Iterator, Mapping
 from decimal import Decimal
-from functools import lru_cache
 from itertools import groupby, islice
 from operator import itemgetter
 from typing import Any
@@ -100,7 +100,7 @@ def _iterate_linked_fields(link_changes: dict[bytes, bytes]) -> Iterator[tuple[i
 
 
 # Cached because applications repeat a few kinds of update, and encoding takes longer than comparing small records.
-@lru_cache(maxsize=256)
+@functools.lru_cache(maxsize=256)  # noqa: TID251 - cheap
 def _encode_class(class_name: str, names: frozenset[str], is_incomplete: bool) -> bytes:
     fields = UpdatedFields(class_name=class_name, names=sorted(names), incomplete=is_incomplete)
     return Change(updated_fields=[fields]).SerializeToString()

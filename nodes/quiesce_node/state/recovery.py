@@ -6,7 +6,7 @@ core/quiesce_core/recovery/database.py.
 
 from __future__ import annotations
 
-from functools import cache
+import functools
 
 from quiesce.errors import (
     DatabaseExists,
@@ -51,7 +51,7 @@ def set_key_owners(working: WorkingState, request: SetKeyOwnersRequest) -> None:
     owner_rids = {(owner.cluster, owner.position) for owner in request.owners}
     budget.pay_for_request(len(owner_rids), request.ByteSize())
 
-    @cache
+    @functools.cache  # noqa: TID251 - one thread
     def collect_record_keys(cluster: int, position: int) -> set[bytes]:
         return set(_list_record_keys(working, schema, index, budget, cluster, position))
 

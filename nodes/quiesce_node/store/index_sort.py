@@ -8,10 +8,11 @@ core/native/src/index_sort.rs.
 from __future__ import annotations
 
 import contextlib
+import functools
 import zlib
 from array import array
 from collections.abc import Iterable, Iterator
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
 
@@ -44,7 +45,7 @@ class IndexSorter:
         self._buffer = RunBuffer(RUN_BYTES, BLOCK_BYTES)
         self._runs: list[Iterator[bytes]] = []
         self._merger: RunMerger | None = None
-        self._get_key_extractor = cache(build_key_extractor)
+        self._get_key_extractor = functools.cache(build_key_extractor)  # noqa: TID251 - one thread
 
     def add_segment(self, index: IndexPlan, key_prefix: bytes, page: int, raw: bytes) -> None:
         """Add the index entries of a well-formed segment. `key_prefix` identifies its database and record cluster.

@@ -13,7 +13,6 @@ The file formats are decoded in `core/native/src/tables`.
 
 from __future__ import annotations
 
-import functools
 import re
 from bisect import bisect_left
 from collections.abc import Iterator
@@ -21,6 +20,7 @@ from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
 
+from quiesce.caching import cache_once
 from quiesce_core._native import NeedsRocksDb, TableFile, UnflushedWrites, read_table_page
 from quiesce_core.base import event_log
 from quiesce_core.snapshot.pages import SEGMENT_BYTES
@@ -45,7 +45,7 @@ class TableReader:
         self._runs = [[table] for table in tables if table.level == 0]
         self._runs += [list(run) for level, run in groupby(tables, attrgetter("level")) if level > 0]
 
-        @functools.lru_cache(_MAX_OPEN_TABLES)
+        @cache_once(_MAX_OPEN_TABLES)
         def open_table(number: int) -> TableFile | None:
             try:
                 return TableFile(directory / f"{number:06}.sst")

@@ -25,6 +25,7 @@ from tests.support.e2e.pythons import python_with_quiesce
 PROGRAMS_FILE = ROOT / "tests/support/client/process_programs.py"
 INTERRUPT_PROGRAMS_FILE = ROOT / "tests/support/client/interrupt_programs.py"
 PATCHED_PROGRAMS_FILE = ROOT / "tests/support/client/patched_programs.py"
+COLD_START_PROGRAMS_FILE = ROOT / "tests/support/client/cold_start_programs.py"
 EXIT_PROGRAMS = (
     "exit_after_calls",
     "exit_with_open_iterators",
@@ -97,6 +98,12 @@ def run_program(
 )
 def test_program_succeeds_silently(cluster: Cluster, name: str) -> None:
     code, output = run_program(cluster, name)
+    assert (code, output) == (0, ""), output
+
+
+@pytest.mark.parametrize("name", ["query_in_tasks", "query_in_threads", "query_while_parser_loads"])
+def test_first_queries_share_their_setup(cluster: Cluster, name: str) -> None:
+    code, output = run_program(cluster, name, file=COLD_START_PROGRAMS_FILE)
     assert (code, output) == (0, ""), output
 
 

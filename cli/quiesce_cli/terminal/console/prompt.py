@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator
-from functools import cache
 from pathlib import Path
 
 import click
@@ -17,6 +16,7 @@ from prompt_toolkit.filters import Condition
 from prompt_toolkit.history import FileHistory, History, InMemoryHistory
 from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 
+from quiesce.caching import cache_once
 from quiesce.errors import QuiesceError
 from quiesce.sql.parsing.parser import is_incomplete_statement, parse_script, split_script
 from quiesce.sql.parsing.tables import get_parser
@@ -93,7 +93,7 @@ _KEYWORDS_BY_TERMINAL = {
 }  # fmt: skip
 
 
-@cache
+@cache_once()
 def _find_keyword_terminals() -> frozenset[str]:
     """Return the grammar terminals that are named after the keyword they match."""
     return frozenset(

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import functools
 import os
 import pwd
 import re
@@ -33,6 +32,7 @@ from quiesce.addresses import (
     to_client_address,
     to_internal_address,
 )
+from quiesce.caching import cache_once
 from quiesce.errors import (
     AddressInUse,
     AddressNotLocal,
@@ -497,7 +497,7 @@ def _has_permission(path: Path, uid: int, owner_bits: int) -> bool:
     return file_stat.st_mode & needed_bits == needed_bits
 
 
-@functools.cache
+@cache_once()
 def _list_groups(uid: int) -> set[int]:
     # A process may have groups that its account lacks, such as the `fsGroup` of a pod.
     groups = {os.getegid(), *os.getgroups()} if uid == os.geteuid() else set()

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import functools
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
+from quiesce.caching import cache_once
 from quiesce_cli.terminal.output import Output, can_prompt_password
 from quiesce_core.base.advanced_option import AdvancedOption
 
@@ -101,6 +101,6 @@ def _read_passphrase(passphrase_file: Path) -> str:
 
 
 # Cached so that the user is prompted only once, although the console reopens the file for each database.
-@functools.cache
+@cache_once()
 def _prompt_passphrase(path: Path) -> str:
     return Output.prompt_password(f"Passphrase for {path}").strip()

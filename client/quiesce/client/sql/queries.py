@@ -29,6 +29,7 @@ from quiesce.errors import QuiesceError, ReadTooLarge
 from quiesce.records import Row
 from quiesce.records.arguments import SqlParameters
 from quiesce.sql.execution import run_query
+from quiesce.sql.parsing.tables import is_parser_loaded
 from quiesce.sql.public_results import convert_row, convert_rows
 from quiesce.sql.reads.lookups import Lookup
 from quiesce.sql.reads.queries import QueryExecutor
@@ -108,7 +109,7 @@ class AsyncQuery:
         """Return all rows, or None if the caller must continue with `run_in_thread`."""
         client = self._client
         definition = client.definitions.get(self._database)
-        if definition is None or not self._is_short():
+        if definition is None or not is_parser_loaded() or not self._is_short():
             return None
         select = parse_argument(self._statement, self._values, self._named_values)
         if not isinstance(select, Select):

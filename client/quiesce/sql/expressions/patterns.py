@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from functools import lru_cache
 
+from quiesce.caching import cache_once
 from quiesce.errors import CoreDistributionMissing, UnfitValue
 from quiesce.limits import PATTERN_STEPS
 from quiesce.records.types import is_string
@@ -76,7 +76,7 @@ class LikePattern:
         return bool(state & self._final_bit)
 
 
-@lru_cache(64)
+@cache_once(64)
 def compile_like_pattern(pattern: str) -> LikePattern:
     """Compile a LIKE pattern.
 

@@ -12,12 +12,13 @@ the JDK's collator. As in the JDK, non-Latin scripts are sorted by code point.
 
 from __future__ import annotations
 
+import functools
 import math
 import unicodedata
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, tzinfo
-from functools import cache, cmp_to_key, lru_cache
+from functools import cmp_to_key
 from itertools import chain, islice, zip_longest
 from operator import itemgetter
 from typing import Any
@@ -138,7 +139,7 @@ def compile_equality_test(items: Sequence[Any]) -> Callable[[Any], bool]:
     """
     item_type = get_type(items[0])
 
-    @cache
+    @functools.cache  # noqa: TID251 - one thread
     def compute_keys(common_type: ValueType, zone: tzinfo) -> frozenset[Any] | None:
         if item_type in ORDER_KEYS and common_type in ORDER_KEYS:
             with suppress(ValueError):
@@ -267,7 +268,7 @@ def _iterate_weights(text: str, level: int) -> Iterator[int]:
     return chain.from_iterable(map(itemgetter(level), map(_weigh_character, text)))
 
 
-@lru_cache(maxsize=4_096)
+@functools.lru_cache(maxsize=4_096)  # noqa: TID251 - cheap
 def _weigh_character(character: str) -> tuple[tuple[int, ...], ...]:
     """Return the weights that a character adds at each level: letter, accent and case."""
     if character in _EXPANSIONS:

@@ -8,21 +8,27 @@ from __future__ import annotations
 
 import gzip
 import hashlib
-from functools import cache
 from importlib import resources
 
 import lark
 import msgspec
+
+from quiesce.caching import cache_once
 
 TABLES_FILE = "tables.json.gz"
 _GRAMMAR_FILE = "grammar.lark"
 _OPTIONS = {"parser": "lalr", "lexer": "contextual", "maybe_placeholders": False}
 
 
-@cache
+@cache_once()
 def get_parser() -> lark.Lark:
     """Return the parser. It is created on the first call."""
     return load_parser() or build_parser()
+
+
+def is_parser_loaded() -> bool:
+    """Return whether `get_parser` returns at once. Loading takes too long for an event loop."""
+    return get_parser.cache_info().currsize > 0
 
 
 def build_parser() -> lark.Lark:

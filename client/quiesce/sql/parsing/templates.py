@@ -10,12 +10,12 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Any
 
 from lark import ParseTree, Token
 from lark.exceptions import UnexpectedInput
 
+from quiesce.caching import cache_once
 from quiesce.errors import QuiesceError
 from quiesce.sql.parsing.clause_error import ClauseError
 from quiesce.sql.parsing.parameters import Parameters
@@ -71,7 +71,7 @@ def _get_terminal(literal: str) -> str:
     return "DECIMAL" if "." in literal else "INTEGER"
 
 
-@lru_cache(maxsize=_CACHED_TEMPLATES)
+@cache_once(_CACHED_TEMPLATES)
 def _find_shared_template(fragments: tuple[str, ...], terminals: tuple[str, ...]) -> Any:
     """Return the template for all statements with these fragments between their literals, or None if there is none."""
     try:
@@ -81,7 +81,7 @@ def _find_shared_template(fragments: tuple[str, ...], terminals: tuple[str, ...]
         return None
 
 
-@lru_cache(maxsize=_CACHED_TEMPLATES)
+@cache_once(_CACHED_TEMPLATES)
 def _get_exact_template(text: str) -> Any:
     return _parse_template((text,), ())
 

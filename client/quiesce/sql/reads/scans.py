@@ -6,12 +6,13 @@ are decoded further. The ordinary evaluator computes all expressions, so this mo
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache
 from typing import Any, TypeAlias, TypedDict, cast
 
 import msgspec
 
+from quiesce.caching import cache_once
 from quiesce.sql.database_access import ScannedRecord
 from quiesce.sql.expressions.evaluation import EvaluationContext, compile_condition
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
@@ -135,7 +136,7 @@ def _compile_partial_row(names: tuple[str, ...], decoder: RowDecoder) -> RowBuil
     extract_fields = _compile_parser(names)
 
     # The decoders depend only on the record cluster and the `@fieldTypes` annotation, which many records share.
-    @lru_cache(maxsize=_CACHED_LAYOUTS)
+    @functools.lru_cache(maxsize=_CACHED_LAYOUTS)  # noqa: TID251 - one thread
     def list_field_decoders(cluster_id: int, field_types: str) -> Sequence[tuple[str, Callable[[bytes], Any]]]:
         if len(field_types) > MAX_FIELD_TYPES_BYTES:
             # This is one of the DECODING_ERRORS, so `build_row` falls back to a lazy row.
@@ -160,7 +161,7 @@ def _compile_partial_row(names: tuple[str, ...], decoder: RowDecoder) -> RowBuil
     return build_row
 
 
-@lru_cache(maxsize=256)
+@cache_once(256)
 def _compile_parser(names: tuple[str, ...]) -> Callable[[bytes], dict[str, Any]]:
     """Return a parser that extracts the class and the raw JSON of the named fields, and skips all other fields."""
     annotations: dict[str, Any] = {"@class": str, "@fieldTypes": str, **dict.fromkeys(names, msgspec.Raw)}

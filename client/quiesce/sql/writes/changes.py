@@ -10,10 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import partial
 from itertools import islice
 from typing import NamedTuple, Self
 
+from quiesce.caching import cached_attribute
 from quiesce.errors import (
     BatchTooLarge,
     DuplicateKey,
@@ -110,7 +111,7 @@ class _StatementReader:
         self.queries = QueryExecutor(view, now_ms=now_ms)
         self._statement = statement
 
-    @cached_property
+    @cached_attribute
     def context(self) -> EvaluationContext:
         """The evaluation context. Building it runs the subqueries, so it is lazy: most graph batches do not need it."""
         return self.queries.build_context(self._statement)

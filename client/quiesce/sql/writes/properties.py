@@ -6,9 +6,9 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, date
-from functools import lru_cache
 from typing import Any
 
+from quiesce.caching import cache_once
 from quiesce.errors import QuiesceError, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet
 from quiesce.records.schema import Schema
@@ -219,7 +219,7 @@ def _split_into_items(value: Any) -> list[Any]:
     return list_items(value) if is_collection(value) else [value]
 
 
-@lru_cache(maxsize=1_024)
+@cache_once(1_024)
 def _parse_default(default: str, type_name: str) -> Expression:
     """Parse a default value. As in OrientDB's OSQLHelper, only calls and collections are evaluated as expressions."""
     text = default.strip()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
-from functools import cache
 
+from quiesce.caching import cache_once
 from quiesce.errors import StatementNotSupported
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.schema import Schema
@@ -36,7 +36,7 @@ class ReturnedRows:
         self._size_bytes = 0
         self._cleanup = contextlib.ExitStack()
         # Links must show the state after the change. Open that second view lazily, since most statements follow none.
-        open_view = cache(lambda: self._cleanup.enter_context(database.open_view()))
+        open_view = cache_once()(lambda: self._cleanup.enter_context(database.open_view()))
         self._meter = SizeMeter()
         self._links = LinkCache(lambda rids: open_view().get_batches(rids), self._meter, schema)
         context = EvaluationContext(self._links, self._meter, schema, now_ms=now_ms).add_variables()

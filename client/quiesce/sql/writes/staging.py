@@ -13,12 +13,12 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
-from functools import cached_property
 from typing import Any
 
 import msgspec
 
 from quiesce import indexing
+from quiesce.caching import cached_attribute
 from quiesce.errors import (
     BatchTooLarge,
     EdgeFieldChanged,
@@ -119,7 +119,7 @@ class StagedRecord:
     linked_ends: Mapping[str, RID] = field(default_factory=dict)
     _index_keys: dict[int, frozenset[bytes]] = field(default_factory=dict, init=False)
 
-    @cached_property
+    @cached_attribute
     def record(self) -> RawRecord:
         """The record with its pending links applied. It is computed lazily, to avoid decoding large vertices."""
         if self.links is None:

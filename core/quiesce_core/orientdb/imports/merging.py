@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import cached_property
 
 import msgspec
 
+from quiesce.caching import cached_attribute
 from quiesce.errors import ConstraintViolated, InvalidDocument, MergeConflict
 from quiesce.records.schema import TIME_ZONE_SECTION, Schema
 from quiesce.unicode import to_lower_case
@@ -209,7 +209,7 @@ class DatabaseMerge:
                 detail = "property `{property}` of class `{class_name}`: {detail}".format_map(error.fields)
                 raise InvalidDocument(where=where, detail=detail) from None
 
-    @cached_property
+    @cached_attribute
     def _rules_by_cluster(self) -> dict[int, _ClusterRules]:
         """The rules by the file's cluster id."""
         rules: dict[int, _ClusterRules] = {}

@@ -14,7 +14,6 @@ maintenance/archive_upkeep.py repairs, copies and prunes it.
 from __future__ import annotations
 
 import contextlib
-import functools
 import shlex
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -24,6 +23,7 @@ from typing import TypeVar
 
 import msgspec
 
+from quiesce.caching import cache_once
 from quiesce.errors import (
     ArchiveAdvanced,
     ArchiveDamaged,
@@ -504,7 +504,7 @@ class Archive:
 
     def run_for_files(self, read: Callable[[int], Result], numbers: Iterable[int]) -> Generator[Result]:
         """Yield `read(number)` for each number, in order. Threads read ahead, limited by the total file size."""
-        list_files = functools.lru_cache(1)(self.list_files)
+        list_files = cache_once(1)(self.list_files)
         requests = ((number, list_files(archive_format.get_group(number)).get(number, 0)) for number in numbers)
         return run_ahead(read, requests, self.repository.location)
 
@@ -720,8 +720,8 @@ class _FileSearch:
         self._archive = archive
         first_group = archive.read_first_group()
         self._groups = archive.list_groups(first_group)
-        self._list_files = functools.cache(archive.list_files)
-        self._read_next_header = functools.cache(self._read_next_header_uncached)
+        self._list_files = cache_once()(archive.list_files)
+        self._read_next_header = cache_once()(self._read_next_header_uncached)
         last_files = next(filter(None, map(self._list_files, reversed(self._groups))), {})
         self._numbers = range(archive_format.list_group_numbers(first_group).start, max(last_files, default=-1) + 1)
 

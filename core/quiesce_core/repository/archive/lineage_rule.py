@@ -18,10 +18,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from quiesce.caching import cached_attribute
 from quiesce.errors import ArchiveGap, ChangesNotArchived, DamagedObject, QuiesceError, SeveralClusters, UnknownSnapshot
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_time
-from quiesce_core.base.cached_attribute import cached_attribute
 from quiesce_core.repository.archive.archive_format import IDLE_FILE_INTERVAL_S
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers, list_marked_clusters
 from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window, get_snapshot_position

@@ -24,6 +24,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from quiesce.caching import cached_attribute
 from quiesce.errors import (
     ChangesDoNotFit,
     DamagedObject,
@@ -39,7 +40,6 @@ from quiesce.records.schema import Schema
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.records_pb2 import Record
 from quiesce_core._native import segment_checksum, segment_rows
-from quiesce_core.base.cached_attribute import cached_attribute
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.removal import has_snapshot, pin_while_reading
 from quiesce_core.repository.repository import Repository

@@ -7,7 +7,6 @@ reloaded, and the request is retried once if they have changed.
 
 from __future__ import annotations
 
-import functools
 import os
 import re
 import shlex
@@ -23,6 +22,7 @@ from botocore.config import Config
 from obstore.exceptions import BaseError, PermissionDeniedError, UnauthenticatedError
 from obstore.store import AzureStore, GCSStore, S3Store
 
+from quiesce.caching import cache_once
 from quiesce.errors import InvalidConfiguration, QuiesceError, RepositoryFull, RepositoryUnusable
 from quiesce.limits import NAME_LOOKUP_S
 from quiesce.text import clock_ms, format_duration, format_time
@@ -111,7 +111,8 @@ _CERTIFICATE_REMEDIES = {
     "NotValidYet": "Correct this machine's clock, or replace the certificate",
 }
 _STORAGE_FULL_CODES = frozenset(("InsufficientStorage", "QuotaExceeded", "XMinioStorageFull"))
-_api_client_lock = threading.Lock()
+# A botocore session is not thread-safe, unlike the clients that it creates.
+_api_session_lock = threading.Lock()
 
 
 class BucketConnection:
@@ -166,8 +167,7 @@ class BucketConnection:
             arguments["Key"] = self.key_prefix + name
 
         def call_method(settings: BucketSettings) -> Any:
-            with _api_client_lock:
-                client = _create_api_client(settings, get_store_timeouts().silence_s)
+            client = _create_api_client(settings, get_store_timeouts().silence_s)
             return getattr(client, method)(Bucket=self.bucket.name, **arguments)
 
         return self.create_retrier(operation).run(lambda: self._send(operation, call_method))
@@ -385,7 +385,7 @@ def _find_connection_problem(error: Exception) -> str:
     return (match[1] or match[2]) if match else "the connection was closed"
 
 
-@functools.lru_cache(maxsize=64)
+@cache_once(64)
 def _create_store(bucket: Bucket, settings: BucketSettings, timeout_s: float) -> StoreClient:
     """Create the obstore client for a bucket's provider. Clients are cached, so that their connections are reused."""
     client_options: ClientConfig = {
@@ -463,7 +463,7 @@ def _create_s3_store(
     )
 
 
-@functools.cache
+@cache_once()
 def get_api_session() -> Any:
     """Return a botocore session that ignores profiles. It is shared, because loading the S3 service model is slow."""
     no_file = (None, None, os.devnull, None)
@@ -471,9 +471,9 @@ def get_api_session() -> Any:
     return botocore.session.Session(variables)
 
 
-@functools.lru_cache(maxsize=16)
+@cache_once(16)
 def _create_api_client(settings: BucketSettings, timeout_s: float) -> Any:
-    """Create a cached botocore S3 client, with its own retries disabled. The caller must hold `_api_client_lock`."""
+    """Create a cached botocore S3 client, with its own retries disabled."""
     config = Config(
         connect_timeout=_CONNECT_TIMEOUT_S,
         read_timeout=timeout_s,
@@ -482,13 +482,14 @@ def _create_api_client(settings: BucketSettings, timeout_s: float) -> Any:
         proxies=dict.fromkeys(("http", "https"), settings.proxy) if settings.proxy else {},
         s3={"addressing_style": "virtual" if settings.is_virtual_hosted else "path"},
     )
-    return get_api_session().create_client(
-        "s3",
-        region_name=settings.region,
-        endpoint_url=settings.endpoint or None,
-        aws_access_key_id=settings.access_key,
-        aws_secret_access_key=settings.secret_key,
-        aws_session_token=settings.token or None,
-        verify=create_trust_file(settings.authorities) or True,
-        config=config,
-    )
+    with _api_session_lock:
+        return get_api_session().create_client(
+            "s3",
+            region_name=settings.region,
+            endpoint_url=settings.endpoint or None,
+            aws_access_key_id=settings.access_key,
+            aws_secret_access_key=settings.secret_key,
+            aws_session_token=settings.token or None,
+            verify=create_trust_file(settings.authorities) or True,
+            config=config,
+        )

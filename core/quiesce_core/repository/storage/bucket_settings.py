@@ -33,6 +33,7 @@ from botocore import exceptions
 from botocore.config import Config
 from botocore.configprovider import ConfiguredEndpointProvider
 
+from quiesce.caching import cache_once
 from quiesce.errors import InvalidConfiguration
 from quiesce.rpc.tls import list_authority_variables, read_authorities
 from quiesce_core.base.paths import VIRTUAL_STYLE, Bucket, Provider, parse_endpoint
@@ -191,7 +192,7 @@ def get_settings_cache(bucket: Bucket) -> SettingsCache:
     return _create_settings_cache(bucket._replace(name="", prefix="", bucket_time=""), variables)
 
 
-@functools.lru_cache(maxsize=64)
+@cache_once(64)
 def _create_settings_cache(bucket: Bucket, _variables: frozenset[tuple[str, str]]) -> SettingsCache:
     return SettingsCache(bucket)
 
@@ -373,7 +374,7 @@ def create_trust_file(authorities: bytes) -> str | None:
     return _join_authorities(machine_file, authorities) if authorities else machine_file
 
 
-@functools.cache
+@cache_once()
 def _join_authorities(machine_file: str | None, authorities: bytes) -> str:
     # An anonymous file disappears with this process, and cannot be removed earlier by a /tmp cleaner.
     descriptor = os.memfd_create("authorities")

@@ -5,13 +5,13 @@ This module must not import the bucket libraries, because every daemon uses it t
 
 from __future__ import annotations
 
-import functools
 import os
 import time
 from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import parse_qsl
 
+from quiesce.caching import cache_once
 from quiesce.errors import InvalidConfiguration
 
 SAS_VARIABLE = "AZURE_STORAGE_SAS_TOKEN"
@@ -60,7 +60,7 @@ def read_sas_expiry_ms() -> int:
     return parse_sas_expiry_ms(os.environ.get(SAS_VARIABLE, ""))
 
 
-@functools.lru_cache(maxsize=1)
+@cache_once(1)
 def _read_file_expiry_ms(path: str, _period: int) -> int:
     try:
         return parse_sas_expiry_ms(read_sas_file(path))

@@ -10,12 +10,12 @@ Because snapshots share packs, a later snapshot extends the locks on the packs t
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from quiesce.caching import cache_once
 from quiesce.errors import RepositoryUnreachable, RepositoryUnusable
 from quiesce_core.base.paths import Bucket
 from quiesce_core.base.store_timeouts import RetryLimit
@@ -141,7 +141,7 @@ class PastBucketStore(BucketStore):
         super().__init__(bucket, retry_limit)
         self._versions = BucketVersions(bucket, retry_limit)
         self._bucket_time = datetime.fromisoformat(bucket.bucket_time)
-        self._list_folder_cached = functools.lru_cache(_MAX_CACHED_FOLDERS)(self._list_folder_uncached)
+        self._list_folder_cached = cache_once(_MAX_CACHED_FOLDERS)(self._list_folder_uncached)
 
     def _get_object_info(self, name: str) -> ObjectInfo:
         try:
