@@ -181,19 +181,32 @@ test-spark: install-tools ## Let Spark read Parquet exports, and run its part of
 	@test -d build/spark || $(UV) pip install --quiet --target build/spark pyspark==4.3.0
 	@SPARK=1 PYTHONPATH=$(CURDIR)/build/spark $(BIN)/python -m pytest tests/compat/interop/test_parquet.py tests/e2e/pages -k parquet
 
+# conftest.py gives these packages to the tests and to the applications that they start. Daemons and commands keep the
+# versions in .venv. The tests also import the servers' code, whose two gRPC services must match the version of grpcio.
+CLIENT_TESTS := tests/e2e/clients/test_processes.py tests/integration/client tests/unit/client
+RESOLUTION ?= lowest-direct
+CLIENT_PACKAGES := build/client-packages/$(RESOLUTION)
+.PHONY: test-client-versions
+test-client-versions: build group-test ## Test the client with the oldest dependencies that it allows; RESOLUTION=highest for the newest
+	$(call say,the client with other versions of its dependencies: $(RESOLUTION))
+	@rm -rf $(CLIENT_PACKAGES)
+	@sed -nE 's/.*"grpcio(>=[0-9.]+)".*/grpcio-health-checking\1\ngrpcio-reflection\1/p' client/pyproject.toml | \
+		$(UV) pip install --target $(CLIENT_PACKAGES) --resolution $(RESOLUTION) -r client/pyproject.toml -r -
+	@CLIENT_PACKAGES=$(CURDIR)/$(CLIENT_PACKAGES) $(PYTEST) $(CLIENT_TESTS) -m "not extended and not long" -n 4 $(OPTIONS)
+
 # Each version gets an environment of its own, which takes all other packages from .venv.
-CLIENT_TESTS := tests/unit/client tests/integration/client tests/e2e/clients/test_processes.py
 COMPLETION_QUEUE_TESTS := tests/e2e/security/test_transports.py tests/e2e/floods/test_call_floods.py
 .PHONY: test-grpcio
-test-grpcio: install-minio ## Test the client and the server's completion queue with the oldest and the newest allowed grpcio
+test-grpcio: install-minio ## Test the client and the server's completion queue with the oldest and the newest grpcio that each allows
 	@set -e; packages=$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])'); \
 	for resolution in lowest-direct highest; do \
+		$(MAKE) --no-print-directory test-client-versions RESOLUTION=$$resolution; \
 		environment=build/grpcio/$$resolution; \
 		$(BIN)/python -m venv --clear --without-pip $$environment; \
-		grep -ho '"grpcio[^"]*"' client/pyproject.toml core/pyproject.toml | tr -d '"' | \
+		grep -o '"grpcio[^"]*"' core/pyproject.toml | tr -d '"' | \
 			$(UV) pip install --python $$environment --resolution $$resolution --requirements -; \
 		echo "import site; site.addsitedir('$$packages')" >$$(echo $$environment/lib/*/site-packages)/base.pth; \
-		$$environment/bin/python -m pytest $(CLIENT_TESTS) $(COMPLETION_QUEUE_TESTS) -m "not long" $(OPTIONS); \
+		$$environment/bin/python -m pytest $(COMPLETION_QUEUE_TESTS) -m "not long" $(OPTIONS); \
 	done
 
 .PHONY: test-upgrade

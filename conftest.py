@@ -20,6 +20,11 @@ if not all(map(find_spec, _REQUIRED_MODULES)):
         f"Quiesce and its test tools are not installed for {sys.executable}, so run `make test` or `uv run pytest`."
     )
 
+# `make test-client-versions` installs other versions of the client's dependencies in this directory. Unlike PYTHONPATH,
+# `sys.path` does not reach the daemons and commands that the tests start.
+if client_packages := os.environ.get("CLIENT_PACKAGES"):
+    sys.path.insert(0, client_packages)
+
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False

@@ -22,7 +22,7 @@ jobs:
       fail-fast: false
       matrix:
         python: ["3.11"]
-        suite: [lint, test, extended, chaos-and-interop, faults-and-demo]
+        suite: [lint, test, oldest-client, extended, chaos-and-interop, faults-and-demo]
         include:
           - { python: "3.12", suite: test }
           - { python: "3.13", suite: test }

@@ -20,9 +20,11 @@ Example:
 """
 
 # This package is distributed separately. It must remain pure Python and must not import Unix-only modules.
-# The aliases keep these two modules out of the completions that editors offer after `quiesce.`.
+# The aliases keep these names out of the completions that editors offer after `quiesce.`.
 import importlib as _importlib
 import typing as _typing
+
+from quiesce.fork_handlers import fork_handlers as _fork_handlers
 
 if _typing.TYPE_CHECKING:
     from quiesce import errors, models, records
@@ -194,6 +196,7 @@ def _import_attribute(name: str) -> object:
         from importlib.metadata import version
 
         return version("quiesce")
+    _fork_handlers.record_variable()
     if name in _PUBLIC_MODULES:
         return _importlib.import_module(f"quiesce.{name}")
     if name in __all__:

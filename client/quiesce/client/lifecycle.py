@@ -23,6 +23,7 @@ from typing import NoReturn, Protocol
 
 from quiesce import clocks
 from quiesce.errors import MonkeyPatched, UnsafeFork
+from quiesce.fork_handlers import fork_handlers
 
 # How long a fork waits for calls in other threads to finish.
 _CALL_WAIT_S = 1.0
@@ -96,14 +97,16 @@ class ProcessState:
         self._users.discard(weakref.ref(user))
 
     def prepare_fork(self) -> None:
-        """Before a fork, block new calls, and stop gRPC if all clients are idle.
-
-        `_owner_pid` is cleared only if gRPC has stopped completely. Otherwise the child inherits it, and raises
-        UnsafeFork instead of using gRPC. `resume_parent` releases the lock.
-        """
+        """Before a fork, block new calls, and stop gRPC if all clients are idle. `resume_parent` releases the lock."""
         self.fork_lock.acquire()
         if self.is_grpc_inherited():
             return
+        self._stop_grpc_if_idle()
+        if self._owner_pid is not None:
+            fork_handlers.warn_before_busy_fork()
+
+    def _stop_grpc_if_idle(self) -> None:
+        """Clear `_owner_pid` only if gRPC has stopped completely. A child that inherits it raises UnsafeFork."""
         if self._has_used_client and self._owner_pid is not None:
             if not self._wait_until_idle():
                 return

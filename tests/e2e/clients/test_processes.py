@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -14,10 +15,12 @@ import sysconfig
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import grpc
 import pytest
 
 from dev.harness.cluster import Cluster
 from dev.harness.paths import ROOT
+from quiesce.fork_handlers import VERIFIED_RELEASES
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.people import DATABASE, make_database
 from tests.support.e2e.pythons import python_with_quiesce
@@ -26,6 +29,9 @@ PROGRAMS_FILE = ROOT / "tests/support/client/process_programs.py"
 INTERRUPT_PROGRAMS_FILE = ROOT / "tests/support/client/interrupt_programs.py"
 PATCHED_PROGRAMS_FILE = ROOT / "tests/support/client/patched_programs.py"
 COLD_START_PROGRAMS_FILE = ROOT / "tests/support/client/cold_start_programs.py"
+FORK_WARNING_PROGRAMS_FILE = ROOT / "tests/support/client/fork_warning_programs.py"
+# Set by `make test-client-versions`.
+CLIENT_PACKAGES = os.environ.get("CLIENT_PACKAGES", "")
 EXIT_PROGRAMS = (
     "exit_after_calls",
     "exit_with_open_iterators",
@@ -55,13 +61,14 @@ def database(cluster: Cluster) -> None:
 
 
 def run_program(
-    cluster: Cluster, name: str, python: str = sys.executable, *, file: Path = PROGRAMS_FILE
+    cluster: Cluster, name: str, python: str = sys.executable, *, file: Path = PROGRAMS_FILE, **variables: str
 ) -> tuple[int, str]:
     """Return the exit code and the output of a program. It runs with gRPC's defaults, unlike the tests."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GRPC_")}
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, (CLIENT_PACKAGES, str(ROOT))))
     with subprocess.Popen(
         [python, *PYTHON_OPTIONS, file, name, cluster.addresses, cluster.coordinator_address],
-        env=environment | {"PYTHONPATH": str(ROOT)},
+        env=environment | variables,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -85,9 +92,6 @@ def run_program(
         "fork_after_close",
         "fork_after_asyncio_run",
         "fork_process_pool",
-        "fork_beside_calling_thread",
-        "unsafe_fork_in_transaction",
-        "unsafe_fork_in_event_loop",
         "start_subprocesses",
         "end_loops_during_calls",
         "drop_clients",
@@ -99,6 +103,47 @@ def run_program(
 def test_program_succeeds_silently(cluster: Cluster, name: str) -> None:
     code, output = run_program(cluster, name)
     assert (code, output) == (0, ""), output
+
+
+@pytest.mark.parametrize(
+    "name", ["fork_beside_calling_thread", "unsafe_fork_in_transaction", "unsafe_fork_in_event_loop"]
+)
+def test_child_of_busy_process_survives(cluster: Cluster, name: str) -> None:
+    # With another version of grpcio, the application follows the advice of the warning.
+    variables = {} if grpc.__version__.startswith(VERIFIED_RELEASES) else {"GRPC_ENABLE_FORK_SUPPORT": "0"}
+    code, output = run_program(cluster, name, sys.executable, file=PROGRAMS_FILE, **variables)
+    assert (code, output) == (0, ""), output
+
+
+@pytest.mark.parametrize(
+    ("steps", "is_warned"),
+    [
+        ("start_watch,fork", not grpc.__version__.startswith(VERIFIED_RELEASES)),
+        ("start_watch,claim_version=1.85.5,fork", True),
+        ("start_watch,claim_version=1.860.0,fork", True),
+        ("start_watch,claim_version=1.85.5,run_subprocess", False),
+        ("finish_call,claim_version=1.85.5,fork", False),
+        ("disable_handlers,import_grpc,start_watch,claim_version=1.85.5,fork", False),
+        ("import_quiesce,disable_handlers,start_watch,claim_version=1.85.5,fork", False),
+        ("import_quiesce,import_grpc,disable_handlers,start_watch,claim_version=1.85.5,fork", True),
+    ],
+)
+def test_warning_precedes_a_fork_that_may_crash_the_child(cluster: Cluster, steps: str, is_warned: bool) -> None:
+    code, output = run_program(cluster, steps, file=FORK_WARNING_PROGRAMS_FILE)
+    assert code == 0, output
+    if is_warned:
+        assert re.search(r"RuntimeWarning in fork_warning_programs.py: .* GRPC_ENABLE_FORK_SUPPORT=0", output), output
+    else:
+        assert output == ""
+
+
+@pytest.mark.skipif(not CLIENT_PACKAGES, reason="only for `make test-client-versions`")
+def test_only_the_client_uses_the_other_packages(cluster: Cluster) -> None:
+    assert grpc.__file__.startswith(CLIENT_PACKAGES)
+    for node in cluster.nodes.values():
+        libraries = Path(f"/proc/{node.pid}/maps").read_text()
+        assert "cygrpc" in libraries
+        assert CLIENT_PACKAGES not in libraries
 
 
 @pytest.mark.parametrize("name", ["query_in_tasks", "query_in_threads", "query_while_parser_loads"])
