@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 
 import grpc.aio
 
+from quiesce.caching import load_in_task
 from quiesce.client import AsyncClient
 from quiesce.client.sql.queries import execute_query
 from quiesce.client.sql.statements import StatementThread, execute_command
@@ -72,11 +73,14 @@ class QueryService(query_pb2_grpc.QueryServicer):
     async def _find_caller(self, token: str, _confirmed: bool) -> Caller:
         # `_confirmed` can be ignored, because the nodes confirm the token on each of the statement's reads and writes.
         with self._use_client(token) as client:
-            caller, expires_s = self._callers.get(client, (None, 0.0))
-            if caller is None or expires_s < time.monotonic():
-                caller = Caller.from_user((await client.users.who_am_i()).proto)
-                self._callers[client] = caller, time.monotonic() + _CALLER_TTL_S
-            return caller
+            return await load_in_task((self, client), lambda: self._get_or_fetch_caller(client))
+
+    async def _get_or_fetch_caller(self, client: AsyncClient) -> Caller:
+        caller, expires_s = self._callers.get(client, (None, 0.0))
+        if caller is None or expires_s < time.monotonic():
+            caller = Caller.from_user((await client.users.who_am_i()).proto)
+            self._callers[client] = caller, time.monotonic() + _CALLER_TTL_S
+        return caller
 
     @contextlib.contextmanager
     def _use_client(self, token: str) -> Iterator[AsyncClient]:

@@ -32,7 +32,8 @@ asyncio.run(main())
 
 async def test_client_closes_idle_connection_first(monkeypatch: pytest.MonkeyPatch) -> None:
     assert 2 * dict(CHANNEL_OPTIONS)[IDLE_OPTION] < 0.9 * dict(SERVER_OPTIONS)["grpc.max_connection_idle_ms"]
-    monkeypatch.setattr("quiesce.rpc.channel.CHANNEL_OPTIONS", [*CHANNEL_OPTIONS, (IDLE_OPTION, 1_000)])
+    options = dict(CHANNEL_OPTIONS) | {IDLE_OPTION: 1_000}
+    monkeypatch.setattr("quiesce.rpc.channel.CHANNEL_OPTIONS", list(options.items()))
     server = RpcServer("127.0.0.1:0", lambda: None, lambda: None)
     async with open_channel(f"127.0.0.1:{await server.start([])}") as channel:
         check_health = channel.unary_unary("/grpc.health.v1.Health/Check")
