@@ -12,7 +12,7 @@ from typing import TypeVar
 import click
 
 from quiesce.client import Client, Coordinator
-from quiesce.errors import RestoreNodeUnreachable, Unavailable
+from quiesce.errors import RestoreNodeUnreachable, Unavailable, UntrustedCertificate
 from quiesce_cli.terminal.options import find_credentials, get_timeout_s
 from quiesce_cli.terminal.output import Output
 from quiesce_core.base.store_timeouts import get_store_timeouts
@@ -71,7 +71,7 @@ class DaemonStartWait:
                 return request()
             except (Unavailable, RestoreNodeUnreachable) as error:
                 was_sent = isinstance(error, Unavailable) and not error.never_sent
-                if was_sent or time.monotonic() >= self._deadline_s:
+                if was_sent or isinstance(error, UntrustedCertificate) or time.monotonic() >= self._deadline_s:
                     raise
                 address = error.fields.get("addresses") or error.fields["address"]
                 if address != reported_address:

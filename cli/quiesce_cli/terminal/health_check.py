@@ -9,6 +9,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from quiesce.errors import QuiesceError
 from quiesce.rpc import from_rpc_error, open_channel
+from quiesce.rpc.connect_errors import explain_connect_error
 from quiesce_cli.terminal.options import find_credentials
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
@@ -27,7 +28,8 @@ async def fetch_serving_status(
     address: str, service: str, timeout_s: float
 ) -> health_pb2.HealthCheckResponse.ServingStatus:
     """Return the health status of a daemon's gRPC service. Raises QuiesceError if the daemon does not respond."""
-    channel = open_channel(address, find_credentials(address))
+    credentials = find_credentials(address)
+    channel = open_channel(address, credentials)
     try:
         response = await health_pb2_grpc.HealthStub(channel).Check(
             health_pb2.HealthCheckRequest(service=service), timeout=timeout_s
@@ -36,7 +38,8 @@ async def fetch_serving_status(
         if rpc_error.code() == grpc.StatusCode.NOT_FOUND:
             # `Check` reports an unknown service as an error. Convert it to the status that `Watch` would report.
             return health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
-        raise from_rpc_error(rpc_error, addresses=address, seconds=timeout_s, operation="asking for health") from None
+        error = from_rpc_error(rpc_error, addresses=address, seconds=timeout_s, operation="asking for health")
+        raise explain_connect_error(error, credentials) from None
     finally:
         await channel.close()
     return response.status

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -28,15 +27,15 @@ from quiesce.errors import (
     InvalidRequest,
     QuiesceError,
     Unavailable,
-    UntrustedCertificate,
 )
 from quiesce.records import arguments
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.channel import wait_for_pending_results
-from quiesce.rpc.credentials import Credentials, Metadata, build_auth_metadata, uses_tls
+from quiesce.rpc.connect_errors import NOT_CONNECTED, explain_connect_error
+from quiesce.rpc.credentials import Credentials, Metadata, build_auth_metadata
 from quiesce.rpc.leader_hints import REQUIRE_LEADER_KEY, LeaderCallback, send_request
 from quiesce.rpc.method import ResponseT, RpcCall
-from quiesce.rpc.tls import TrustedAuthorities, read_authority_ends, read_system_authorities
+from quiesce.rpc.tls import TrustedAuthorities, read_system_authorities
 from quiesce.v1 import records_pb2_grpc
 from quiesce.v1.records_pb2 import ScanRequest
 
@@ -258,7 +257,7 @@ class ConnectionPool(ProcessLocal):
                     await connection.channel.wait_for_state_change(state)
                     state = connection.channel.get_state(try_to_connect=True)
         except TimeoutError:
-            error = Unavailable(addresses=address, seconds=f"{timeout_s:.3g}", detail=f"{_NOT_CONNECTED}: timed out")
+            error = Unavailable(addresses=address, seconds=f"{timeout_s:.3g}", detail=f"{NOT_CONNECTED}: timed out")
             error.never_sent = True
         except (grpc.aio.UsageError, asyncio.CancelledError) as failure:
             error = self._translate_failure(failure, address, "connecting", timeout_s)
@@ -421,7 +420,8 @@ class ConnectionPool(ProcessLocal):
         Raise the result outside the `except` block, so that it holds no reference to a gRPC object.
         """
         if isinstance(failure, grpc.aio.AioRpcError):
-            return _to_typed_error(failure, address, operation, seconds, self.credentials)
+            error = from_rpc_error(failure, addresses=address, seconds=seconds, operation=operation)
+            return explain_connect_error(error, self.credentials)
         if isinstance(failure, asyncio.CancelledError | grpc.aio.UsageError) and self.is_closed:
             # Closing a channel cancels its running calls, and rejects the calls that were queued for a batch.
             task = asyncio.current_task()
@@ -526,61 +526,6 @@ class ConnectionPool(ProcessLocal):
             asyncio.get_running_loop()
         except RuntimeError:
             loop.run_until_complete(self._disconnect())
-
-
-# The prefix of gRPC's message when it could not connect, which means that the request was never sent. There is no
-# status code for this, because calls that were sent can also fail with UNAVAILABLE. The channel state does not help
-# either, because it may change before it is read. If gRPC ever changes this text, such calls count as sent, which is
-# safe.
-_NOT_CONNECTED = "failed to connect to all addresses"
-
-
-def _to_typed_error(
-    rpc_error: grpc.RpcError, address: str, operation: str, seconds: float, credentials: Credentials
-) -> QuiesceError:
-    """Convert a gRPC error into a Quiesce error, and mark it as `never_sent` if the connection attempt failed."""
-    error = from_rpc_error(rpc_error, addresses=address, seconds=seconds, operation=operation)
-    detail = error.fields.get("detail", "")
-    if isinstance(error, Unavailable) and detail.startswith(_NOT_CONNECTED):
-        is_from_server = error.is_from_server
-        if cause := _describe_certificate_failure(detail, credentials):
-            error = UntrustedCertificate(**{**error.fields, "detail": f"{_NOT_CONNECTED}: {cause}", "cause": cause})
-        else:
-            cause = _describe_connect_failure(detail, credentials)
-            error = Unavailable(**{**error.fields, "detail": f"{_NOT_CONNECTED}: {cause}", "connect_error": cause})
-        error.never_sent = True
-        error.is_from_server = is_from_server
-    return error
-
-
-def _describe_certificate_failure(detail: str, credentials: Credentials) -> str:
-    """Explain why gRPC rejected the server's certificate. Return an empty string if the error has another cause."""
-    if "certificate has expired" in detail:
-        # OpenSSL reports the same message for every certificate in the chain, so check whether it is the CA.
-        ca_expiries_s = read_authority_ends(Path(credentials["ca"] or ""))
-        if not ca_expiries_s or min(ca_expiries_s) > time.time():
-            return "the server's certificate has expired. To renew it, see `quiesce certs issue --help`"
-        if max(ca_expiries_s) > time.time():
-            return f"the server's certificate has expired, or was issued by the old authority in {credentials['ca']}"
-        return f"the certificate authority in {credentials['ca']} has expired. Replace it with `quiesce certs rotate`"
-    if "CERTIFICATE_VERIFY_FAILED" in detail:
-        return (
-            "the server's certificate was not issued by the trusted authority. If another cluster now uses this "
-            "address, select its context with --context (see `quiesce context list`), or specify its CA certificate"
-        )
-    return ""
-
-
-def _describe_connect_failure(detail: str, credentials: Credentials) -> str:
-    """Reduce gRPC's verbose connection error to a short explanation of the cause."""
-    if "WRONG_VERSION_NUMBER" in detail:
-        return "the server does not use TLS"
-    if detail.endswith("Socket closed") and not uses_tls(credentials):
-        return (
-            "Socket closed. If the cluster uses TLS, select its context with --context, "
-            "set QUIESCE_CA, pass `ca=` to the Python client, or set `certificates` in the daemon's configuration"
-        )
-    return detail.rpartition(": ")[2]
 
 
 _ADDRESSES_HINT = "host:port strings, such as 127.0.0.1:7101"

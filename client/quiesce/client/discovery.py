@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from quiesce import clocks
-from quiesce.client.connections import ConnectionPool, cancel_tasks
-from quiesce.client.retries import RetryState, is_outcome_ambiguous
+from quiesce.client.connections import PROBE_TIMEOUT_S, ConnectionPool, cancel_tasks
+from quiesce.client.retries import RetryState, describe_failure, is_outcome_ambiguous
 from quiesce.client.routing import (
     DrainReported,
     MembersReported,
@@ -131,7 +131,12 @@ class Discovery:
                 continue
             if not (error.retryable or is_outcome_ambiguous(error)):
                 raise error
-            attempts.last_error = error
+            attempts.last_error = _merge_rounds(attempts.last_error, error)
+            # Waiting does not fix a wrong name or CA. But behind a load balancer, the next connection may reach another
+            # server, so keep trying for the time of one probe.
+            is_untrusted = isinstance(attempts.last_error, UntrustedCertificate)
+            if is_untrusted and clocks.monotonic() - attempts.started_s >= PROBE_TIMEOUT_S:
+                raise attempts.last_error
             await attempts.back_off()
         attempts.contacted.clear()
 
@@ -365,3 +370,19 @@ class Discovery:
         if status.serving == node_pb2.SERVING_STATE_AWAITING_RESTORE:
             return False
         return address in self._seeds or self._router.members.get(status.node_id) == address
+
+
+def _merge_rounds(earlier: QuiesceError | None, latest: QuiesceError) -> QuiesceError:
+    """Return the error of the latest round of discovery, without losing the cause that an earlier round has found.
+
+    If a host has several IP addresses, gRPC reports the failure of only one. In one round that may be a wrong
+    certificate, and in the next a refused connection to the host's IPv6 address.
+    """
+    if type(latest) is not Unavailable:
+        return latest
+    if isinstance(earlier, UntrustedCertificate):
+        return earlier
+    if type(earlier) is not Unavailable:
+        return latest
+    causes = f"{describe_failure(earlier)}; {describe_failure(latest)}".split("; ")
+    return latest.with_fields(detail="; ".join(dict.fromkeys(causes)))

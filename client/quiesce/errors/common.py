@@ -70,9 +70,21 @@ class Unavailable(QuiesceError, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, 
 
 
 class UntrustedCertificate(Unavailable, NotApplied):
-    """A server's certificate could not be verified. The client retries, because other servers may have valid ones."""
+    """A server's certificate could not be verified. The client tries the others, which may have valid ones."""
 
     template = "Cannot verify the identity of {addresses}: {cause}."
+
+
+class ProxyRefused(NotApplied, status=Status.FAILED_PRECONDITION, scope=Scope.CLUSTER):
+    """A proxy in front of the cluster answered the request itself, and did not pass it on."""
+
+    template = "The proxy at {address} refused the request with {answer}. {remedy}."
+
+
+class ProxyLimitExceeded(ProxyRefused, status=Status.RESOURCE_EXHAUSTED):
+    """The request is larger than a proxy in front of the cluster allows."""
+
+    template = "The request exceeds a limit of the proxy at {address}, which refused it with {answer}. {remedy}."
 
 
 class DeadlineExceeded(QuiesceError, status=Status.DEADLINE_EXCEEDED, scope=Scope.CLUSTER):

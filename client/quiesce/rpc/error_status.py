@@ -16,6 +16,7 @@ from grpc_status import rpc_status
 
 from quiesce import errors
 from quiesce.errors import QuiesceError, build_error_from_reason
+from quiesce.rpc.proxy_answers import explain_proxy_answer
 
 DOMAIN = "quiesce"
 # An extra key in the ErrorInfo metadata, which lets a client decide whether to retry an error with an unknown reason.
@@ -106,6 +107,8 @@ def from_rpc_error(
                     return server_error
 
     text = rpc_error.details() or rpc_error.code().name
+    if proxy_error := explain_proxy_answer(rpc_error.code(), text, addresses, seconds):
+        return proxy_error
     match rpc_error.code():
         case grpc.StatusCode.UNAVAILABLE | grpc.StatusCode.CANCELLED:
             return errors.Unavailable(addresses=addresses, seconds=f"{seconds:g}", detail=text)

@@ -37,6 +37,8 @@ EXPLAINED_BY_CALLER = {
     "InvalidStatement",
     "NotApplied",
     "ObjectArchived",
+    "ProxyLimitExceeded",
+    "ProxyRefused",
     "QuiesceError",
     "RepositoryMissing",
     "RepositoryUnreachable",

@@ -30,6 +30,7 @@ from quiesce.errors import (
     ServerOverloaded,
     SnapshotReadTimeout,
     Unavailable,
+    UntrustedCertificate,
     wrap_errors_after_change,
 )
 from quiesce.limits import WINDOW_BYTES
@@ -80,6 +81,7 @@ class CoordinatorDispatcher:
         self._watchdog = Watchdog(self.connections, HEALTH_CHECK)
         self.addresses = addresses
         self._address = addresses[0]
+        self._has_connected = False
 
     async def send(self, call: RpcCall[ResponseT], deadline_s: float | None = None) -> AsyncGenerator[ResponseT, None]:
         """Send a call to the leading coordinator and yield its responses.
@@ -100,12 +102,14 @@ class CoordinatorDispatcher:
         # Whether any coordinator has replied that it is not the leader. If so, a takeover may be under way, and
         # connection failures are worth retrying even if there is only one address.
         awaits_leader = False
+        untrusted_addresses: set[str] = set()
         while True:
             address = self._address
             try:
                 async with contextlib.aclosing(self._send_once(address, call, attempts)) as responses:
                     async for response in responses:
                         has_response = True
+                        self._has_connected = True
                         yield response
                 return
             except QuiesceError as error:
@@ -117,6 +121,11 @@ class CoordinatorDispatcher:
                     await self.connections.reconnect(address)
                 if has_response:
                     raise
+                # Waiting does not fix a wrong name or CA. If they have worked before, a rotation may be under way.
+                if isinstance(error, UntrustedCertificate) and not (self._has_connected or error.is_from_server):
+                    untrusted_addresses.add(address)
+                    if untrusted_addresses.issuperset(self.addresses):
+                        raise
 
                 # The next two errors are safe to retry. A call that already made an unrepeatable change never fails
                 # with RepositoryUnreachable. A snapshot read is paused at its timeout, and the retry resumes it.

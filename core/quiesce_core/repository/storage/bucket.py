@@ -30,9 +30,11 @@ from quiesce_core.repository.storage import bucket_listing
 from quiesce_core.repository.storage.bucket_connection import (
     API_THREADS,
     ARCHIVED_CODE,
+    PROXY_ROUTE_REMEDY,
     BucketConnection,
     StoreClient,
     get_error_code,
+    may_be_from_proxy,
 )
 from quiesce_core.repository.storage.link import Ticket
 from quiesce_core.repository.storage.request_pool import run_ahead
@@ -55,7 +57,7 @@ from quiesce_core.repository.storage.storage import (
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
 
 if TYPE_CHECKING:
-    from obstore import GetOptions
+    from obstore import GetOptions, GetResult
 
 # An interrupted download loses its current chunk, but small chunks waste CPU time on a fast link. So each chunk
 # holds about _CHUNK_S seconds of data at the measured rate.
@@ -142,7 +144,7 @@ class BucketStore:
             with self._link.uploads.join_queue(len(data)) as ticket:
                 return retrier.run(lambda: attempt_upload(ticket))
         except FileNotFoundError:
-            detail = f"{operation}: the server returned 404. Check the endpoint and the bucket in the address"
+            detail = f"{operation}: the server or a proxy in front of it returned 404. {PROXY_ROUTE_REMEDY}"
             raise RepositoryUnusable(repository=self.location, detail=detail) from None
 
     def _read_writer_id(self, operation: str, name: str) -> str | None:
@@ -153,6 +155,7 @@ class BucketStore:
             )
         except FileNotFoundError:
             return None
+        self._check_not_web_page(operation, response)
         return str(response.attributes.get(_WRITER_ATTRIBUTE, ""))
 
     def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
@@ -195,6 +198,7 @@ class BucketStore:
             needs_range = offset is not None or resume_offset > 0
             range_option: GetOptions = {"range": (resume_offset, start + length)} if needs_range else {}
             response = obstore.get(store, name, options=options | range_option)
+            self._check_not_web_page(operation, response)
             if offset is None and (size := response.meta["size"]) > length:
                 detail = f"it is {size} bytes long, but the limit is {length}"
                 raise DamagedObject(object=name, repository=self.location, detail=detail)
@@ -229,8 +233,20 @@ class BucketStore:
                 raise TransientFailure("the object was replaced by a shorter one during the download") from error
             return b"".join(chunks)
 
-        with self._explain_archived_object(name):
-            return retrier.run(attempt_download)
+        try:
+            with self._explain_archived_object(name):
+                return retrier.run(attempt_download)
+        except FileNotFoundError as error:
+            if may_be_from_proxy(error):
+                self._check_bucket_exists()
+            raise
+
+    def _check_not_web_page(self, operation: str, response: GetResult) -> None:
+        """Raise RepositoryUnusable if a proxy has sent a page of its own, which must not pass for an object."""
+        is_html = response.attributes.get("Content-Type", "").startswith("text/html")
+        if is_html and _WRITER_ATTRIBUTE not in response.attributes:
+            detail = f"{operation}: a proxy returned a web page instead of the object. {PROXY_ROUTE_REMEDY}"
+            raise RepositoryUnusable(repository=self.location, detail=detail)
 
     def _choose_chunk_bytes(self) -> int:
         return max(int((self._link.downloads.bytes_per_s or 0) * _CHUNK_S), _MIN_CHUNK_BYTES)
@@ -250,7 +266,8 @@ class BucketStore:
     def _check_bucket_exists(self) -> None:
         """Raise RepositoryUnusable if the bucket is missing.
 
-        A 404 from HEAD, or from a deletion in Azure, has no error code to distinguish that from a missing object.
+        A 404 from HEAD, from a deletion in Azure, or from a proxy that has no route to the bucket, has no error code to
+        distinguish that from a missing object.
         """
         bucket_listing.list_objects(self._connection, _PROBE_NAME, 1)
 

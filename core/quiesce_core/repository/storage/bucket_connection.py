@@ -55,6 +55,7 @@ _THROTTLING_CODES = frozenset(("SlowDown", "ServerBusy", "TooManyRequests"))
 _TOKEN_FAILURE = re.compile(r"\b(TokenRequest|TokenResponseBody|FederatedTokenFile)\b")
 # Azurite returns an empty body instead of an error for a range that starts exactly at the end of an object.
 _EMPTY_RANGE = "Wanted range starting at"
+_HEAD_REQUEST = "Error performing HEAD"
 # The second alternative matches failed deletions in Azure.
 _STATUS = re.compile(r'(?:status code: |code: ")(\d{3})\b')
 _CERTIFICATE_ERROR = re.compile(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)|verify failed: ([^(]+)")
@@ -88,6 +89,23 @@ _REMEDIES = {
     "ObjectLockConfigurationNotFoundError": "object lock is not enabled on its bucket. "
     "Create a new bucket with object lock",
 }
+_THROTTLING_REMEDY = "It is throttling requests. Check its load and its rate limits"
+# Remedies by HTTP status, for responses without an error code. Object stores always send a code, but proxies do not.
+_PROXY_ACCESS_REMEDY = "Check the proxy's access rules. It must not ask for a login, or change the request's headers"
+_PROXY_TIMEOUT_REMEDY = "Raise the proxy's timeouts (`proxy_read_timeout` and `client_body_timeout` in nginx)"
+_PROXY_REMEDIES = {
+    401: _PROXY_ACCESS_REMEDY,
+    403: _PROXY_ACCESS_REMEDY,
+    407: _PROXY_ACCESS_REMEDY,
+    408: _PROXY_TIMEOUT_REMEDY,
+    413: "Raise the proxy's limit on the size of a request (`client_max_body_size 0` in nginx, whose default is 1 MiB)",
+    429: _THROTTLING_REMEDY,
+    431: "Raise the proxy's limit on the size of headers (`large_client_header_buffers` in nginx)",
+    502: "The proxy could not reach the server, or lost the connection. Check the proxy's log and the server's health",
+    503: "Check the server's health, and the proxy's log and limits",
+    504: f"The server did not respond to the proxy in time. {_PROXY_TIMEOUT_REMEDY}",
+}
+PROXY_ROUTE_REMEDY = "Check the endpoint in the address, and that the proxy passes every path and method to the server"
 ARCHIVED_CODE = "InvalidObjectState"
 _CODE_ALIASES = {
     "AuthenticationRequired": "AuthenticationFailed",
@@ -251,6 +269,20 @@ def _get_status(error: Exception) -> int:
     return 403 if isinstance(error, PermissionDeniedError | UnauthenticatedError) else 0
 
 
+def may_be_from_proxy(error: Exception) -> bool:
+    """Return whether an error response lacks the error code that an object store would have sent."""
+    status = _get_status(error)
+    # botocore substitutes the status for a missing code.
+    if get_error_code(error) not in ("", str(status)):
+        return False
+    if isinstance(error, exceptions.ClientError):
+        is_head = error.operation_name.startswith("Head")
+    else:
+        is_head = _HEAD_REQUEST in str(error)
+    # A response to HEAD has no body, and so no code. For these statuses, the server is then the likelier sender.
+    return not (is_head and status in (400, 403, 404))
+
+
 def _may_be_refused_credentials(error: Exception) -> bool:
     # Go by the status, because error codes differ between servers, and a HEAD response has none.
     return _get_status(error) in (400, 401, 403) and get_error_code(error) not in (ARCHIVED_CODE, *_TRANSIENT_CODES)
@@ -350,8 +382,16 @@ def _describe_error_response(error: Exception, settings: BucketSettings, server:
     """Describe an HTTP error by its status and code. The body is omitted, because it may echo the request's token."""
     status = _get_status(error)
     code = get_error_code(error)
+    if may_be_from_proxy(error):
+        proxy = f"the proxy {settings.proxy_address}" if settings.proxy else "a proxy in front of it"
+        # The other statuses from 500 on are failures, as 503 is, rather than wrong routes.
+        remedy = _PROXY_REMEDIES.get(status, _PROXY_REMEDIES[503] if status >= 500 else PROXY_ROUTE_REMEDY)
+        return f"{server} or {proxy} returned {status}. {remedy}"
+
     if status == 429 or code in _THROTTLING_CODES:
-        remedy = "It is throttling requests. Check its load and its rate limits"
+        remedy = _THROTTLING_REMEDY
+    elif status == 413:
+        remedy = "Raise its limit on the size of a request"
     elif status > 429 or _is_transient(error):
         remedy = "Check the server's health"
     else:
