@@ -199,6 +199,33 @@ def test_only_an_installation_with_recovery_has_the_job() -> None:
     assert [key for key in upgraded if key[0] in ("Job", "ServiceAccount")] == [POLICY_JOB]
 
 
+@pytest.mark.parametrize("change", ["image=here/quiesce:8", "podLabels.tier=store", "jobs.resources.limits.memory=2Gi"])
+def test_chart_that_is_rendered_again_changes_no_existing_job(change: str) -> None:
+    old = render_cached_chart(*OTHER_OPTIONS)
+    new = render_chart(*OTHER_OPTIONS, "--set", change)
+    for job in (RESTORE_JOB, MEMBER_CHECK, POLICY_JOB, POLICY_CHECK):
+        assert new[job]["metadata"]["name"] != old[job]["metadata"]["name"]
+        assert new[job]["metadata"]["labels"] == {"app": job[1]}
+
+
+def test_same_values_give_the_same_objects() -> None:
+    assert render_chart(*OTHER_OPTIONS) == render_cached_chart(*OTHER_OPTIONS)
+
+
+def test_removing_the_recovery_restarts_no_daemon() -> None:
+    restoring = render_chart("--set", "bootstrap.recovery.at=end")
+    restored = render_cached_chart()
+    changed = {key for key in restoring if restoring[key] != restored.get(key)}
+    assert changed == {RESTORE_JOB, ("ConfigMap", "quiesce-settings")}
+    assert render_chart("--set", "settings.HTTPS_PROXY=proxy:3128")[NODE_SET] != restored[NODE_SET]
+
+
+def test_web_server_gets_its_public_url() -> None:
+    command, variables = process(WEB_SERVER, "--set", "web.enabled=true,web.publicUrl=https://db.example/quiesce")
+    assert "--public-url=https://db.example/quiesce" in command
+    assert parse_arguments(run_web_server, command[2:], variables)["public_url"].path == "/quiesce/"
+
+
 def test_chart_refuses_policy_with_unknown_repository() -> None:
     with pytest.raises(ValueError, match="policy `bank-policy` uses the repository `ofsite`"):
         render_chart(*OTHER_OPTIONS, "--set", "policies[0].copy_to[0]=ofsite")
@@ -233,7 +260,7 @@ def test_standby_is_an_option_of_the_restore() -> None:
 def test_common_values_reach_every_pod(owner: tuple[str, str]) -> None:
     objects = render_cached_chart(*OTHER_OPTIONS, *POD_OPTIONS)
     assert {key for key, manifest in objects.items() if "template" in manifest.get("spec", ())} == {*POD_OWNERS}
-    assert all(manifest["metadata"]["labels"] == {"team": "data"} for manifest in objects.values())
+    assert all(manifest["metadata"]["labels"]["team"] == "data" for manifest in objects.values())
     metadata = objects[owner]["spec"]["template"]["metadata"]
     spec = get_pod_spec(objects, owner)
     app = "quiesce-node" if owner == NODE_SET else owner[1]

@@ -23,7 +23,6 @@ RESTORE_JOB = ("Job", "quiesce-restore")
 WEB_SERVER = ("Deployment", "quiesce-web")
 MEMBER_CHECK = ("Job", "quiesce-check-members")
 POLICY_CHECK = ("Job", "quiesce-check-policies")
-# The real name ends with a digest, which `parse_objects` leaves out of the key.
 POLICY_JOB = ("Job", "quiesce-policies")
 
 # By kind and name.
@@ -32,11 +31,13 @@ Objects = dict[tuple[str, str], Any]
 
 def parse_objects(text: str) -> Objects:
     documents = yaml.load_all(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
-    return {
-        (document["kind"], re.sub(r"(?<=^quiesce-policies)-\w+", "", document["metadata"]["name"])): document
-        for document in documents
-        if document
-    }
+    return {_build_key(document): document for document in documents if document}
+
+
+def _build_key(manifest: Mapping[str, Any]) -> tuple[str, str]:
+    """Return the kind and the name of an object, without the digest at the end of a Job's name."""
+    name = manifest["metadata"]["name"]
+    return manifest["kind"], name.rpartition("-")[0] if manifest["kind"] == "Job" else name
 
 
 def run_tool(*command: str | Path) -> str:

@@ -240,7 +240,7 @@ def test_accidental_scale_down_is_refused(box: Box) -> None:
         for mistake in (f"{UPGRADE} --set replicas=3", f"helm rollback quiesce {small_revision}"):
             with pytest.raises(CommandFailed, match="would stop members"):
                 box.run(mistake)
-            assert "would stop members" in box.run("kubectl logs job/quiesce-check-members")
+            assert "would stop members" in box.run("kubectl logs --selector app=quiesce-check-members --tail=-1")
             assert len(list_machines(box, "quiesce-node")) == 5
         # The revision after `small_revision` is the one that scaled up to five nodes.
         follow_guide(box, "If Helm refuses", replacements={"REVISION": str(small_revision + 1)})
@@ -322,7 +322,7 @@ def test_lost_site_recovers_with_its_values(box: Box) -> None:
         follow_guide(box, "The site is lost", replacements={"kubectl wait": with_early_upgrade})
     box.run("mv shop/recovery-kit.toml safe/; kubectl wait --for condition=Ready pod --selector changed=later")
     box.run(UPGRADE)
-    assert not box.succeeds("kubectl get job quiesce-restore")
+    assert "quiesce-restore" not in box.run("kubectl get jobs")
     back_up(box)
 
 

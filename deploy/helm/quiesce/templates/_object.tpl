@@ -17,6 +17,11 @@ that no pod misses a value. Arguments: the root context, the object, and its com
 {{- end }}
 {{- include "quiesce.setPodValues" (list $object.spec.template $values) }}
 {{- end }}
+{{- if eq $object.kind "Job" }}
+{{- /* Kubernetes cannot change the pod of a Job, so each version gets a new name. Commands select Jobs by label. */}}
+{{- $_ := set $object.metadata "labels" (merge (dict "app" $object.metadata.name) ($root.Values.commonLabels | default dict)) }}
+{{- $_ := set $object.metadata "name" (printf "%s-%s" $object.metadata.name (toJson $object.spec | sha256sum | trunc 10)) }}
+{{- end }}
 ---
 {{ toYaml $object }}
 {{- end }}

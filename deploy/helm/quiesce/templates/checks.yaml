@@ -43,13 +43,15 @@ Checks that the values schema cannot express. They run before any object is chan
 {{- end }}
 {{- end }}
 
-{{- with lookup "batch/v1" "Job" .Release.Namespace "quiesce-restore" }}
+{{- range (lookup "batch/v1" "Job" .Release.Namespace "").items }}
+{{- if eq (dig "spec" "template" "metadata" "labels" "app" "" .) "quiesce-restore" }}
 {{- $finished := false }}
 {{- range (.status).conditions }}
 {{- $finished = or $finished (and (eq .status "True") (has .type (list "Complete" "Failed"))) }}
 {{- end }}
 {{- if not $finished }}
-{{- fail "The restore has not finished, and an upgrade would interrupt it. Wait for it, or run: kubectl delete job quiesce-restore" }}
+{{- fail (printf "The restore has not finished, and an upgrade would interrupt it. Wait for it, or run: kubectl delete job %s" .metadata.name) }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

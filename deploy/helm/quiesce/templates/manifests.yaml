@@ -11,6 +11,10 @@ Renders the objects in manifests/ with this release's values, so that Helm and k
 {{- include "quiesce.object" (list $ $configMap) }}
 {{- end }}
 
+{{- /* Only a node without data reads this setting, so removing `bootstrap` after a restore must restart nothing. */}}
+{{- $runningSettings := omit (get $configuration "quiesce-settings") "QUIESCE_NODE_AWAIT_RESTORE" }}
+{{- $checksum := list $runningSettings $scripts | toJson | sha256sum }}
+
 {{- $secrets := dict "quiesce-key" .Values.keySecret "quiesce-profiles" .Values.profileSecret }}
 {{- range (.Files.Get "manifests/kustomization.yaml" | fromYaml).resources }}
 {{- $text := $.Files.Get (printf "manifests/%s" .) | replace ".quiesce.svc" (printf ".%s.svc" $.Release.Namespace) }}
@@ -19,7 +23,7 @@ Renders the objects in manifests/ with this release's values, so that Helm and k
 
 {{- with ($object.spec).template }}
 {{- /* Restart the pods when the configuration changes. */}}
-{{- $_ := set .metadata.annotations "checksum/settings" (toJson $configuration | sha256sum) }}
+{{- $_ := set .metadata.annotations "checksum/settings" $checksum }}
 {{- range .spec.volumes }}
 {{- with .secret }}
 {{- $_ := set . "secretName" (get $secrets .secretName | default .secretName) }}

@@ -34,9 +34,7 @@ volumes:
 {{- define "quiesce.policyJob" }}
 apiVersion: batch/v1
 kind: Job
-metadata:
-  # A Job is immutable and runs only once, so each revision needs a new name. `helm template` always renders revision 1.
-  name: quiesce-policies-{{ list .Release.Revision .Chart.Version .Values | toJson | sha256sum | trunc 10 }}
+metadata: {name: quiesce-policies}
 spec:
   backoffLimit: 10
   podFailurePolicy:
@@ -46,7 +44,11 @@ spec:
     # The cluster has refused the policies.
     - {action: FailJob, onExitCodes: {operator: In, values: [2]}}
   template:
-    metadata: {labels: {app: quiesce-policies}}
+    metadata:
+      labels: {app: quiesce-policies}
+      annotations:
+        # A Job runs only once, so each revision needs a different one. `helm template` always renders revision 1.
+        checksum/revision: {{ list .Release.Revision .Chart.Version .Values | toJson | sha256sum | quote }}
     spec:
       {{- include "quiesce.policyPod" dict | nindent 6 }}
 {{- end }}

@@ -1,5 +1,6 @@
 {{- /*
 This Job is created only on installation, and deleted by the first upgrade, so an upgrade never restores a snapshot.
+For `helm template` and Argo CD, every run is an installation. A Job that they add later leaves restored nodes alone.
 It cannot be a hook: with --wait, Helm would wait for the nodes first, while the nodes are waiting for this Job.
 */ -}}
 {{- define "quiesce.restoreJob" }}

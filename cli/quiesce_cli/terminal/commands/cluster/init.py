@@ -673,7 +673,7 @@ def _format_next_command(plan: ClusterPlan, prepared: PreparedRepositories) -> s
     if plan.hosts:
         return _format_restore_command(plan, prepared) if plan.await_restore else _format_policy_command(plan)
     if plan.await_restore:
-        return "kubectl wait --for condition=Complete job/quiesce-restore --timeout 24h"
+        return "kubectl wait --for condition=Complete job --selector app=quiesce-restore --timeout 24h"
     return "kubectl exec deployment/quiesce-coordinator -- quiesce policies"
 
 
