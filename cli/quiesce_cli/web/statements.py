@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from http import HTTPStatus
 from typing import Any
+from urllib.parse import unquote_plus
 
 from starlette.responses import Response
 
@@ -67,6 +68,15 @@ def refuse_fetch_plan(fetch_plan: str) -> None:
         )
 
 
+def _is_form_encoded(request: WebRequest, body: bytes) -> bool:
+    """Return whether a statement is encoded like an HTML form, with `+` for a space.
+
+    OrientDB goes by the content type alone. But `curl --data` sends that type with plain text, whose `+` must stay.
+    """
+    has_form_type = request.headers.get("content-type", "").startswith("application/x-www-form-urlencoded")
+    return has_form_type and body.isascii() and len(body.split(maxsplit=1)) == 1
+
+
 def _parse_statement_request(request: WebRequest, body: bytes, default_limit: int | None) -> SubmittedStatement:
     """Extract the statement from a request whose path arguments are DATABASE/LANGUAGE/TEXT/LIMIT/FETCH_PLAN.
 
@@ -86,6 +96,8 @@ def _parse_statement_request(request: WebRequest, body: bytes, default_limit: in
         parameters = payload.get("parameters")
         mode = payload.get("mode")
         refuse_fetch_plan(str(payload.get("fetchPlan") or ""))
+    elif _is_form_encoded(request, body):
+        text = unquote_plus(body.decode())
     elif body.strip():
         try:
             text = body.decode()

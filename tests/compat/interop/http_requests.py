@@ -8,6 +8,7 @@ from typing import Any
 
 SQL = "/command/shop/sql"
 BOTH = "SELECT FROM Person WHERE name IN ['Ada', 'Bob'] ORDER BY name"
+FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 ADA = {"@class": "Person", "name": "Ada", "born": "1815-12-10"}
 # Method, path, body, headers. `{Ada}` is the record id of the person with this name.
 SAME: list[tuple[str, str, Any, dict[str, str]]] = [
@@ -75,6 +76,11 @@ SAME: list[tuple[str, str, Any, dict[str, str]]] = [
     ("POST", SQL, {"command": "SELECT FROM Person WHERE name = 'Ada'", "mode": "graph"}, {}),
     ("GET", "/query/shop/sql/SELECT%20name%20FROM%20Person%20ORDER%20BY%20name/2", None, {}),
     ("GET", "/query/shop/sql/SELECT%20FROM%20Person%20WHERE%20name%3D'a%2Fb'", None, {}),
+    ("GET", "/query/shop/sql/SELECT+name+FROM+Person+ORDER+BY+name", None, {}),
+    ("GET", "/query/shop/sql/SELECT+1%2B2+AS+n,+'a+b%2Bc%2520'+AS+s", None, {}),
+    ("POST", f"{SQL}/SELECT+1%2B2+AS+n,+'a+b%2Bc%2520'+AS+s", None, {}),
+    ("POST", SQL, "SELECT 1+2 AS n, 'a+b%2Bc' AS s", {}),
+    ("POST", SQL, "SELECT+'a+b%2Bc'+AS+s", FORM),
     ("GET", "/query/shop/sql/DELETE%20FROM%20Person", None, {}),
     ("POST", SQL, "SELEC FROM Person", {}),
     ("POST", SQL, "SELECT FROM Missing", {}),
@@ -132,6 +138,7 @@ DIFFERENT: list[tuple[str, str, Any, dict[str, str], str]] = [
         {"Accept": "text/csv"},
         "dates have the form of JSON",
     ),
+    ("POST", SQL, "SELECT 'a+b' AS s", FORM, "a body that contains a space is not decoded, so the plus stays"),
     ("POST", SQL, "EXPLAIN SELECT FROM Person", {}, "the plan is that of Quiesce"),
     ("POST", "/command/shop/gremlin", "g.V()", {}, "only SQL is supported"),
     ("GET", f"{SQL}/SELECT%201", None, {}, "a GET must not change anything: use POST, or the path /query"),

@@ -112,6 +112,18 @@ async def test_unknown_paths(server: WebServer, method: str, path: str) -> None:
     assert (answer.status, answer.error) == (405, f"Command not found: {path.strip('/')}")
 
 
+async def test_plus_means_a_space_only_in_encoded_statements(server: WebServer) -> None:
+    encoded = "SELECT+'a+b%2Bc'+AS+s"
+    form = LOGGED_IN | {"Content-Type": "application/x-www-form-urlencoded"}
+    answers = [
+        await send_request(server, "GET", f"/query/d/sql/{encoded}", LOGGED_IN),
+        await send_request(server, "POST", f"/command/d/sql/{encoded}", LOGGED_IN),
+        await send_request(server, "POST", "/command/d/sql", form, encoded.encode()),
+        await send_request(server, "POST", "/command/d/sql", form, b"SELECT 'a b+c' AS s"),
+    ]
+    assert [answer.json["result"] for answer in answers] == [[{"s": "a b+c"}]] * 4
+
+
 async def test_status_page_has_a_strict_content_security_policy(server: WebServer) -> None:
     page = await send_request(server, "GET", "/")
     assert "default-src 'none'" in page.headers["content-security-policy"]
