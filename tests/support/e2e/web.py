@@ -96,10 +96,10 @@ def running_web(address: str, log: Path, *options: str, environment: dict[str, s
 
 
 @contextmanager
-def open_browser() -> Iterator[Browser]:
+def open_browser(*options: str) -> Iterator[Browser]:
     with sync_playwright() as playwright:
         chromium = program("chromium", "Debian's package chromium")
-        yield playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
+        yield playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox", *options])
 
 
 @contextmanager
