@@ -13,6 +13,7 @@ OPTIONS_BY_ARGUMENT = {
     "allow_obsolete": "--allow-obsolete",
     "allow_steps": "--allow-steps",
     "allow_undeclared": "--allow-undeclared",
+    "allow_unknown_version": "--allow-unknown-version",
     "at": "--at",
     "class_name": "--class",
     "classes": "--class",

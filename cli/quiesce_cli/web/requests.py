@@ -37,6 +37,7 @@ from quiesce.errors import (
     TruncatedExport,
     UnfitRecordInExport,
     UnknownDatabase,
+    UnknownExportVersion,
     UnknownRecord,
 )
 from quiesce.limits import (
@@ -286,6 +287,7 @@ _CORE = "com.orientechnologies.orient.core"
 _INVALID_EXPORT_ERRORS = (
     MalformedExport,
     NotAnExport,
+    UnknownExportVersion,
     OrientDbBackupFile,
     TruncatedExport,
     FileUnusable,

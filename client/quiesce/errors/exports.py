@@ -19,6 +19,14 @@ class NotAnExport(QuiesceError, status=Status.INVALID_ARGUMENT):
     )
 
 
+class UnknownExportVersion(QuiesceError, status=Status.INVALID_ARGUMENT):
+    template = (
+        "{file} has export format version {version}, but Quiesce knows only versions {oldest} to {newest}, and might "
+        "misread the file. Export the database with OrientDB 3.2. To import the file anyway, pass "
+        "`allow_unknown_version=True`, and check the result."
+    )
+
+
 class TruncatedExport(QuiesceError, status=Status.INVALID_ARGUMENT):
     template = (
         "{file} is truncated: unexpected end of file at byte {byte} in section {section}{record}. Copy the file again "

@@ -102,7 +102,7 @@ def compare_exports(
         differences: an existing object to add the differences to.
 
     Raises:
-        MalformedExport, TruncatedExport, FileUnusable: a file cannot be read.
+        MalformedExport, TruncatedExport, UnknownExportVersion, FileUnusable: a file cannot be read.
         InvalidRequest: the records are not sorted by id.
     """
     differences = Differences() if differences is None else differences

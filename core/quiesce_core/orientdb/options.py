@@ -246,6 +246,9 @@ class ImportOptions:
     discard_unfinished: bool = declare_option(
         False, "discardUnfinished", "First delete any data left by an interrupted import of this database."
     )
+    allow_unknown_version: bool = declare_option(
+        False, "allowUnknownVersion", "Import the file even if Quiesce does not know its format version.", advanced=True
+    )
     # Replace an existing database that has no records. It is left untouched until the import is complete.
     replace_empty: bool = False
     # Options in OrientDB's syntax that were given but have no effect in Quiesce, each with the reason.
@@ -264,7 +267,7 @@ _WITHOUT_EFFECT: Final = {
     "includeschema": "the records' classes are always created",
     "includesecurity": 'users and roles are ordinary records; skip them with -excludeClass="OUser ORole"',
     "uselinefeedforrecords": "any whitespace between records is accepted",
-    "backwardcompatmode": "all format versions are supported",
+    "backwardcompatmode": "the format version is detected automatically",
     "compressionlevel": "compression is detected automatically",
     "compressionbuffer": "compression is detected automatically",
     "format=orientdb": "this is the only supported format",

@@ -22,6 +22,8 @@ from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, drop_null_
 T = TypeVar("T")
 
 _RID = re.compile(r"#(-?\d+):(-?\d+)")
+# The values of `exporter-version` that OrientDB has written, up to its version 3.2. A file without one counts as 0.
+KNOWN_EXPORTER_VERSIONS = range(14)
 
 
 class SectionParseError(ValueError):

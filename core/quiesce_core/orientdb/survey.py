@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from quiesce.errors import InvalidRequest, MalformedExport, QuiesceError
+from quiesce.errors import InvalidRequest, MalformedExport, QuiesceError, UnknownExportVersion
 from quiesce.records.schema import Schema
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.text import format_amount
@@ -26,6 +26,7 @@ from quiesce_core.orientdb.reader import ExportReader, ExportSection, MalformedH
 from quiesce_core.orientdb.record_ids import FIRST_NEW_CLUSTER, DuplicateRecord, RidSet, TemporaryRidAllocator
 from quiesce_core.orientdb.record_text import ExportedRecord, RecordParseError
 from quiesce_core.orientdb.sections import (
+    KNOWN_EXPORTER_VERSIONS,
     ExportedIndex,
     ExportInfo,
     SectionParseError,
@@ -62,6 +63,8 @@ class ExportSurvey:
     path: Path
     # For a merge: accept records without an id, and assign records to classes by their `@class`.
     allocates_ids: bool = False
+    # Read a file of an unknown format version like one of the newest known version, instead of refusing it.
+    allows_unknown_version: bool = False
     info: ExportInfo = field(default_factory=ExportInfo)
     clusters: list[RecordCluster] = field(default_factory=list)
     classes: list[ClassDefinition] = field(default_factory=list)
@@ -141,7 +144,7 @@ def survey_export(path: Path) -> ExportSurvey:
     """Read a whole export, check that it is well-formed, and return everything except the record bodies.
 
     Raises:
-        MalformedExport, TruncatedExport, FileUnusable: the file cannot be read.
+        MalformedExport, TruncatedExport, UnknownExportVersion, FileUnusable: the file cannot be read.
     """
     survey = ExportSurvey(path)
     for _ in survey_export_incrementally(survey):
@@ -248,6 +251,17 @@ def _build_malformed_error(path: Path, error: Exception, offset: int, section: s
     return MalformedExport(file=path, detail=detail, byte=offset, section=section)
 
 
+def _check_exporter_version(survey: ExportSurvey) -> None:
+    """Raise UnknownExportVersion if the format may have changed. If the user insists, only add a note."""
+    version = survey.info.exporter_version
+    if version in KNOWN_EXPORTER_VERSIONS:
+        return
+    oldest, newest = KNOWN_EXPORTER_VERSIONS[0], KNOWN_EXPORTER_VERSIONS[-1]
+    if not survey.allows_unknown_version:
+        raise UnknownExportVersion(file=survey.path, version=version, oldest=oldest, newest=newest)
+    survey.notes.append(f"the file has the unknown format version {version}, and was read as version {newest}")
+
+
 def _parse_section_into_survey(survey: ExportSurvey, section: ExportSection) -> None:
     """Add a top-level section to the survey. Content that Quiesce does not use is preserved for later exports."""
     match section.name:
@@ -256,6 +270,7 @@ def _parse_section_into_survey(survey: ExportSurvey, section: ExportSection) -> 
             pass
         case "info":
             survey.info = parse_info(section.text)
+            _check_exporter_version(survey)
             survey.preserved["info"] = _normalize_json(section.text)
         case "clusters":
             survey.clusters = parse_clusters(section.text)

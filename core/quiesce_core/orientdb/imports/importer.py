@@ -86,7 +86,8 @@ async def import_database(
     Raises:
         InvalidDatabaseName, DatabaseExists, UnknownDatabase, DatabaseNotEmpty, UnfinishedImport, InvalidRequest: raised
             before the file is read.
-        MalformedExport, TruncatedExport, FileUnusable, MergeConflict: raised before anything is created.
+        MalformedExport, TruncatedExport, UnknownExportVersion, FileUnusable, MergeConflict: raised before anything is
+            created.
         UnfitRecordInExport, DuplicateKeyInExport, ...: the import dropped everything that it had created.
         ImportLeftBehind: the import failed, and so did the cleanup.
         OutcomeUnknown: the connection was lost during the last step. Everything may have been imported.
@@ -107,7 +108,9 @@ class _Importer:
         self._hidden_name = f"{database[:120]}$import" if self.options.replace_empty else database
         self._progress = progress
         self._progress.published = False
-        self._survey = ExportSurvey(path, allocates_ids=options.merge)
+        self._survey = ExportSurvey(
+            path, allocates_ids=options.merge, allows_unknown_version=options.allow_unknown_version
+        )
         self._skipped: list[SkippedRecord] = []
         self._skipped_count = 0
 

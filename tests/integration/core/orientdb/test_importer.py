@@ -32,6 +32,7 @@ from quiesce.errors import (
     TruncatedExport,
     UnfinishedImport,
     UnknownDatabase,
+    UnknownExportVersion,
 )
 from quiesce.records import create
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexField, PropertyDefinition
@@ -344,6 +345,22 @@ async def test_malformed_sections_are_rejected(
     with pytest.raises(MalformedExport, match=says):
         await import_database(cluster.async_client, write_export(tmp_path / "x.json", sections=sections), "x")
     assert not cluster.calls["create_database"]
+
+
+@pytest.mark.parametrize("version", [14, 99])
+async def test_unknown_format_version_is_imported_only_on_request(
+    cluster: InProcessCluster, tmp_path: Path, version: int
+) -> None:
+    info = f'"info":{{"exporter-version":{version}}}'
+    path = write_export(tmp_path / "x.json", build_record_json(14, 3), sections=(info,))
+    for options in (ImportOptions(), ImportOptions(dry_run=True), ImportOptions(on_error=OnError.SKIP)):
+        with pytest.raises(UnknownExportVersion, match=f"version {version}, but Quiesce knows only versions 0 to 13"):
+            await import_database(cluster.async_client, path, "x", options)
+    assert not cluster.calls["create_database"]
+
+    report = await import_database(cluster.async_client, path, "x", ImportOptions(allow_unknown_version=True))
+    assert report.records == 1
+    assert f"unknown format version {version}" in " ".join(report.notes)
 
 
 async def test_duplicate_rid_is_rejected(cluster: InProcessCluster, tmp_path: Path) -> None:
