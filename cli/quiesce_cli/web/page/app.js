@@ -158,10 +158,10 @@ function Layout({ session, onLogOut }) {
   const resourcesByView = { restore: backups, nodes };
   const backupRunning = !jobs.error && jobs.data?.jobs.some((job) => job.state === "running");
   const urgentViews = Object.keys(resourcesByView).filter((key) => getLevel(resourcesByView[key]) === "bad");
-  async function logOut() {
-    await fetchJson("session", undefined, "DELETE").catch(() => null);
-    onLogOut();
-  }
+  const logOut = () => fetchJson("session", undefined, "DELETE").then(
+    () => onLogOut(),
+    (error) => onLogOut(`The session may still be open. ${error.message}`),
+  );
 
   return html`
     <nav aria-label="Views">
