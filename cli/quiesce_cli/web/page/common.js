@@ -48,7 +48,7 @@ export async function fetchJson(path, body, method = body === undefined ? "GET" 
 /** Explain a response that has none of the formats of `quiesce web`. */
 function describeProxyAnswer(status) {
   const remedy = PROXY_REMEDIES[status] ?? "Check the proxy's log, and reload the page if the proxy has its own login.";
-  return `A proxy in front of \`quiesce web\` answered with HTTP status ${status}. ${remedy}`;
+  return `A proxy in front of the web server answered with HTTP status ${status}. ${remedy}`;
 }
 
 /**
