@@ -55,7 +55,8 @@ _THROTTLING_CODES = frozenset(("SlowDown", "ServerBusy", "TooManyRequests"))
 _TOKEN_FAILURE = re.compile(r"\b(TokenRequest|TokenResponseBody|FederatedTokenFile)\b")
 # Azurite returns an empty body instead of an error for a range that starts exactly at the end of an object.
 _EMPTY_RANGE = "Wanted range starting at"
-_HEAD_REQUEST = "Error performing HEAD"
+# A response to HEAD has no body, and obstore drops the body of a failed deletion in Azure.
+_BODY_MISSING = re.compile(r'Error performing HEAD|code: "\d{3}"')
 # The second alternative matches failed deletions in Azure.
 _STATUS = re.compile(r'(?:status code: |code: ")(\d{3})\b')
 _CERTIFICATE_ERROR = re.compile(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)|verify failed: ([^(]+)")
@@ -276,11 +277,11 @@ def may_be_from_proxy(error: Exception) -> bool:
     if get_error_code(error) not in ("", str(status)):
         return False
     if isinstance(error, exceptions.ClientError):
-        is_head = error.operation_name.startswith("Head")
+        is_body_missing = error.operation_name.startswith("Head")
     else:
-        is_head = _HEAD_REQUEST in str(error)
-    # A response to HEAD has no body, and so no code. For these statuses, the server is then the likelier sender.
-    return not (is_head and status in (400, 403, 404))
+        is_body_missing = _BODY_MISSING.search(str(error)) is not None
+    # Without a body there can be no code. For these statuses, the server is then the likelier sender.
+    return not (is_body_missing and status in (400, 403, 404))
 
 
 def _may_be_refused_credentials(error: Exception) -> bool:
