@@ -183,7 +183,9 @@ test-spark: install-tools ## Let Spark read Parquet exports, and run its part of
 
 # conftest.py gives these packages to the tests and to the applications that they start. Daemons and commands keep the
 # versions in .venv. The tests also import the servers' code, whose two gRPC services must match the version of grpcio.
-CLIENT_TESTS := tests/e2e/clients/test_processes.py tests/integration/client tests/unit/client
+# The shipped parser tables are only valid for the version of lark in uv.lock.
+CLIENT_TESTS := tests/e2e/clients/test_processes.py tests/integration/client tests/unit/client \
+	--ignore tests/unit/client/sql/test_parser_tables.py
 RESOLUTION ?= lowest-direct
 CLIENT_PACKAGES := build/client-packages/$(RESOLUTION)
 .PHONY: test-client-versions
@@ -192,7 +194,7 @@ test-client-versions: build group-test ## Test the client with the oldest depend
 	@rm -rf $(CLIENT_PACKAGES)
 	@sed -nE 's/.*"grpcio(>=[0-9.]+)".*/grpcio-health-checking\1\ngrpcio-reflection\1/p' client/pyproject.toml | \
 		$(UV) pip install --target $(CLIENT_PACKAGES) --resolution $(RESOLUTION) -r client/pyproject.toml -r -
-	@CLIENT_PACKAGES=$(CURDIR)/$(CLIENT_PACKAGES) $(PYTEST) $(CLIENT_TESTS) -m "not extended and not long" -n 4 $(OPTIONS)
+	@CLIENT_PACKAGES=$(CURDIR)/$(CLIENT_PACKAGES) $(PYTEST) $(CLIENT_TESTS) -m "not long" -n 4 $(OPTIONS)
 
 # Each version gets an environment of its own, which takes all other packages from .venv.
 COMPLETION_QUEUE_TESTS := tests/e2e/security/test_transports.py tests/e2e/floods/test_call_floods.py

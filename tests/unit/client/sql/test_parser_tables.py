@@ -1,7 +1,6 @@
 """The shipped tables of the SQL parser."""
 
 import json
-import os
 from collections.abc import Iterator
 
 import lark
@@ -42,7 +41,6 @@ def test_shipped_tables_are_those_of_the_grammar() -> None:
     assert {*map(repr, loaded.terminals)} == {*map(repr, built.terminals)}
 
 
-@pytest.mark.skipif("CLIENT_PACKAGES" in os.environ, reason="the tables are for the version of lark in uv.lock")
 def test_first_statement_does_not_compute_the_tables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(tables, "build_parser")
     assert tables.get_parser().parse("SELECT FROM City")
