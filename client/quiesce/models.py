@@ -897,6 +897,10 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
         authority_expires: ``datetime | None``. The earliest expiry time of the CA certificates in the node's
             certificate chain, or None if unknown.
         certificate_name: ``str``. The common name in the node's certificate.
+        certificate_lifetime: ``timedelta``. The length of the certificate's validity period, or 0 if unknown.
+        authority_lifetime: ``timedelta``. The length of the validity period of the CA certificate that expires first,
+            or 0 if unknown.
+        has_external_authority: ``bool``. True if the certificate was not issued by `quiesce certs`.
         sas_token_expires: ``datetime | None``. When this node's Azure shared access signature (SAS) expires, or None if
             it has none or the time is unknown.
         supported_level: ``int``. The highest level that this node supports.
@@ -948,6 +952,9 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
     certificate_expires: datetime | None
     authority_expires: datetime | None
     certificate_name: str
+    certificate_lifetime: timedelta
+    authority_lifetime: timedelta
+    has_external_authority: bool
     sas_token_expires: datetime | None
     supported_level: int
     cluster_level: ClusterLevel | None

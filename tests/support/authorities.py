@@ -1,4 +1,4 @@
-"""Certificate authorities that end sooner than those of `quiesce certs init`."""
+"""Certificates and authorities that end sooner than those of `quiesce certs`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,16 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 def change_authority_end(directory: Path, expires: datetime) -> None:
     """Give the authority in a directory of `quiesce certs` another end. Its key stays."""
-    old = x509.load_pem_x509_certificate((directory / "ca.crt").read_bytes())
-    key = serialization.load_pem_private_key((directory / "ca.key").read_bytes(), None)
+    change_certificate_end(directory / "ca.crt", directory, expires)
+
+
+def change_certificate_end(path: Path, authority_directory: Path, expires: datetime) -> None:
+    """Sign a certificate again, as if it had been issued a year before it `expires`."""
+    old = x509.load_pem_x509_certificate(path.read_bytes())
+    key = serialization.load_pem_private_key((authority_directory / "ca.key").read_bytes(), None)
     assert isinstance(key, ec.EllipticCurvePrivateKey)
-    begins = min(old.not_valid_before_utc, expires - timedelta(days=1))
+    begins = min(old.not_valid_before_utc, expires - timedelta(days=365))
     builder = x509.CertificateBuilder(
-        old.issuer, old.subject, key.public_key(), old.serial_number, begins, expires, list(old.extensions)
+        old.issuer, old.subject, old.public_key(), old.serial_number, begins, expires, list(old.extensions)
     )
-    (directory / "ca.crt").write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    path.write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))

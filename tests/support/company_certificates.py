@@ -20,6 +20,7 @@ KEY_TYPES = {
     "p256": "-algorithm EC -pkeyopt ec_paramgen_curve:P-256",
     "p384": "-algorithm EC -pkeyopt ec_paramgen_curve:P-384",
     "p521": "-algorithm EC -pkeyopt ec_paramgen_curve:P-521",
+    "secp256k1": "-algorithm EC -pkeyopt ec_paramgen_curve:secp256k1",
     "rsa1024": "-algorithm RSA -pkeyopt rsa_keygen_bits:1024",
     "rsa2048": "-algorithm RSA -pkeyopt rsa_keygen_bits:2048",
     "ed25519": "-algorithm ED25519",

@@ -404,6 +404,9 @@ class CoordinatorStatus(_message.Message):
     CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     AUTHORITY_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_NAME_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_LIFETIME_MS_FIELD_NUMBER: _builtins.int
+    AUTHORITY_LIFETIME_MS_FIELD_NUMBER: _builtins.int
+    HAS_EXTERNAL_AUTHORITY_FIELD_NUMBER: _builtins.int
     CLOCK_AHEAD_MS_FIELD_NUMBER: _builtins.int
     CLOCK_ERROR_MS_FIELD_NUMBER: _builtins.int
     LACKS_ALARM_FIELD_NUMBER: _builtins.int
@@ -418,6 +421,9 @@ class CoordinatorStatus(_message.Message):
     """As in NodeStatus."""
     authority_expires_ms: _builtins.int
     certificate_name: _builtins.str
+    certificate_lifetime_ms: _builtins.int
+    authority_lifetime_ms: _builtins.int
+    has_external_authority: _builtins.bool
     clock_ahead_ms: _builtins.float
     """How far the coordinator's clock is ahead of the nodes' clocks."""
     clock_error_ms: _builtins.float
@@ -436,6 +442,9 @@ class CoordinatorStatus(_message.Message):
         certificate_expires_ms: _builtins.int = ...,
         authority_expires_ms: _builtins.int = ...,
         certificate_name: _builtins.str = ...,
+        certificate_lifetime_ms: _builtins.int = ...,
+        authority_lifetime_ms: _builtins.int = ...,
+        has_external_authority: _builtins.bool = ...,
         clock_ahead_ms: _builtins.float = ...,
         clock_error_ms: _builtins.float = ...,
         lacks_alarm: _builtins.bool = ...,
@@ -443,7 +452,7 @@ class CoordinatorStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "answers", b"answers", "authority_expires_ms", b"authority_expires_ms", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "clock_ahead_ms", b"clock_ahead_ms", "clock_error_ms", b"clock_error_ms", "lacks_alarm", b"lacks_alarm", "leads", b"leads", "sas_token_expires_ms", b"sas_token_expires_ms", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "answers", b"answers", "authority_expires_ms", b"authority_expires_ms", "authority_lifetime_ms", b"authority_lifetime_ms", "certificate_expires_ms", b"certificate_expires_ms", "certificate_lifetime_ms", b"certificate_lifetime_ms", "certificate_name", b"certificate_name", "clock_ahead_ms", b"clock_ahead_ms", "clock_error_ms", b"clock_error_ms", "has_external_authority", b"has_external_authority", "lacks_alarm", b"lacks_alarm", "leads", b"leads", "sas_token_expires_ms", b"sas_token_expires_ms", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -157,6 +157,9 @@ class NodeStatus(_message.Message):
     CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     AUTHORITY_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_NAME_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_LIFETIME_MS_FIELD_NUMBER: _builtins.int
+    AUTHORITY_LIFETIME_MS_FIELD_NUMBER: _builtins.int
+    HAS_EXTERNAL_AUTHORITY_FIELD_NUMBER: _builtins.int
     SAS_TOKEN_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     SUPPORTED_LEVEL_FIELD_NUMBER: _builtins.int
     CLUSTER_LEVEL_FIELD_NUMBER: _builtins.int
@@ -198,6 +201,12 @@ class NodeStatus(_message.Message):
     """The earliest expiry time of the CA certificates in the node's certificate chain, or 0 if unknown."""
     certificate_name: _builtins.str
     """The common name in the node's certificate."""
+    certificate_lifetime_ms: _builtins.int
+    """The length of the certificate's validity period, or 0 if unknown."""
+    authority_lifetime_ms: _builtins.int
+    """The length of the validity period of the CA certificate that expires first, or 0 if unknown."""
+    has_external_authority: _builtins.bool
+    """True if the certificate was not issued by `quiesce certs`."""
     sas_token_expires_ms: _builtins.int
     """When this node's Azure shared access signature (SAS) expires, or 0 if it has none or the time is unknown."""
     supported_level: _builtins.int
@@ -300,6 +309,9 @@ class NodeStatus(_message.Message):
         certificate_expires_ms: _builtins.int = ...,
         authority_expires_ms: _builtins.int = ...,
         certificate_name: _builtins.str = ...,
+        certificate_lifetime_ms: _builtins.int = ...,
+        authority_lifetime_ms: _builtins.int = ...,
+        has_external_authority: _builtins.bool = ...,
         sas_token_expires_ms: _builtins.int = ...,
         supported_level: _builtins.int = ...,
         cluster_level: Global___ClusterLevel | None = ...,
@@ -322,7 +334,7 @@ class NodeStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup_lease", b"backup_lease", "change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "disk_latency", b"disk_latency", "maintenance_lease", b"maintenance_lease", "readiness", b"readiness", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub", "vote_delay", b"vote_delay"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "backup_lease", b"backup_lease", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "disk_latency", b"disk_latency", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "maintenance_lease", b"maintenance_lease", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "readiness", b"readiness", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "restoring", b"restoring", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version", "vote_delay", b"vote_delay"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "authority_lifetime_ms", b"authority_lifetime_ms", "backup_lease", b"backup_lease", "certificate_expires_ms", b"certificate_expires_ms", "certificate_lifetime_ms", b"certificate_lifetime_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "disk_latency", b"disk_latency", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "has_external_authority", b"has_external_authority", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "maintenance_lease", b"maintenance_lease", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "readiness", b"readiness", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "restoring", b"restoring", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version", "vote_delay", b"vote_delay"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

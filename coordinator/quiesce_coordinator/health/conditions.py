@@ -97,11 +97,12 @@ class ConditionKind(StrEnum):
     # The node did not finish scrubbing its store within `scrub_period`. Fix the cause that `quiesce status` shows, or
     # raise that setting. Severity: warning. Subject: node. See docs/guide/production.md#the-scrub.
     SCRUB_OVERDUE = "scrub-overdue", Topic.DISKS
-    # A certificate expires within 30 days. Severity: warning; error once it has expired. Subject: node or coordinator
-    # address. See docs/guide/security.md#renew-the-certificates.
+    # A certificate expires within 30 days, and less than a quarter of its lifetime remains. Severity: warning; error
+    # once it has expired. Subject: node or coordinator address. See docs/guide/security.md#renew-the-certificates.
     CERTIFICATE_EXPIRES = "certificate-expires", Topic.CERTIFICATES
-    # A certificate authority in a daemon's certificate chain expires within 30 days. Severity: warning; error once it
-    # has expired. See docs/guide/security.md#replace-the-certificate-authority.
+    # A certificate authority in a daemon's certificate chain expires within 30 days, and less than a quarter of its
+    # lifetime remains. Severity: warning; error once it has expired.
+    # See docs/guide/security.md#replace-the-certificate-authority.
     AUTHORITY_EXPIRES = "authority-expires", Topic.CERTIFICATES
     # A daemon's Azure SAS token expires within 30 days. Severity: warning; error once it has expired. Subject: node or
     # coordinator address. See docs/guide/repositories.md#azure-blob-storage.

@@ -44,7 +44,8 @@ class CoordinatorRecord(msgspec.Struct, frozen=True):
     address: str
     version: str
     leads: bool
-    certificate: CertificateExpiry
+    # The first three fields of CertificateExpiry. The others follow below, because version 0.6.0 rejects a longer list.
+    certificate: tuple[str, int, int]
     registered_ms: int
     renewed_ms: int
     # Relative to the node clocks.
@@ -53,6 +54,16 @@ class CoordinatorRecord(msgspec.Struct, frozen=True):
     # Set on a clean shutdown, so that peers can remove the document without waiting for missed renewals.
     stopped: bool = False
     sas_token_expires_ms: int = 0
+    certificate_lifetime_ms: int = 0
+    authority_lifetime_ms: int = 0
+    has_external_authority: bool = False
+
+    @property
+    def certificate_expiry(self) -> CertificateExpiry:
+        """All that the document says about the coordinator's certificate."""
+        return CertificateExpiry(
+            *self.certificate, self.certificate_lifetime_ms, self.authority_lifetime_ms, self.has_external_authority
+        )
 
 
 class _ObservedCoordinator(NamedTuple):
@@ -148,22 +159,25 @@ class CoordinatorRegistry:
             clock_error_ms=record.clock_skew.error_ms,
             lacks_alarm=record.lacks_alarm,
             sas_token_expires_ms=record.sas_token_expires_ms,
-            **record.certificate._asdict(),
+            **record.certificate_expiry._asdict(),
         )
 
     def _build_record(self, registered_ms: int) -> CoordinatorRecord:
-        certificate = read_certificate_expiry()
+        expiry = read_certificate_expiry()
         return CoordinatorRecord(
             holder=self._holder,
             address=self._address,
             version=__version__,
             leads=self._is_leader(),
-            certificate=certificate,
+            certificate=(expiry.certificate_name, expiry.certificate_expires_ms, expiry.authority_expires_ms),
             registered_ms=registered_ms,
             renewed_ms=clock_ms(),
             clock_skew=self.clock_skew,
             lacks_alarm=self._lacks_alarm,
             sas_token_expires_ms=read_sas_expiry_ms(),
+            certificate_lifetime_ms=expiry.certificate_lifetime_ms,
+            authority_lifetime_ms=expiry.authority_lifetime_ms,
+            has_external_authority=expiry.has_external_authority,
         )
 
     def _count_missed_renewals(self, record: CoordinatorRecord) -> int:

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from quiesce.errors import (
     AwaitingReplacement,
     AwaitingRestore,
+    CertificateRejected,
     DeadlineExceeded,
     NodeRepairing,
     NoLeader,
@@ -62,7 +63,7 @@ from quiesce_coordinator.policies.timetable import Schedule
 from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind
 from quiesce_core.base.leases import find_drain_lease
 from quiesce_core.repository.maintenance.recovery_kit import format_write_command
-from quiesce_core.server.expiry import EXPIRY_WARNING_MS
+from quiesce_core.server.expiry import EXPIRY_WARNING_MS, CertificateExpiry
 
 _WAIT_FOR_RESTORE = "Wait for the restore to finish. The `quiesce restore` command that started it shows its progress."
 _TIE_FIRST = "resolve the tie between the other nodes first. See docs/runbooks/node-damaged.md"
@@ -136,9 +137,9 @@ def _check_cluster(state: HealthState) -> Iterator[Condition]:
         elif not isinstance(error, NotAuthenticated):
             summary = f"No node is reachable from {observer}."
             remedy = "Start the nodes. If they are already running, check their addresses, ports and certificates."
-        elif state.observer:
+        elif state.observer or isinstance(error, CertificateRejected):
             summary = f"The nodes could not authenticate {observer}."
-            remedy = "Renew the coordinator's certificate. See docs/guide/security.md"
+            remedy = "Check its certificate with `quiesce doctor --config FILE`. See docs/guide/security.md"
         else:
             summary = f"The nodes could not authenticate {observer}."
             remedy = "Log in with `quiesce users login`."
@@ -573,41 +574,52 @@ def _check_sas_tokens(state: HealthState) -> Iterator[Condition]:
 
 
 def _check_certificates(state: HealthState) -> Iterator[Condition]:
-    """Yield a condition for each daemon certificate that expires soon, and one for all expiring authorities.
-
-    An expiry time of 0 means that the daemon did not report one.
-    """
-    warning_ms = state.now_ms + EXPIRY_WARNING_MS
+    """Yield a condition for each daemon certificate that expires soon, and one for all expiring authorities."""
     expiring_authorities = {}
     for subject, role, status in _list_daemons(state):
-        if 0 < status.authority_expires_ms < warning_ms:
-            expiring_authorities[f"{role} {subject}"] = status.authority_expires_ms
-        # Renewing a certificate does not help if its authority expires first.
-        if 0 < status.certificate_expires_ms < min(warning_ms, status.authority_expires_ms or warning_ms):
-            severity, expiry = _describe_expiry(status.certificate_expires_ms, state.now_ms)
-            name = status.certificate_name or f"{role}-{subject}"
-            yield Condition(
-                Kind.CERTIFICATE_EXPIRES,
-                subject,
-                severity,
-                f"The certificate of {role} {subject} {expiry}.",
-                f"Reissue the certificate from the directory that contains certs/. Then copy the files in certs/{name} "
-                f"to the {role}. No restart is needed.",
-                command=shlex.join(["quiesce", "certs", "issue", name]),
-            )
-
+        expiry = CertificateExpiry(*(getattr(status, field) for field in CertificateExpiry._fields))
+        if expiry.needs_new_authority(state.now_ms):
+            expiring_authorities[f"{role} {subject}"] = expiry
+        if expiry.needs_new_certificate(state.now_ms):
+            yield _build_certificate_condition(subject, role, expiry, state.now_ms)
     if expiring_authorities:
-        severity, expiry = _describe_expiry(min(expiring_authorities.values()), state.now_ms)
-        yield Condition(
-            Kind.AUTHORITY_EXPIRES,
-            "",
-            severity,
-            f"The certificate authority {expiry}.",
-            "Create a new authority in the directory that contains certs/. Copy ca.crt to all daemons and clients. "
-            "Then reissue and distribute all certificates. See docs/guide/security.md",
-            command="quiesce certs rotate",
-            detail=f"It issued the certificates of {', '.join(expiring_authorities)}",
+        yield _build_authority_condition(expiring_authorities, state.now_ms)
+
+
+def _build_certificate_condition(subject: str, role: str, expiry: CertificateExpiry, now_ms: int) -> Condition:
+    severity, expiry_text = _describe_expiry(expiry.certificate_expires_ms, now_ms)
+    summary = f"The certificate of {role} {subject} {expiry_text}."
+    if expiry.has_external_authority:
+        remedy = f"Get a new certificate from your authority, and install it on the {role}. No restart is needed."
+        return Condition(Kind.CERTIFICATE_EXPIRES, subject, severity, summary, remedy)
+
+    name = expiry.certificate_name or f"{role}-{subject}"
+    remedy = (
+        f"Reissue the certificate from the directory that contains certs/. Then copy the files in certs/{name} "
+        f"to the {role}. No restart is needed."
+    )
+    command = shlex.join(["quiesce", "certs", "issue", name])
+    return Condition(Kind.CERTIFICATE_EXPIRES, subject, severity, summary, remedy, command)
+
+
+def _build_authority_condition(expiry_by_daemon: dict[str, CertificateExpiry], now_ms: int) -> Condition:
+    earliest = min(expiry_by_daemon.values(), key=lambda expiry: expiry.authority_expires_ms)
+    severity, expiry_text = _describe_expiry(earliest.authority_expires_ms, now_ms)
+    if earliest.has_external_authority:
+        remedy = (
+            "Get certificates with a new chain from your authority. If the root changes, first add it to the ca.crt of "
+            "all daemons and clients. See docs/guide/security.md"
         )
+        command = ""
+    else:
+        remedy = (
+            "Create a new authority in the directory that contains certs/. Copy ca.crt to all daemons and clients. "
+            "Then reissue and distribute all certificates. See docs/guide/security.md"
+        )
+        command = "quiesce certs rotate"
+    summary = f"The certificate authority {expiry_text}."
+    detail = f"It issued the certificates of {', '.join(expiry_by_daemon)}"
+    return Condition(Kind.AUTHORITY_EXPIRES, "", severity, summary, remedy, command, detail=detail)
 
 
 # --- Coordinators
@@ -649,6 +661,8 @@ def _check_read_error(state: HealthState) -> Iterator[Condition]:
     elif error is not None and state.has_leader:
         if state.observer:
             remedy = "Try again. If the problem persists, check the coordinator and node logs."
+        elif isinstance(error, CertificateRejected):
+            remedy = "Use a certificate that the coordinator trusts. See docs/guide/security.md"
         elif isinstance(error, NotAllowed | NotAuthenticated):
             remedy = "Log in as a user with the role `monitor`."
         else:
@@ -1064,8 +1078,8 @@ def _build_kit_authority_condition(state: HealthState, kit_file: str) -> Conditi
         "",
         _WARNING,
         "The recovery kit does not contain the certificate authority that the coordinator trusts.",
-        "Copy the current ca.crt to all daemons, then write the kit again. If the command cannot find ca.key, "
-        "specify its directory with --certs.",
+        "Copy the current ca.crt to all daemons, then write the kit again. If the authority has moved or is now "
+        "your company's, specify the directory of its ca.crt with --certs.",
         command=format_write_command(kit_file),
     )
 

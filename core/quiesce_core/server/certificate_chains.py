@@ -23,6 +23,8 @@ from quiesce_core.server.expiry import CertificateExpiry
 
 E = TypeVar("E", bound=x509.ExtensionType)
 
+# The common name of every authority that `quiesce certs` creates.
+OWN_AUTHORITY_NAME = "Quiesce certificate authority"
 # Python's TLS contexts use OpenSSL's security level 2, which requires 112 bits of security.
 _MIN_CURVE_BITS = 224
 _MIN_MODULUS_BITS = 2048
@@ -71,7 +73,7 @@ def _validate_path(
     try:
         return builder.store(verification.Store(roots)).build_client_verifier().verify(certificate, candidates).chain
     except (verification.VerificationError, ValueError) as error:
-        issuers = _find_issuers(certificate, candidates)
+        issuers = _find_issuers(certificate, intermediates, authorities)
         for link in (*issuers, certificate):
             _check_validity_period(link, is_authority=link is not certificate)
         if not any(issuer in roots for issuer in issuers):
@@ -159,12 +161,24 @@ def compute_expiry(chain: bytes, authorities: bytes) -> CertificateExpiry:
         ValueError: an argument contains no certificate.
     """
     certificate, *intermediates = x509.load_pem_x509_certificates(chain)
-    issuers = _find_issuers(certificate, [*intermediates, *x509.load_pem_x509_certificates(authorities)])
+    issuers = _find_issuers(certificate, intermediates, x509.load_pem_x509_certificates(authorities))
+    authority = min(issuers, key=lambda issuer: issuer.not_valid_after_utc, default=None)
     return CertificateExpiry(
         certificate_name=get_common_name(certificate.subject),
-        certificate_expires_ms=int(certificate.not_valid_after_utc.timestamp() * 1000),
-        authority_expires_ms=min((int(issuer.not_valid_after_utc.timestamp() * 1000) for issuer in issuers), default=0),
+        certificate_expires_ms=_get_expiry_ms(certificate),
+        authority_expires_ms=_get_expiry_ms(authority) if authority else 0,
+        certificate_lifetime_ms=_get_lifetime_ms(certificate),
+        authority_lifetime_ms=_get_lifetime_ms(authority) if authority else 0,
+        has_external_authority=get_common_name(certificate.issuer) != OWN_AUTHORITY_NAME,
     )
+
+
+def _get_expiry_ms(certificate: x509.Certificate) -> int:
+    return int(certificate.not_valid_after_utc.timestamp() * 1000)
+
+
+def _get_lifetime_ms(certificate: x509.Certificate) -> int:
+    return max(0, int((certificate.not_valid_after_utc - certificate.not_valid_before_utc).total_seconds() * 1000))
 
 
 def get_common_name(name: x509.Name) -> str:
@@ -173,7 +187,12 @@ def get_common_name(name: x509.Name) -> str:
     return str(attributes[0].value) if attributes else ""
 
 
-def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+def is_root(certificate: x509.Certificate) -> bool:
+    """Return whether a certificate is self-signed."""
+    return _is_issued_by(certificate, certificate)
+
+
+def _is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
     """Return whether a certificate was signed directly by this authority."""
     try:
         certificate.verify_directly_issued_by(authority)
@@ -182,11 +201,19 @@ def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> 
     return True
 
 
-def _find_issuers(certificate: x509.Certificate, authorities: list[x509.Certificate]) -> list[x509.Certificate]:
-    """Return a certificate's chain of issuers among `authorities`, starting with its direct issuer."""
-    candidates = [authority for authority in authorities if is_issued_by(certificate, authority)]
+def _find_issuers(
+    certificate: x509.Certificate, intermediates: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate]
+) -> list[x509.Certificate]:
+    """Return a certificate's issuers, starting with the direct one. Unlike `verify_chain`, accept an invalid chain."""
+    # Like TLS, prefer the certificates in `ca.crt`, because `tls.crt` may contain another edition of the root.
+    candidates = [authority for authority in authorities if _is_issued_by(certificate, authority)]
+    candidates = candidates or [authority for authority in intermediates if _is_issued_by(certificate, authority)]
     if not candidates:
         return []
     # A renewed authority keeps its key, and the file may contain both of its certificates.
     issuer = max(candidates, key=lambda authority: authority.not_valid_after_utc)
-    return [issuer, *_find_issuers(issuer, [authority for authority in authorities if authority not in candidates])]
+    if is_root(issuer):
+        return [issuer]
+    other_intermediates = [authority for authority in intermediates if authority not in candidates]
+    other_authorities = [authority for authority in authorities if authority not in candidates]
+    return [issuer, *_find_issuers(issuer, other_intermediates, other_authorities)]

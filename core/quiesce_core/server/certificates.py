@@ -30,7 +30,14 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from quiesce.errors import FileUnusable, InvalidRequest
 from quiesce.rpc.tls import DNS_NAME, read_file
 from quiesce_core.base.durable_files import build_write_error, fsync, write_user_file
-from quiesce_core.server.certificate_chains import compute_expiry, get_common_name, get_dns_names, get_ip_addresses
+from quiesce_core.server.certificate_chains import (
+    OWN_AUTHORITY_NAME,
+    compute_expiry,
+    get_common_name,
+    get_dns_names,
+    get_ip_addresses,
+    is_root,
+)
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 from quiesce_core.server.expiry import CertificateExpiry
 from quiesce_core.server.signed_tokens import sign_token_with_key
@@ -40,7 +47,6 @@ _AUTHORITY_KEY = "ca.key"
 _NEXT_AUTHORITY_KEY = "ca.key.next"
 # Exists if the CA is a standby's copy of its primary's CA.
 _STANDBY_MARKER = "ca.standby"
-_AUTHORITY_NAME = "Quiesce certificate authority"
 _AUTHORITY_DAYS = 3_650
 # Certificates are backdated by this much, because other machines' clocks may be behind.
 _CLOCK_SKEW = timedelta(hours=1)
@@ -143,9 +149,8 @@ def adopt_authority(directory: Path, certificates: bytes, key: bytes) -> Path:
         )
 
     all_trusted = dict.fromkeys((*trusted, current_authority, *other_authorities))
-    pem = b"".join(certificate.public_bytes(serialization.Encoding.PEM) for certificate in all_trusted)
     write_user_file(directory / _NEXT_AUTHORITY_KEY, key, secret=True, replace=True)
-    return _activate_next_key(directory, pem)
+    return _activate_next_key(directory, _encode_certificates(all_trusted))
 
 
 def _activate_next_key(directory: Path, trusted_certificates: bytes) -> Path:
@@ -186,10 +191,27 @@ def remove_old_authority(directory: Path) -> Path:
 
 
 def export_authority(directory: Path) -> tuple[bytes, bytes]:
-    """Return the contents of `ca.crt` and `ca.key`. Raises FileUnusable if they cannot issue certificates."""
-    key, certificate, other_authorities = _read_authorities(directory)
-    certificates = (trusted.public_bytes(serialization.Encoding.PEM) for trusted in (certificate, *other_authorities))
-    return b"".join(certificates), _encode_private_key(key)
+    """Return the contents of `ca.crt` and `ca.key`. The key is empty for an external CA whose key we cannot use.
+
+    Raises:
+        FileUnusable: `ca.crt` is unusable, or contains a CA from `quiesce certs` whose key is missing or damaged.
+    """
+    try:
+        key, current, others = _read_authorities(directory)
+    except FileUnusable:
+        trusted = _load_certificates(directory / AUTHORITY)
+        if any(map(_is_own_authority, trusted)):
+            # A recovery kit without this key would look complete, but could not issue certificates.
+            raise
+        return _encode_certificates(trusted), b""
+    return _encode_certificates([current, *others]), _encode_private_key(key)
+
+
+def trust_authorities(directory: Path, certificates: bytes) -> None:
+    """Add external CAs, in PEM format, to the `ca.crt` in a directory. Raises FileUnusable."""
+    path = directory / AUTHORITY
+    write_user_file(path, read_file(path) + certificates, replace=True)
+    _read_authorities(directory)
 
 
 def import_authority(directory: Path, certificates: bytes, key: bytes) -> None:
@@ -221,19 +243,44 @@ def has_authority(directory: Path) -> bool:
     return (directory / _AUTHORITY_KEY).exists()
 
 
-def compute_fingerprints(certificates: bytes) -> list[str]:
-    """Return the sorted SHA-256 fingerprints of the CAs in a `ca.crt`, skipping any not created by `quiesce certs`.
+class AuthorityFingerprints(NamedTuple):
+    """The sorted SHA-256 fingerprints of the CAs in a `ca.crt`."""
 
-    Raises:
-        ValueError: the data contains no certificate.
-    """
-    return sorted(
-        {
-            certificate.fingerprint(hashes.SHA256()).hex()
-            for certificate in x509.load_pem_x509_certificates(certificates)
-            if get_common_name(certificate.subject) == _AUTHORITY_NAME
-        }
-    )
+    # The CAs that `quiesce certs` created.
+    own: list[str]
+    # All other roots. Intermediates are left out, because they are replaced without any change for clients.
+    external: list[str]
+
+
+def compute_fingerprints(certificates: bytes) -> AuthorityFingerprints:
+    """Return the fingerprints of the CAs in a `ca.crt`, which are empty if the data contains no certificate."""
+    try:
+        trusted = x509.load_pem_x509_certificates(certificates)
+    except ValueError:
+        trusted = []
+    own = {certificate for certificate in trusted if _is_own_authority(certificate)}
+    external = {certificate for certificate in trusted if is_root(certificate)} - own
+    return AuthorityFingerprints(_list_fingerprints(own), _list_fingerprints(external))
+
+
+def _list_fingerprints(certificates: Iterable[x509.Certificate]) -> list[str]:
+    return sorted(certificate.fingerprint(hashes.SHA256()).hex() for certificate in certificates)
+
+
+def _is_own_authority(certificate: x509.Certificate) -> bool:
+    return get_common_name(certificate.subject) == OWN_AUTHORITY_NAME
+
+
+def _load_certificates(path: Path) -> list[x509.Certificate]:
+    """Return all certificates in a file. Raises FileUnusable if there are none."""
+    try:
+        return x509.load_pem_x509_certificates(read_file(path))
+    except ValueError as error:
+        raise FileUnusable(file=path, detail=f"it contains no certificate: {error}") from None
+
+
+def _encode_certificates(certificates: Iterable[x509.Certificate]) -> bytes:
+    return b"".join(certificate.public_bytes(serialization.Encoding.PEM) for certificate in certificates)
 
 
 def _read_or_create_key(path: Path) -> ec.EllipticCurvePrivateKey:
@@ -250,7 +297,7 @@ def _read_or_create_key(path: Path) -> ec.EllipticCurvePrivateKey:
 
 def _sign_authority(key: ec.EllipticCurvePrivateKey) -> bytes:
     """Return a self-signed CA certificate for this key, in PEM format."""
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _AUTHORITY_NAME)])
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, OWN_AUTHORITY_NAME)])
     usage = x509.KeyUsage(
         digital_signature=False,
         key_cert_sign=True,
@@ -275,11 +322,13 @@ def _read_authorities(directory: Path) -> _Authorities:
     """Load and validate `ca.key` and `ca.crt`. Raises FileUnusable."""
     if not has_authority(directory):
         detail = "it contains no certificate authority. Run `quiesce certs init` to create one"
+        if (directory / AUTHORITY).exists():
+            detail = f"it contains {AUTHORITY}, but not the authority's key {_AUTHORITY_KEY}"
         raise FileUnusable(file=directory, detail=detail)
     try:
         key = serialization.load_pem_private_key(read_file(directory / _AUTHORITY_KEY), None)
         trusted = x509.load_pem_x509_certificates(read_file(directory / AUTHORITY))
-    except ValueError as error:
+    except (ValueError, TypeError) as error:
         raise FileUnusable(
             file=directory / AUTHORITY, detail=f"the certificate or its key is damaged: {error}"
         ) from None
@@ -406,10 +455,7 @@ def read_certificate_info(path: Path) -> CertificateInfo:
     Raises:
         FileUnusable: the file cannot be read, or contains no certificate.
     """
-    try:
-        certificate = x509.load_pem_x509_certificate(read_file(path))
-    except ValueError as error:
-        raise FileUnusable(file=path, detail=f"it contains no certificate: {error}") from None
+    certificate = _load_certificates(path)[0]
     return CertificateInfo(
         name=get_common_name(certificate.subject),
         dns_names=get_dns_names(certificate),

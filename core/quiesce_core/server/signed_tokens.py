@@ -18,12 +18,13 @@ from typing import Any, NamedTuple
 import jwt
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from quiesce.errors import CertificateRejected, FileUnusable, NotAuthenticated
 from quiesce.limits import DAEMON_TOKEN_BYTES, DAEMON_TOKEN_INTERMEDIATES
 from quiesce.rpc.tls import read_file
-from quiesce_core.server.certificate_chains import get_common_name, is_issued_by, verify_chain
+from quiesce_core.server.certificate_chains import get_common_name, is_root, verify_chain
 
 _TOKEN_TTL_S = 600
 # The clock skew tolerated between daemons.
@@ -95,9 +96,11 @@ def _sign_claims(certificate_path: Path, key_path: Path, claims: dict[str, Any])
         ) from None
     if private_key.public_key() != certificate.public_key():
         raise FileUnusable(file=certificate_path, detail=f"it does not match the key {key_path}")
+    if not _select_jwt_algorithm(private_key):
+        raise FileUnusable(file=key_path, detail="this type of key cannot sign tokens. Use RSA, P-256 or P-384")
 
     # A root is useless in a token, because the receiver trusts only its own `ca.crt`.
-    intermediates = [issuer for issuer in dict.fromkeys(issuers) if not is_issued_by(issuer, issuer)]
+    intermediates = [issuer for issuer in dict.fromkeys(issuers) if not is_root(issuer)]
     token = _encode_claims(certificate, intermediates, private_key, claims)
     if intermediates and len(token) > _SMALL_TOKEN_BYTES:
         # Version 0.6.0 needs the intermediates in `ca.crt`. Sending them too could exceed its limit during an upgrade.
@@ -136,11 +139,13 @@ def _encode_certificate(certificate: x509.Certificate) -> str:
     return base64.b64encode(certificate.public_bytes(Encoding.DER)).decode()
 
 
-def _select_jwt_algorithm(key: Any) -> str:
-    """Return the name of the signature algorithm for a key (RFC 7518, section 3.1)."""
-    curve = getattr(getattr(key, "curve", None), "name", "")
-    curve_algorithm = {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "ES512"}.get(curve)
-    return curve_algorithm or ("RS256" if hasattr(key, "key_size") else "EdDSA")
+def _select_jwt_algorithm(key: object) -> str:
+    """Return the name of the signature algorithm for a key (RFC 7518, section 3.1), or "" if there is none."""
+    if isinstance(key, ec.EllipticCurvePrivateKey):
+        return {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "ES512"}.get(key.curve.name, "")
+    if isinstance(key, rsa.RSAPrivateKey):
+        return "RS256"
+    return "EdDSA" if isinstance(key, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey) else ""
 
 
 def verify_token(token: str, authorities: bytes) -> tuple[str, float]:

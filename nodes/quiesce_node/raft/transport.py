@@ -367,9 +367,10 @@ class PeerCall:
 
 def _describe_connection_error(error: OSError) -> str:
     """Explain a connection or TLS error, for the detail of an Unavailable error."""
-    if isinstance(error, ssl.SSLError) and read_certificate_expiry().has_expired_authority(clock_ms()):
+    if isinstance(error, ssl.SSLError) and (expiry := read_certificate_expiry()).has_expired_authority(clock_ms()):
         # OpenSSL reports "certificate has expired" no matter which certificate in the chain expired.
-        return "this node's certificate authority has expired. Replace it with `quiesce certs rotate`"
+        remedy = "Install a new chain" if expiry.has_external_authority else "Replace it with `quiesce certs rotate`"
+        return f"this node's certificate authority has expired. {remedy}"
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the peer's certificate was rejected: {error.verify_message}"
     if isinstance(error, ssl.SSLError):

@@ -40,7 +40,7 @@ from quiesce_core.snapshot.manifest import encode_manifest
 from quiesce_node.store import keys
 from quiesce_node.store.engine import PAGES, Engine
 from quiesce_node.store.store import StoreFileSystem, find_current_directory
-from tests.support.authorities import change_authority_end
+from tests.support.authorities import change_authority_end, change_certificate_end
 from tests.support.e2e.people import make_database
 from tests.support.e2e.production import DAILY, NAME, POLICY, Host, Production, wait_for_site_archive
 from tests.support.e2e.small_disks import create_blob_database, write_blobs
@@ -519,7 +519,8 @@ def run_beside_certificates(site: Production, command: str) -> None:
 
 
 def shorten_certificate(site: Production, name: str) -> Case:
-    run_beside_certificates(site, f"quiesce certs issue {name} --days 29")
+    authority = site.operator / NAME / "certs"
+    change_certificate_end(authority / name / "tls.crt", authority, datetime.now(UTC) + timedelta(days=29))
     install_certificate(site, name)
     condition = yield
     run_beside_certificates(site, condition.command)

@@ -152,9 +152,7 @@ def test_lagging_standby_is_not_promoted_and_cancel_restores_writes(primary: Clu
     assert accepts_writes(primary)
     file.write_bytes(intact)
     wait_for_standby(primary, standby)
-    # The certificate of the tests is short-lived.
-    healthy = {Kind.CERTIFICATE_EXPIRES}
-    wait_for_report(standby, lambda report: {found.kind for found in report.conditions} <= healthy, "it is healthy")
+    wait_for_report(standby, lambda report: not report.conditions, "it is healthy")
     assert scrape(standby.metrics[standby.coordinator_address])["cluster_role"]["standby"] == 1
     # Even without the marker of the cancellation.
     next((primary.repository / "promotions").rglob("*.json")).unlink()

@@ -78,7 +78,7 @@ class Shop:
 
     def wait_for_conditions(self, *expected: str) -> dict[str, Any]:
         """Wait until the status has exactly these severities and kinds. Those of the test machine do not count."""
-        ignored = {"warning drill-overdue", "warning repository-low", "warning certificate-expires"}
+        ignored = {"warning drill-overdue", "warning repository-low"}
         return self.wait_for_status(
             lambda status: (
                 {f"{entry['severity']} {entry['kind']}" for entry in status["conditions"]} - ignored == {*expected}

@@ -20,7 +20,7 @@ _HEALTHY_TEXTS = {
     Topic.CLOCKS: "All clocks agree within a second.",
     Topic.VERSIONS: "All daemons run the same version.",
     Topic.DISKS: "All reachable nodes have enough free space.",
-    Topic.CERTIFICATES: "No certificate or certificate authority expires within 30 days.",
+    Topic.CERTIFICATES: "No certificate or certificate authority is about to expire.",
     Topic.COORDINATOR: "A coordinator is available to run backups.",
     Topic.BACKUPS: "There are no overdue or failed backups, copies or restore drills.",
     Topic.KIT: "The recovery kit is up to date.",

@@ -5,6 +5,7 @@ They parse the configuration exactly as the daemon does, and also work before th
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ctypes
 import os
@@ -20,7 +21,7 @@ import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, fields
-from itertools import chain, islice
+from itertools import chain, islice, permutations
 from pathlib import Path
 from statistics import median
 
@@ -42,21 +43,23 @@ from quiesce.errors import (
     NotAuthenticated,
 )
 from quiesce.limits import CONNECTIONS, RESERVED_FILES
-from quiesce.rpc.tls import DNS_NAME, read_file
+from quiesce.rpc.tls import read_file
 from quiesce.text import clock_ms, format_duration, format_size, format_time
 from quiesce_cli.terminal.commands.cluster.coordinator import start_coordinator
 from quiesce_cli.terminal.commands.cluster.node import start_node
 from quiesce_cli.terminal.doctor import DoctorCheck, Problem, make_error, make_warning
+from quiesce_cli.terminal.doctor.handshakes import find_rejecting_nodes, try_internal_handshake, try_local_call
 from quiesce_cli.terminal.health_check import is_service_reachable
 from quiesce_coordinator.config import parse_coordinator_config
+from quiesce_coordinator.health.conditions import Severity
 from quiesce_core.base.network import WILDCARD_HOSTS
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.base.permissions import describe_ownership, lookup_user_name, walk_tree
 from quiesce_core.daemon.ports import find_loopback_host
 from quiesce_core.repository.storage.storage import FORMAT
-from quiesce_core.server.certificates import read_certificate_info, read_daemon_expiry
-from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
-from quiesce_core.server.expiry import EXPIRY_WARNING_MS
+from quiesce_core.server.certificates import read_daemon_expiry
+from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY, DaemonCertificate
+from quiesce_core.server.expiry import CertificateExpiry
 from quiesce_core.server.server import check_address_free
 from quiesce_core.server.signed_tokens import sign_token, verify_token
 from quiesce_node.config import parse_node_config
@@ -74,6 +77,8 @@ _NETWORK_FILE_SYSTEMS = frozenset(
 # The return value of adjtimex(2) if the clock is not synchronized.
 _TIME_ERROR = 5
 _MAX_LISTED_PATHS = 5
+_GRPC_LIMITS = "gRPC needs an RSA, P-256 or P-384 key, and does not support name constraints on IP addresses"
+_COMMON_AUTHORITY_REMEDY = "Give all daemons the same ca.crt, and certificates that lead to a root in that file."
 
 
 @dataclass(frozen=True, slots=True)
@@ -391,41 +396,86 @@ def measure_fsync_s(directory: Path) -> float:
 # --- certificates and permissions
 
 
-def check_certificates(daemon: HostedDaemon) -> Iterator[Problem]:
-    """Report a daemon that is exposed without TLS, or whose certificate is unusable, misnamed or about to expire."""
-    if daemon.certificates is None:
-        if not is_loopback(to_client_address(daemon.listen)):
+def check_certificates(daemons: Sequence[HostedDaemon]) -> Iterator[Problem]:
+    """Report daemons that are exposed without TLS, whose certificates are unusable, or that would reject each other."""
+    usable_directories = {}
+    for daemon in daemons:
+        if daemon.certificates is not None:
+            problems = list(_check_certificate(daemon, daemon.certificates))
+            yield from problems
+            if all(problem.severity is not Severity.ERROR for problem in problems):
+                usable_directories[daemon.name] = daemon.certificates
+        elif not is_loopback(to_client_address(daemon.listen)):
             yield make_warning(
                 f"Anyone who can connect to {daemon.name} has all rights", "Enable TLS. See docs/guide/security.md"
             )
-        return
 
-    certificate = daemon.certificates / CERTIFICATE
-    name = f"node-{daemon.node_id}" if daemon.node_id else "coordinator"
-    remedy = (
-        f"Reissue the certificate (`quiesce certs issue {name}`), and copy all three files to {daemon.certificates}."
-    )
+    for caller, server in permutations(usable_directories, 2):
+        try:
+            _verify_token_exchange(usable_directories[caller], usable_directories[server])
+        except NotAuthenticated as error:
+            text = f"The certificate of {caller} would be rejected by {server}: {error.fields['detail']}"
+            yield make_error(text, _COMMON_AUTHORITY_REMEDY)
+
+
+def _check_certificate(daemon: HostedDaemon, directory: Path) -> Iterator[Problem]:
+    """Report a certificate that is unusable, misnamed, about to expire, or rejected by a running node."""
+    path = directory / CERTIFICATE
+    expiry = CertificateExpiry()
     try:
-        details = read_certificate_info(certificate)
-        expiry = read_daemon_expiry(daemon.certificates)
-        if expiry.authority_ends_first and expiry.chain_expires_ms < clock_ms() + EXPIRY_WARNING_MS:
-            remedy = "Replace the certificate authority with `quiesce certs rotate`. See docs/guide/security.md"
-        # Signing and verifying a token proves that the certificate, key and authority match.
-        verify_token(sign_token(certificate, daemon.certificates / KEY), read_file(daemon.certificates / AUTHORITY))
+        expiry = read_daemon_expiry(directory)
+        certificate = _load_working_certificate(directory)
     except (FileUnusable, NotAuthenticated) as error:
-        file = error.fields.get("file", certificate)
-        yield make_error(f"The certificate of {daemon.name} cannot be used: {file}: {error.fields['detail']}", remedy)
+        file = error.fields.get("file", path)
+        text = f"The certificate of {daemon.name} cannot be used: {file}: {error.fields['detail']}"
+        yield make_error(text, _format_renewal_remedy(daemon, expiry))
         return
 
-    if DNS_NAME not in details.dns_names:
-        yield make_error(f"{certificate} is not valid for the DNS name `{DNS_NAME}`", remedy)
-    node_name = re.fullmatch(r"node-(\d+)", details.name)
+    remedy = _format_renewal_remedy(daemon, expiry)
+    node_name = re.fullmatch(r"node-(\d+)", expiry.certificate_name)
     # A replacement node (a successor) has a new id, but may keep using its predecessor's certificate.
     if daemon.node_id and node_name and not is_same_or_successor(daemon.node_id, int(node_name[1])):
-        yield make_error(f"{certificate} belongs to {details.name}, but this is {daemon.name}", remedy)
-    if expiry.chain_expires_ms < clock_ms() + EXPIRY_WARNING_MS:
-        subject = f"The authority that issued {certificate}" if expiry.authority_ends_first else certificate
-        yield make_warning(f"{subject} expires at {format_time(expiry.chain_expires_ms)}", remedy)
+        yield make_error(f"{path} belongs to {expiry.certificate_name}, but this is {daemon.name}", remedy)
+    if expiry.needs_new_authority(clock_ms()):
+        expires_at = format_time(expiry.authority_expires_ms)
+        yield make_warning(f"The authority that issued {path} expires at {expires_at}", remedy)
+    elif expiry.needs_new_certificate(clock_ms()):
+        yield make_warning(f"{path} expires at {format_time(expiry.certificate_expires_ms)}", remedy)
+
+    peers = sorted({to_client_address(address) for address in daemon.peer_addresses})
+    for address, rejection in asyncio.run(find_rejecting_nodes(certificate, peers, _CONNECT_TIMEOUT_S)).items():
+        text = f"The certificates of {daemon.name} and {address} do not work together: {rejection.fields['detail']}"
+        yield make_error(text, _COMMON_AUTHORITY_REMEDY)
+
+
+def _load_working_certificate(directory: Path) -> DaemonCertificate:
+    """Load a daemon's certificate, and try it as a cluster would use it. Raises FileUnusable or NotAuthenticated."""
+    # The token is checked first, because a failed handshake says less about its cause.
+    _verify_token_exchange(directory, directory)
+    certificate = DaemonCertificate(directory)
+    if failure := try_internal_handshake(certificate):
+        raise FileUnusable(file=directory / CERTIFICATE, detail=f"the TLS handshake between nodes fails: {failure}")
+    if failure := asyncio.run(try_local_call(certificate)):
+        raise FileUnusable(file=directory / CERTIFICATE, detail=f"a trial call failed ({failure}). {_GRPC_LIMITS}")
+    return certificate
+
+
+def _verify_token_exchange(caller_directory: Path, server_directory: Path) -> None:
+    """Sign a token as one daemon, and verify it as another. Raises FileUnusable or NotAuthenticated."""
+    token = sign_token(caller_directory / CERTIFICATE, caller_directory / KEY)
+    verify_token(token, read_file(server_directory / AUTHORITY))
+
+
+def _format_renewal_remedy(daemon: HostedDaemon, expiry: CertificateExpiry) -> str:
+    if expiry.has_external_authority:
+        return (
+            f"Get a certificate from your authority, and install it in {daemon.certificates}. "
+            "See docs/guide/security.md"
+        )
+    if expiry.needs_new_authority(clock_ms()):
+        return "Replace the certificate authority with `quiesce certs rotate`. See docs/guide/security.md"
+    name = f"node-{daemon.node_id}" if daemon.node_id else "coordinator"
+    return f"Reissue the certificate (`quiesce certs issue {name}`), and copy all three files to {daemon.certificates}."
 
 
 def check_permissions(daemon: HostedDaemon) -> Iterator[Problem]:
@@ -540,7 +590,7 @@ HOST_CHECKS = (
     DoctorCheck("host clock", check_clock, "The clock is synchronized."),
     DoctorCheck("host limits", _apply_to_each_daemon(check_open_files), "The open file limit is high enough."),
     DoctorCheck("host disks", check_disks, "The disk is local and fast, and has enough free space."),
-    DoctorCheck("host certificates", _apply_to_each_daemon(check_certificates), "The certificate, key and CA match."),
+    DoctorCheck("host certificates", check_certificates, "A TLS handshake and a call with the certificate succeed."),
     DoctorCheck(
         "host permissions", _apply_to_each_daemon(check_permissions), "File ownership and permissions are correct."
     ),

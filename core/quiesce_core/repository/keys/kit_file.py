@@ -39,7 +39,10 @@ _LOOK_ALIKES = str.maketrans("018", "OIB")
 
 
 class KitAuthority(msgspec.Struct, frozen=True, kw_only=True):
-    """The certificate authority: the contents of `ca.crt` and `ca.key`, and the directory they were read from."""
+    """The certificate authority: the contents of `ca.crt` and `ca.key`, and the directory they were read from.
+
+    `key` is empty for an external authority, such as a company's.
+    """
 
     directory: str = ""
     certificates: str

@@ -68,7 +68,8 @@ _GCM_TAG_BYTES = 16
 class KitReceipt(msgspec.Struct, frozen=True, kw_only=True):
     """A record, without secrets, of what a kit contains about one repository.
 
-    `slots` are the key slots that the kit's keys open. `authorities` are its certificate authority fingerprints.
+    `slots` are the key slots that the kit's keys open. `authorities` and `external_authorities` are the
+    fingerprints of its certificate authorities. They are separate, because version 0.6.0 compares only the first.
     """
 
     file: Annotated[str, msgspec.Meta(max_length=4_096)]
@@ -77,6 +78,7 @@ class KitReceipt(msgspec.Struct, frozen=True, kw_only=True):
     master_key_id: str
     slots: list[str]
     authorities: list[str]
+    external_authorities: list[str] = []
 
 
 class KitWriteReport(NamedTuple):
@@ -102,7 +104,7 @@ def format_write_command(file: str, repositories: Iterable[str] = (), key_files:
 
 
 def read_authority(directory: Path) -> KitAuthority:
-    """Read the certificate authority from a directory created by `quiesce certs`. Raises FileUnusable."""
+    """Read the certificate authority from a directory, without the key of an external one. Raises FileUnusable."""
     certificates, key = export_authority(directory)
     return KitAuthority(directory=str(directory.absolute()), certificates=certificates.decode(), key=key.decode())
 
@@ -227,7 +229,7 @@ def write_kit(path: Path, kit: RecoveryKit, now_ms: int) -> KitWriteReport:
 
 def _list_irreplaceable_parts(kit: RecoveryKit) -> set[str]:
     parts = {part for repository in kit.repositories for part in (repository.id, *repository.master_keys)}
-    if kit.authority:
+    if kit.authority and kit.authority.key:
         parts.add(kit.authority.key)
     return parts
 
@@ -259,13 +261,15 @@ def _write_receipt(kit: RecoveryKit, repository: KitRepository, address: str, fi
         for key in filter(None, (repository.cluster_key, repository.recovery_key)):
             keyring = open_key_slots(objects, repository.id, stored_slots, [key])
             slots.append(keyring.slot if keyring else "")
+    fingerprints = compute_fingerprints(kit.authority.certificates.encode() if kit.authority else b"")
     receipt = KitReceipt(
         file=file,
         written_ms=kit.written_ms,
         address=repository.address,
         master_key_id=decode_master_keys(repository)[-1].id.hex() if repository.encrypted else "",
         slots=slots,
-        authorities=_list_authorities(kit.authority.certificates.encode()) if kit.authority else [],
+        authorities=fingerprints.own,
+        external_authorities=fingerprints.external,
     )
     # Clusters may share a repository, so each has its own receipt. Hashing turns any cluster name into a valid name.
     subject = compute_digest(kit.cluster_name.encode()).hex()[:16]
@@ -276,11 +280,10 @@ def _open_receipts(repository: Repository) -> MarkerStore[KitReceipt]:
     return MarkerStore(repository.objects, KitReceipt, storage.KITS)
 
 
-def _list_authorities(certificates: bytes) -> list[str]:
-    try:
-        return compute_fingerprints(certificates)
-    except ValueError:
-        return []
+def _has_trusted_authorities(receipt: KitReceipt, trusted_certificates: bytes) -> bool:
+    trusted = compute_fingerprints(trusted_certificates)
+    # A kit need not contain external authorities, because their owner keeps them. If it does, they must be current.
+    return receipt.authorities == trusted.own and receipt.external_authorities in ([], trusted.external)
 
 
 def check_receipts(repository: Repository, address: str, trusted_certificates: bytes) -> KitReceipts:
@@ -306,7 +309,7 @@ def check_receipts(repository: Repository, address: str, trusted_certificates: b
                     written_ms=receipt.written_ms,
                     has_keys=receipt.master_key_id == master_key_id and slots.issuperset(receipt.slots),
                     has_address=is_same_location(*map(parse_repository_address, (receipt.address, address))),
-                    has_authority=receipt.authorities == _list_authorities(trusted_certificates),
+                    has_authority=_has_trusted_authorities(receipt, trusted_certificates),
                 )
     return statuses
 

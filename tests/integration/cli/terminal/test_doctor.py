@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import os
 import re
@@ -11,6 +12,7 @@ import stat
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -24,12 +26,15 @@ from quiesce_cli.terminal.doctor.command import format_findings
 from quiesce_cli.terminal.doctor.host import (
     HOST_CHECKS,
     HostedDaemon,
+    check_certificates,
     find_file_system_type,
     find_lock_owner_pid,
     read_daemon_config,
 )
 from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity
 from quiesce_core.server.certificates import create_authority, issue_certificate
+from quiesce_core.server.server import RpcServer
+from tests.support.company_certificates import Profile, create_root
 
 
 def filter_problems(findings: Iterator[Diagnosis]) -> list[Diagnosis]:
@@ -86,6 +91,8 @@ def use_unsynchronized_clock(daemon: HostedDaemon, patch: pytest.MonkeyPatch) ->
 
 def use_low_open_files_limit(daemon: HostedDaemon, patch: pytest.MonkeyPatch) -> HostedDaemon:
     patch.setattr(resource, "getrlimit", lambda _: (256, 1_024))
+    # The server of the certificate check would otherwise apply this limit to the test process, irreversibly.
+    patch.setattr(resource, "setrlimit", lambda *_: None)
     return daemon
 
 
@@ -161,8 +168,13 @@ def test_data_and_backups_on_same_disk_are_reported(daemon: HostedDaemon, tmp_pa
 
 def test_invalid_certificates_are_reported(daemon: HostedDaemon, tmp_path: Path) -> None:
     assert daemon.certificates
-    issue_certificate(tmp_path / "certs", "node-1", daemon.certificates, days=10)
-    assert "expires at" in run_host_checks(daemon)[0].text
+    issue_certificate(tmp_path / "certs", "node-1", daemon.certificates, days=1)
+    assert run_host_checks(daemon) == []
+    last_hour = Profile(begins=timedelta(hours=-23), ends=timedelta(hours=1))
+    create_root(tmp_path / "company").issue_leaf("node-1", last_hour).install(daemon.certificates)
+    [warning] = run_host_checks(daemon)
+    assert "tls.crt expires at" in warning.text
+    assert "quiesce certs" not in warning.remedy
     create_authority(tmp_path / "others")
     issue_certificate(tmp_path / "others", "node-1", tmp_path / "others/node-1", days=90)
     (daemon.certificates / "ca.crt").write_bytes((tmp_path / "others/ca.crt").read_bytes())
@@ -171,6 +183,26 @@ def test_invalid_certificates_are_reported(daemon: HostedDaemon, tmp_path: Path)
     assert "does not match the key" in run_host_checks(daemon)[0].text
     (daemon.certificates / "tls.crt").unlink()
     assert "tls.crt: No such file" in run_host_checks(daemon)[0].text
+
+
+def test_daemons_of_one_host_must_trust_each_other(daemon: HostedDaemon, tmp_path: Path) -> None:
+    directory = create_root(tmp_path / "company").issue_leaf("coordinator").install(tmp_path / "coordinator")
+    coordinator = HostedDaemon(listen="127.0.0.1:0", metrics="", certificates=directory)
+    assert not list(check_certificates([coordinator]))
+    texts = [problem.text for problem in check_certificates([daemon, coordinator])]
+    assert "The certificate of the coordinator would be rejected by node 1" in "".join(texts)
+
+
+async def test_running_peer_of_another_authority_is_reported(
+    daemon: HostedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peer_directory = create_root(tmp_path / "company").issue_leaf("node-2").install(tmp_path / "node-2")
+    monkeypatch.setenv("QUIESCE_CERTIFICATES", str(peer_directory))
+    peer = RpcServer("127.0.0.1:0")
+    address = f"127.0.0.1:{await peer.start([])}"
+    [problem] = await asyncio.to_thread(list, check_certificates([replace(daemon, join=(address,))]))
+    await peer.stop(0)
+    assert f"The certificates of node 1 and {address} do not work together" in problem.text
 
 
 def test_unstarted_peer_is_a_warning(daemon: HostedDaemon) -> None:

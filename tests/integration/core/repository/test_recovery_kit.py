@@ -28,6 +28,8 @@ from quiesce_core.repository.maintenance.recovery_kit import (
 )
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
 from quiesce_core.server.certificates import issue_certificate
+from quiesce_core.server.signed_tokens import sign_token, verify_token
+from tests.support.company_certificates import create_root
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.verification import verify_snapshot
 from tests.support.sampling import sample
@@ -304,6 +306,53 @@ def test_authority_of_the_kit_issues_certificates() -> None:
     run_ok("certs init --directory other")
     with pytest.raises(FileUnusable, match="another certificate authority"):
         write_authority(authority, Path("other"))
+
+
+def kit_covers(certificates: Path) -> bool:
+    """Return whether a coordinator with this directory of certificates considers the kit's authority current."""
+    repository = open_repository("main", key=read_key_file(KIT))
+    [receipt] = check_receipts(repository, "main", (certificates / "ca.crt").read_bytes()).receipts
+    return receipt.has_authority
+
+
+def test_kit_follows_an_authority_whose_key_we_do_not_have() -> None:
+    root = create_root(Path("pki"))
+    company = root.issue_intermediate("Issuing 1").issue_leaf("daemon").install(Path("company"))
+    assert not kit_covers(company)
+    run_ok(f"repository kit write {KIT} --certs company")
+    assert kit_covers(company)
+    assert "PRIVATE KEY" not in KIT.read_text()
+    assert run_with_key(f"certs rotate --directory certs --from-kit {KIT}", KIT) == FileUnusable.exit_code
+
+    intermediate = root.issue_intermediate("Issuing 2")
+    intermediate.issue_leaf("daemon").install(company, trusted=[root, intermediate])
+    assert kit_covers(company)
+
+    create_root(Path("pki"), "Next Root").issue_leaf("daemon").install(company)
+    assert not kit_covers(company)
+    run_ok(f"repository kit write {KIT}")
+    assert kit_covers(company)
+
+
+def test_kit_needs_the_key_of_our_own_authority() -> None:
+    issue_certificate(Path("certs"), "node-1", Path("node-1"), days=1)
+    assert run_with_key(f"repository kit write {KIT} --certs node-1", "cluster.key") == FileUnusable.exit_code
+
+
+def test_site_is_rebuilt_from_a_kit_without_the_authoritys_key(
+    capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(Path("config").absolute()))
+    company = create_root(Path("pki")).issue_intermediate("Issuing").issue_leaf("daemon").install(Path("company"))
+    run_ok(f"repository kit write {KIT} --certs company")
+    run_ok(f"init shop --from-kit {KIT} --host db1")
+    assert "temporary authority" in "".join(capsys.readouterr())
+
+    # The nodes work at once, and accept the company's certificates, so that these can be installed one by one.
+    node = Path("shop/db1/certs/node-1")
+    for signer in (node, company):
+        verify_token(sign_token(signer / "tls.crt", signer / "tls.key"), (node / "ca.crt").read_bytes())
+    assert read_kit(Path("shop/recovery-kit.toml")).authority == read_kit(KIT).authority
 
 
 def test_truncated_or_mistyped_kit_is_refused() -> None:

@@ -196,6 +196,17 @@ def test_first_certificate_to_expire_in_the_chain_is_reported(
         assert {kind: condition.severity for kind, condition in conditions.items()} == expected
 
 
+@pytest.mark.parametrize(("remaining_hours", "is_reported"), [(23, False), (8, False), (5, True)])
+def test_company_certificate_of_a_day_is_reported_once_its_renewal_is_late(
+    remaining_hours: int, is_reported: bool
+) -> None:
+    expires_ms = NOW_MS + remaining_hours * HOUR_MS
+    expiry = CertificateExpiry("daemon", expires_ms, certificate_lifetime_ms=DAY_MS, has_external_authority=True)
+    conditions = find_problems(expiry._asdict())
+    assert list(conditions) == ([ConditionKind.CERTIFICATE_EXPIRES] if is_reported else [])
+    assert not any(condition.command for condition in conditions.values())
+
+
 def test_drain_of_a_backup_is_no_condition_for_six_hours() -> None:
     lease = ReplicaLease(node_id=1, acquired_ms=NOW_MS)
     status = {"serving": SERVING_STATE_DRAINED, "backup_lease": lease}
@@ -318,9 +329,9 @@ def test_slow_response_is_not_reported_as_clock_skew() -> None:
 
 
 def test_silent_coordinator_is_forgotten_only_if_replaced() -> None:
-    silent = CoordinatorRecord("a", "a", "", False, CertificateExpiry(), NOW_MS - DAY_MS, NOW_MS)
-    survivor = CoordinatorRecord("b", "b", "", True, CertificateExpiry(), NOW_MS - HOUR_MS, NOW_MS)
-    newcomer = CoordinatorRecord("c", "c", "", True, CertificateExpiry(), NOW_MS + 1, NOW_MS + 1)
+    silent = CoordinatorRecord("a", "a", "", False, ("", 0, 0), NOW_MS - DAY_MS, NOW_MS)
+    survivor = CoordinatorRecord("b", "b", "", True, ("", 0, 0), NOW_MS - HOUR_MS, NOW_MS)
+    newcomer = CoordinatorRecord("c", "c", "", True, ("", 0, 0), NOW_MS + 1, NOW_MS + 1)
     assert not is_obsolete(silent, [survivor], NOW_MS + DAY_MS)
     assert is_obsolete(silent, [survivor], NOW_MS + 8 * DAY_MS)
     assert is_obsolete(silent, [newcomer], NOW_MS + 1)

@@ -171,6 +171,9 @@ def _adopt_kit_authority(directory: Path, kit_path: Path) -> Path:
     authority = read_kit(kit_path).authority
     if authority is None:
         raise FileUnusable(file=kit_path, detail="it contains no certificate authority. Rewrite the kit with --certs")
+    if not authority.key:
+        detail = f"its certificate authority is external. Copy the primary's {AUTHORITY} to the standby instead"
+        raise FileUnusable(file=kit_path, detail=detail)
     return adopt_authority(directory, authority.certificates.encode(), authority.key.encode())
 
 

@@ -24,6 +24,7 @@ from quiesce_core.repository.keys.kit_file import KIT_SECRECY, KitAuthority, Rec
 from quiesce_core.repository.maintenance.recovery_kit import prepare_kit_entry, read_authority, update_kit, write_kit
 from quiesce_core.repository.storage.storage import check_repository_user
 from quiesce_core.server.certificates import has_authority
+from quiesce_core.server.daemon_certificate import AUTHORITY
 
 _file_argument = click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 
@@ -90,6 +91,8 @@ def write_recovery_kit(
 
     Run this command after rotating keys or the certificate authority, and whenever `quiesce doctor` recommends it. To
     create a new kit, specify each repository with --repository.
+
+    If your company issues the certificates, pass any directory with its ca.crt to --certs. No ca.key is needed.
 
     The kit needs the recovery key of each encrypted repository. The command looks for it in the existing kit, in
     QUIESCE_KEY_FILE and in each --key-file. If it finds none, it generates a new recovery key and adds it to the
@@ -184,9 +187,11 @@ def _select_authority(kit: RecoveryKit, certs: Path | None) -> KitAuthority | No
     """Read the certificate authority from `certs` or from its recorded directory, falling back to the kit's copy."""
     if certs is not None:
         return read_authority(certs)
-    if kit.authority and kit.authority.directory and has_authority(Path(kit.authority.directory)):
-        return read_authority(Path(kit.authority.directory))
-    return kit.authority
+    if kit.authority is None or not kit.authority.directory:
+        return kit.authority
+    directory = Path(kit.authority.directory)
+    is_available = has_authority(directory) if kit.authority.key else (directory / AUTHORITY).exists()
+    return read_authority(directory) if is_available else kit.authority
 
 
 @kit_group.command("show")
@@ -208,6 +213,7 @@ def _describe_kit(kit: RecoveryKit) -> tuple[dict[str, Any], str]:
         "cluster_name": kit.cluster_name,
         "written_ms": kit.written_ms,
         "authority": kit.authority is not None,
+        "authority_key": bool(kit.authority and kit.authority.key),
         "webhook": bool(kit.alarms.webhook),
         "heartbeats": list(kit.alarms.heartbeats),
         "repositories": [
@@ -218,6 +224,8 @@ def _describe_kit(kit: RecoveryKit) -> tuple[dict[str, Any], str]:
     properties = {"Cluster": kit.cluster_name} if kit.cluster_name else {}
     properties["Written"] = format_time(kit.written_ms)
     properties["Authority"] = f"from {kit.authority.directory}" if kit.authority else "none (add one with --certs)"
+    if kit.authority and not kit.authority.key:
+        properties["Authority"] += " (external, without its key)"
     properties["Alarms"] = kit.alarms.describe()
     for repository in kit.repositories:
         protection = format_protection(repository.encrypted, repository.lock_days)

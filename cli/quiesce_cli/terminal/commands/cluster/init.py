@@ -55,7 +55,7 @@ from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_named_repositories
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_kit
 from quiesce_core.repository.keys.keys import CLUSTER_LABEL, RECOVERY_LABEL, create_repository, generate_key
-from quiesce_core.repository.keys.kit_file import KIT_SECRECY, KitAlarms, KitRepository, RecoveryKit
+from quiesce_core.repository.keys.kit_file import KIT_SECRECY, KitAlarms, KitAuthority, KitRepository, RecoveryKit
 from quiesce_core.repository.maintenance.recovery_kit import (
     DEFAULT_KIT_FILE,
     ensure_cluster_key,
@@ -71,7 +71,7 @@ from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.storage.protection import PLAIN_VARIABLE, Protection
 from quiesce_core.repository.storage.storage import check_repository_user
 from quiesce_core.server.access import FIRST_ADMIN, generate_token, hash_token
-from quiesce_core.server.certificates import create_authority, mark_standby_authority
+from quiesce_core.server.certificates import create_authority, mark_standby_authority, trust_authorities
 from quiesce_core.server.daemon_certificate import AUTHORITY
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.lineage import Lineage, select_cluster_snapshots
@@ -312,15 +312,16 @@ def init_cluster(
         authority = directory / CERTIFICATES_DIRECTORY
         if own_kit is None:
             create_authority(authority)
+            kit_authority = read_authority(authority)
         else:
-            _recover_authority(prepared, own_kit, authority)
+            kit_authority = _recover_authority(prepared, own_kit, authority)
             if standby:
                 mark_standby_authority(authority)
         new_kit = RecoveryKit(
             cluster_name=name,
             hosts=host_texts,
             helm_values=helm_values,
-            authority=read_authority(authority),
+            authority=kit_authority,
             repositories=tuple(prepared.kit_entries),
             alarms=alarms,
         )
@@ -563,8 +564,11 @@ def _format_unusable_repository(entry: KitRepository, error: QuiesceError, direc
     return " ".join(sentences)
 
 
-def _recover_authority(prepared: PreparedRepositories, kit: RecoveryKit, authority: Path) -> None:
-    """Restore the kit's certificate authority. Create a new one if it is missing from the kit or was rotated since."""
+def _recover_authority(prepared: PreparedRepositories, kit: RecoveryKit, authority: Path) -> KitAuthority:
+    """Restore the kit's certificate authority, and return the authority for the new kit.
+
+    Create a new authority if the kit has none, if it lacks the key, or if the authority was rotated since.
+    """
     # Consider all lineages, because the operator has not chosen one yet.
     manifest = max(prepared.manifests, key=lambda manifest: manifest.log_position.time_ms, default=None)
     if kit.authority is None:
@@ -575,11 +579,23 @@ def _recover_authority(prepared: PreparedRepositories, kit: RecoveryKit, authori
             "The certificate authority of this kit was replaced before the newest snapshot. If you have a newer kit, "
             f"delete {authority.parent}, and use that kit."
         )
+    elif not kit.authority.key:
+        # The restore must not depend on the company's authority, which may have been lost with the site.
+        create_authority(authority)
+        trust_authorities(authority, kit.authority.certificates.encode())
+        prepared.warnings.append(
+            "The kit's certificate authority is external, so the daemons have certificates from a temporary authority. "
+            "Clients and other sites reject them until you install certificates from your own authority. "
+            "See docs/guide/security.md"
+        )
+        # The status then reports an outdated kit for as long as the daemons trust the temporary authority.
+        return kit.authority
     else:
         write_authority(kit.authority, authority)
-        return
+        return read_authority(authority)
     create_authority(authority)
     prepared.warnings.append(f"{reason} The cluster has a new authority, so all clients need {authority / AUTHORITY}.")
+    return read_authority(authority)
 
 
 def _add_source_repository(prepared: PreparedRepositories, kit: RecoveryKit, address: str) -> None:
