@@ -1,11 +1,14 @@
-"""Validates certificate chains by the rules of mutual TLS, and reads names and expiry times from certificates."""
+"""Validates certificate chains by the rules of mutual TLS, and reads names and expiry times from certificates.
+
+OpenSSL validates the path, as it does for the internal port. The verifier in `cryptography` applies the rules of the
+public web, and so rejects authorities that TLS accepts (decision 0061).
+"""
 
 from __future__ import annotations
 
 import hashlib
 import time
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from typing import TypeVar
 
 from cryptography import x509
@@ -13,12 +16,14 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-from cryptography.x509 import verification
 from cryptography.x509.oid import ExtendedKeyUsageOID
+from OpenSSL import crypto
+from OpenSSL.SSL import X509VerificationCodes
 
 from quiesce.caching import cache_once
 from quiesce.errors import CertificateRejected
 from quiesce.rpc.tls import DNS_NAME
+from quiesce.text import format_time
 from quiesce_core.server.expiry import CertificateExpiry
 
 E = TypeVar("E", bound=x509.ExtensionType)
@@ -31,6 +36,16 @@ _MIN_MODULUS_BITS = 2048
 _WEAK_HASHES = (hashes.MD5, hashes.SHA1)
 # Each daemon is both a server and a client.
 _PURPOSES = {ExtendedKeyUsageOID.SERVER_AUTH: "serverAuth", ExtendedKeyUsageOID.CLIENT_AUTH: "clientAuth"}
+# Netscape's predecessor of the extended key usage, which old recipes still set. Its first two bits allow TLS.
+_NETSCAPE_TYPE = x509.ObjectIdentifier("2.16.840.1.113730.1.1")
+_NETSCAPE_CLIENT_AND_SERVER = 0b1100_0000
+# The limit for a common name in RFC 5280.
+_MAX_NAME_LENGTH = 64
+_UNTRUSTED_CODES = (
+    X509VerificationCodes.ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY,
+    X509VerificationCodes.ERR_SELF_SIGNED_CERT_IN_CHAIN,
+    X509VerificationCodes.ERR_DEPTH_ZERO_SELF_SIGNED_CERT,
+)
 
 
 def verify_chain(
@@ -43,14 +58,14 @@ def verify_chain(
     Raises:
         CertificateRejected: mutual TLS between daemons would reject the certificate.
     """
-    path = _validate_path(certificate, intermediates, x509.load_pem_x509_certificates(authorities))
+    path = _validate_path(certificate, intermediates, authorities)
     if DNS_NAME not in get_dns_names(certificate):
         # A company-wide authority may also issue certificates to servers that are not our daemons.
         raise CertificateRejected(detail=f"{_describe(certificate)} does not contain the DNS name `{DNS_NAME}`")
 
     # TLS checks these properties in addition to the path.
-    _check_validity_period(certificate, is_authority=False)
     _check_signing_allowed(certificate)
+    _check_netscape_type(certificate)
     for link in path:
         _check_purposes(link)
         _check_key_size(link)
@@ -61,38 +76,67 @@ def verify_chain(
 
 
 def _validate_path(
-    certificate: x509.Certificate, intermediates: Sequence[x509.Certificate], authorities: list[x509.Certificate]
+    certificate: x509.Certificate, intermediates: Sequence[x509.Certificate], authorities: bytes
 ) -> list[x509.Certificate]:
-    """Build and validate the path from a certificate to a root (RFC 5280, section 6). Raises CertificateRejected."""
-    now = datetime.fromtimestamp(time.time(), UTC)
-    candidates = [*intermediates, *authorities]
-    roots = [authority for authority in authorities if authority.subject == authority.issuer]
-    any_extensions = verification.ExtensionPolicy.permit_all()
-    ca_policy = any_extensions.require_present(x509.BasicConstraints, verification.Criticality.AGNOSTIC, None)
-    builder = verification.PolicyBuilder().time(now).extension_policies(ca_policy=ca_policy, ee_policy=any_extensions)
+    """Build and validate the path from a certificate to a root (RFC 5280, section 6). Raises CertificateRejected.
+
+    OpenSSL builds a single path, and verifies it from the root down. A forged chain therefore costs one signature check
+    for each genuine certificate in it, and no key that a stranger has chosen is ever used.
+    """
+    leaf, *untrusted = map(crypto.X509.from_cryptography, (certificate, *intermediates))
     try:
-        return builder.store(verification.Store(roots)).build_client_verifier().verify(certificate, candidates).chain
-    except (verification.VerificationError, ValueError) as error:
-        issuers = _find_issuers(certificate, intermediates, authorities)
-        for link in (*issuers, certificate):
-            _check_validity_period(link, is_authority=link is not certificate)
-        if not any(issuer in roots for issuer in issuers):
-            raise CertificateRejected(detail=f"{_describe(certificate)} was issued by an untrusted authority") from None
-        raise CertificateRejected(detail=f"{_describe(certificate)} is not valid: {error}") from None
-
-
-def _check_validity_period(certificate: x509.Certificate, *, is_authority: bool) -> None:
-    name = "the certificate authority" if is_authority else _describe(certificate)
+        path = crypto.X509StoreContext(_load_store(authorities), leaf, untrusted).get_verified_chain()
+    except crypto.X509StoreContextError as error:
+        raise CertificateRejected(detail=_explain_invalid_path(error)) from None
     if certificate.not_valid_after_utc.timestamp() < time.time():
-        raise CertificateRejected(detail=f"{name} expired on {certificate.not_valid_after_utc:%Y-%m-%d}")
-    if time.time() < certificate.not_valid_before_utc.timestamp():
-        raise CertificateRejected(detail=f"{name} is not valid before {certificate.not_valid_before_utc:%Y-%m-%d}")
+        # Only some versions of OpenSSL accept a certificate during its last second.
+        raise CertificateRejected(detail=_explain_expiry(certificate, is_authority=False))
+    return [link.to_cryptography() for link in path]
+
+
+@cache_once(4)
+def _load_store(authorities: bytes) -> crypto.X509Store:
+    store = crypto.X509Store()
+    for authority in x509.load_pem_x509_certificates(authorities):
+        store.add_cert(crypto.X509.from_cryptography(authority))
+    return store
+
+
+def _explain_invalid_path(error: crypto.X509StoreContextError) -> str:
+    code, depth, message = error.errors
+    link = error.certificate.to_cryptography()
+    name = f"the certificate authority {_format_name(link.subject)}" if depth else _describe(link)
+    if code == X509VerificationCodes.ERR_CERT_HAS_EXPIRED:
+        return _explain_expiry(link, is_authority=depth > 0)
+    if code == X509VerificationCodes.ERR_CERT_NOT_YET_VALID:
+        return f"{name} is not valid before {format_time(int(link.not_valid_before_utc.timestamp() * 1000))}"
+    if code == X509VerificationCodes.ERR_UNABLE_TO_GET_ISSUER_CERT:
+        return f"ca.crt contains the intermediate {_format_name(link.subject)}, but not its root"
+    if code in _UNTRUSTED_CODES:
+        return (
+            f"{name} was issued by an untrusted authority, {_format_name(link.issuer)}. A root must be in ca.crt, and "
+            "an intermediate must follow the certificate in tls.crt"
+        )
+    return f"{name} is not valid: {message}"
+
+
+def _explain_expiry(certificate: x509.Certificate, *, is_authority: bool) -> str:
+    role = "the certificate authority" if is_authority else "the certificate"
+    return f"{role} expired at {format_time(_get_expiry_ms(certificate))} (subject {_format_name(certificate.subject)})"
 
 
 def _check_signing_allowed(certificate: x509.Certificate) -> None:
     usage = _find_extension(certificate, x509.KeyUsage)
     if usage is not None and not usage.digital_signature:
         raise CertificateRejected(detail=f"{_describe(certificate)} lacks the key usage digitalSignature")
+
+
+def _check_netscape_type(certificate: x509.Certificate) -> None:
+    for extension in certificate.extensions:
+        if extension.oid == _NETSCAPE_TYPE:
+            allowed_types = extension.value.public_bytes()[-1]
+            if allowed_types & _NETSCAPE_CLIENT_AND_SERVER != _NETSCAPE_CLIENT_AND_SERVER:
+                raise CertificateRejected(detail=f"the nsCertType of {_describe(certificate)} lacks client or server")
 
 
 def _check_purposes(certificate: x509.Certificate) -> None:
@@ -118,7 +162,13 @@ def _check_signature_hash(certificate: x509.Certificate) -> None:
 
 
 def _describe(certificate: x509.Certificate) -> str:
-    return f"the certificate `{get_common_name(certificate.subject) or certificate.subject.rfc4514_string()}`"
+    return f"the certificate {_format_name(certificate.subject)}"
+
+
+def _format_name(name: x509.Name) -> str:
+    # A stranger may have chosen the name, which appears in logs and must fit into the metadata of an error.
+    text = get_common_name(name) or name.rfc4514_string()
+    return f"`{repr(text[:_MAX_NAME_LENGTH])[1:-1]}`"
 
 
 def _find_extension(certificate: x509.Certificate, extension_type: type[E]) -> E | None:
@@ -139,16 +189,14 @@ def compute_authority_fingerprints(authorities: bytes) -> list[str]:
 
 def get_dns_names(certificate: x509.Certificate) -> tuple[str, ...]:
     """Return the DNS names for which a certificate is valid."""
-    return tuple(_get_alternative_names(certificate).get_values_for_type(x509.DNSName))
+    names = _find_extension(certificate, x509.SubjectAlternativeName)
+    return tuple(names.get_values_for_type(x509.DNSName)) if names else ()
 
 
 def get_ip_addresses(certificate: x509.Certificate) -> tuple[str, ...]:
     """Return the IP addresses for which a certificate is valid."""
-    return tuple(map(str, _get_alternative_names(certificate).get_values_for_type(x509.IPAddress)))
-
-
-def _get_alternative_names(certificate: x509.Certificate) -> x509.SubjectAlternativeName:
-    return _find_extension(certificate, x509.SubjectAlternativeName) or x509.SubjectAlternativeName([])
+    names = _find_extension(certificate, x509.SubjectAlternativeName)
+    return tuple(map(str, names.get_values_for_type(x509.IPAddress))) if names else ()
 
 
 @cache_once(4)

@@ -20,6 +20,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+from OpenSSL import crypto
 
 from quiesce.errors import CertificateRejected, FileUnusable, NotAuthenticated
 from quiesce.limits import DAEMON_TOKEN_BYTES, DAEMON_TOKEN_INTERMEDIATES
@@ -39,6 +40,7 @@ _PARSE_ERRORS = (
     ValueError,
     KeyError,
     TypeError,
+    crypto.Error,
     UnsupportedAlgorithm,
     x509.DuplicateExtension,
     x509.InvalidVersion,

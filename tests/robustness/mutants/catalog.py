@@ -613,6 +613,13 @@ self.store.commit(self.pending.drain_to_batch(), state)
         where="quiesce_core.server.certificate_chains:verify_chain",
         changes={"DNS_NAME not in get_dns_names(certificate)": "False"},
     ),
+    Mutant(
+        "a-server-certificate-signs-tokens",
+        breaks="a certificate that mutual TLS rejects, such as a proxy's, grants all rights",
+        kill="pytest tests/integration/core/server/test_certificate_chains.py -k names_its_cause",
+        where="quiesce_core.server.certificate_chains:verify_chain",
+        changes={"_check_purposes(link)": "pass"},
+    ),
     # P15: The bucket and the recovery kit are enough.
     Mutant(
         "a-kit-accepts-any-repository",

@@ -1,0 +1,429 @@
+"""Presents chains from `openssl` to the TLS of both ports, to the token check and to `doctor`, which must all agree."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import ssl
+import tempfile
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import grpc
+import jwt
+import pytest
+from cryptography import x509
+from hypothesis import given
+from hypothesis import strategies as st
+
+from quiesce.errors import CertificateRejected, FileUnusable, NotAuthenticated
+from quiesce.limits import DAEMON_TOKEN_BYTES, DAEMON_TOKEN_INTERMEDIATES
+from quiesce.rpc import tls
+from quiesce.text import DAY_MS, clock_ms
+from quiesce_cli.terminal.doctor.handshakes import try_local_call
+from quiesce_cli.terminal.doctor.host import HostedDaemon, check_certificates
+from quiesce_coordinator.health.conditions import Severity
+from quiesce_core.server.certificates import read_daemon_expiry
+from quiesce_core.server.daemon_certificate import DaemonCertificate
+from quiesce_core.server.signed_tokens import sign_token, verify_token
+from tests.support.company_certificates import CompanyCertificate, Profile, create_root
+
+pytestmark = pytest.mark.filterwarnings("ignore:The RSA key is 1024 bits long")
+
+DAY = timedelta(days=1)
+
+
+def extend(**extensions: str) -> dict[str, Any]:
+    return {"extensions": extensions}
+
+
+# The changes to a certificate's Profile. Whether a change makes a chain invalid is for TLS to say.
+COMMON_TRAITS: dict[str, dict[str, Any]] = {
+    "expired": {"begins": -2 * DAY, "ends": -DAY},
+    "future": {"begins": DAY},
+    "rsa": {"key": "rsa2048"},
+    "short rsa": {"key": "rsa1024"},
+    "p384": {"key": "p384"},
+    "p521": {"key": "p521"},
+    "ed25519": {"key": "ed25519"},
+    "sha1": {"options": "-md sha1"},
+    "sha224": {"options": "-md sha224"},
+    "no key usage": extend(keyUsage=""),
+    "no constraints": extend(basicConstraints=""),
+    "no key ids": extend(subjectKeyIdentifier="none", authorityKeyIdentifier="none"),
+    "server only": extend(extendedKeyUsage="serverAuth"),
+    "client only": extend(extendedKeyUsage="clientAuth"),
+    "any purpose": extend(extendedKeyUsage="anyExtendedKeyUsage"),
+    "critical purposes": extend(extendedKeyUsage="critical,serverAuth,clientAuth"),
+    "unknown critical extension": extend(**{"1.2.3.4": "critical,ASN1:NULL"}),
+    "netscape server": extend(nsCertType="server"),
+}
+AUTHORITY_TRAITS = COMMON_TRAITS | {
+    "no authority": extend(basicConstraints="critical,CA:FALSE"),
+    "uncritical constraints": extend(basicConstraints="CA:TRUE"),
+    "path length 0": extend(basicConstraints="critical,CA:TRUE,pathlen:0"),
+    "may not issue": extend(keyUsage="digitalSignature"),
+    "permits our names": extend(nameConstraints="critical,permitted;DNS:quiesce,permitted;DNS:localhost"),
+    "permits other names": extend(nameConstraints="critical,permitted;DNS:corp.test"),
+    "excludes our name": extend(nameConstraints="critical,excluded;DNS:quiesce"),
+    "version 1": extend(basicConstraints="", keyUsage=""),
+}
+LEAF_TRAITS = COMMON_TRAITS | {
+    "authority": extend(basicConstraints="CA:TRUE"),
+    "no purposes": extend(extendedKeyUsage=""),
+    "may not sign": extend(keyUsage="keyEncipherment"),
+    "netscape client and server": extend(nsCertType="client,server"),
+    "other name": extend(subjectAltName="DNS:www.corp.test"),
+    "longer name": extend(subjectAltName="DNS:quiesce.corp.test"),
+    "no name": extend(subjectAltName=""),
+}
+LAYOUTS = (
+    "usual",
+    "reversed",
+    "repeated",
+    "root appended",
+    "stranger appended",
+    "intermediates missing",
+    "intermediates trusted",
+    "intermediates in both",
+    "only issuer trusted",
+    "several roots",
+    "other root",
+    "other root with ours appended",
+    "cross-signed",
+    "both cross-signed editions",
+)
+# gRPC's TLS library cannot serve with these keys. Their chains are valid, and a command may sign its tokens with them.
+KEYS_WITHOUT_GRPC = ("ed25519", "p521")
+
+
+@dataclass(frozen=True)
+class SetUp:
+    """A chain and its files. `authorities` has the traits of each authority, starting with the root."""
+
+    authorities: Sequence[Sequence[str]] = ((), ())
+    leaf: Sequence[str] = ()
+    layout: str = "usual"
+
+
+def build_profile(traits: Sequence[str], known_traits: Mapping[str, dict[str, Any]], issuer_key: object) -> Profile:
+    profile = Profile()
+    for trait in traits:
+        changes = known_traits[trait]
+        extensions = {**(profile.extensions or {}), **changes.get("extensions", {})}
+        profile = replace(profile, **{**changes, "extensions": extensions})
+    # Ed25519 has a fixed hash function.
+    return replace(profile, options="") if (issuer_key or profile.key) == "ed25519" else profile
+
+
+def install(set_up: SetUp, directory: Path) -> Path:
+    profile = build_profile(set_up.authorities[0], AUTHORITY_TRAITS, issuer_key=None)
+    issuer = create_root(directory, "Root", profile)
+    for number, traits in enumerate(set_up.authorities[1:]):
+        profile = build_profile(traits, AUTHORITY_TRAITS, profile.key)
+        issuer = issuer.issue_intermediate(f"Intermediate {number}", profile)
+    leaf = issuer.issue_leaf("daemon", build_profile(set_up.leaf, LEAF_TRAITS, profile.key))
+    sent, trusted = arrange(leaf, set_up.layout, directory)
+    return leaf.install(directory / "daemon", sent=sent, trusted=trusted)
+
+
+def arrange(
+    leaf: CompanyCertificate, layout: str, directory: Path
+) -> tuple[list[CompanyCertificate], list[CompanyCertificate]]:
+    """Return the certificates that follow the leaf in tls.crt, and the certificates in ca.crt."""
+    root = leaf.root
+    chain = leaf.intermediates
+    if layout == "usual":
+        return chain, [root]
+    issuer = [*chain, root][0]
+    other_root = create_root(directory, "Other Root")
+    issuer_name = f"Intermediate {len(chain) - 1}" if chain else "Root"
+    cross_signed = other_root.issue_intermediate(issuer_name, Profile(key=issuer.key))
+    return {
+        "reversed": (chain[::-1], [root]),
+        "repeated": ([*chain, *chain], [root]),
+        "root appended": ([*chain, root], [root]),
+        "stranger appended": ([*chain, other_root], [root]),
+        "intermediates missing": ([], [root]),
+        "intermediates trusted": ([], [*chain, root]),
+        "intermediates in both": ([*chain, root], [root, *chain]),
+        "only issuer trusted": (chain, [issuer]),
+        "several roots": (chain, [other_root, root]),
+        "other root": (chain, [other_root]),
+        "other root with ours appended": ([*chain, root], [other_root]),
+        "cross-signed": ([cross_signed], [other_root]),
+        "both cross-signed editions": ([*chain, cross_signed], [other_root, root]),
+    }[layout]
+
+
+async def is_accepted_by_internal_port(directory: Path) -> bool:
+    """Connect two daemons through a socket, with the internal port's TLS contexts."""
+
+    async def greet(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"hello")
+        writer.close()
+
+    try:
+        certificate = DaemonCertificate(directory)
+    except FileUnusable:
+        return False
+    server_context = certificate.load_ssl_context(ssl.PROTOCOL_TLS_SERVER)
+    client_context = certificate.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT)
+    async with await asyncio.start_server(greet, "127.0.0.1", ssl=server_context) as server:
+        address = server.sockets[0].getsockname()
+        try:
+            reader, writer = await asyncio.open_connection(*address, ssl=client_context, server_hostname="quiesce")
+            try:
+                return await reader.read() == b"hello"
+            finally:
+                writer.transport.abort()
+        except OSError:
+            return False
+
+
+async def is_accepted_by_grpc(directory: Path) -> bool:
+    """Call a plain gRPC server, which answers UNIMPLEMENTED once the handshake has succeeded."""
+    key_pair = ((directory / "tls.key").read_bytes(), (directory / "tls.crt").read_bytes())
+    server = grpc.aio.server()
+    try:
+        port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([key_pair]))
+    except RuntimeError:
+        return False
+    await server.start()
+    credentials = grpc.ssl_channel_credentials((directory / "ca.crt").read_bytes())
+    options = [("grpc.ssl_target_name_override", "quiesce"), ("grpc.enable_http_proxy", 0)]
+    async with grpc.aio.secure_channel(f"127.0.0.1:{port}", credentials, options) as channel:
+        call: Any = channel.unary_unary("/any.Service/Method")
+        code = await call(b"", timeout=60).code()
+    await server.stop(0)
+    assert code in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNAVAILABLE)
+    return bool(code == grpc.StatusCode.UNIMPLEMENTED)
+
+
+def sign(directory: Path) -> str:
+    return sign_token(directory / "tls.crt", directory / "tls.key")
+
+
+def explain_token_rejection(directory: Path) -> str:
+    try:
+        verify_token(sign(directory), (directory / "ca.crt").read_bytes())
+    except CertificateRejected as error:
+        return error.message()
+    return ""
+
+
+def list_doctor_errors(directory: Path) -> list[str]:
+    problems = check_certificates([HostedDaemon(listen="127.0.0.1:0", metrics="", certificates=directory)])
+    return [problem.text for problem in problems if problem.severity is Severity.ERROR]
+
+
+def check_agreement(directory: Path, *, can_serve_grpc: bool = True) -> bool:
+    """Check that the token check and `doctor` agree with TLS about a daemon's files. Return whether they are valid."""
+    is_valid_internally = asyncio.run(is_accepted_by_internal_port(directory))
+    is_valid_for_grpc = asyncio.run(is_accepted_by_grpc(directory))
+    verdicts = f"internal port: {is_valid_internally}, gRPC: {is_valid_for_grpc}"
+
+    rejection = explain_token_rejection(directory)
+    is_valid_chain = is_valid_internally and (is_valid_for_grpc or not can_serve_grpc)
+    assert (not rejection) == is_valid_chain, f"{verdicts}, token: {rejection or 'accepted'}"
+    errors = list_doctor_errors(directory)
+    assert (not errors) == (is_valid_internally and is_valid_for_grpc), f"{verdicts}, doctor: {errors}"
+    return is_valid_chain
+
+
+def check_set_up(set_up: SetUp, directory: Path) -> bool:
+    can_serve_grpc = build_profile(set_up.leaf, LEAF_TRAITS, None).key not in KEYS_WITHOUT_GRPC
+    return check_agreement(install(set_up, directory), can_serve_grpc=can_serve_grpc)
+
+
+SINGLE_CHANGES = {
+    **{f"root: {trait}": SetUp(authorities=[[trait], []]) for trait in AUTHORITY_TRAITS},
+    **{f"intermediate: {trait}": SetUp(authorities=[[], [trait]]) for trait in AUTHORITY_TRAITS},
+    **{f"leaf: {trait}": SetUp(leaf=[trait]) for trait in LEAF_TRAITS},
+    **{f"layout: {layout}": SetUp(authorities=[[], [], []], layout=layout) for layout in LAYOUTS},
+}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("change", SINGLE_CHANGES)
+def test_token_check_agrees_with_tls_about_each_change(change: str, tmp_path: Path) -> None:
+    check_set_up(SINGLE_CHANGES[change], tmp_path)
+
+
+def draw_traits(known_traits: Mapping[str, object]) -> st.SearchStrategy[list[str]]:
+    # Most certificates stay ordinary, because otherwise nearly every chain would be invalid.
+    return st.just([]) | st.lists(st.sampled_from(sorted(known_traits)), max_size=2)
+
+
+SET_UPS = st.builds(
+    SetUp,
+    authorities=st.lists(draw_traits(AUTHORITY_TRAITS), min_size=1, max_size=3),
+    leaf=draw_traits(LEAF_TRAITS),
+    layout=st.sampled_from(LAYOUTS),
+)
+
+
+@pytest.mark.extended
+@given(SET_UPS)
+def test_token_check_agrees_with_tls_about_generated_chains(set_up: SetUp) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        check_set_up(set_up, Path(directory))
+
+
+@pytest.mark.parametrize(
+    "set_up",
+    [
+        SetUp(authorities=[[], [], []]),
+        # Version 0.6.0 works with these authorities, which the rules of the public web reject.
+        SetUp(authorities=[["ed25519"]]),
+        SetUp(authorities=[["version 1"]], leaf=["no key ids", "no purposes"]),
+    ],
+    ids=["two intermediates", "Ed25519", "version 1"],
+)
+def test_valid_chain_is_accepted(set_up: SetUp, tmp_path: Path) -> None:
+    assert check_set_up(set_up, tmp_path)
+
+
+def test_signature_with_pss_padding_is_accepted(tmp_path: Path) -> None:
+    root = create_root(tmp_path, profile=Profile(key="rsa2048"))
+    leaf = root.issue_leaf("daemon", Profile(options="-sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:digest"))
+    assert check_agreement(leaf.install(tmp_path / "daemon"))
+
+
+@pytest.mark.parametrize("constraints", ["CA:TRUE", "CA:FALSE"])
+def test_self_signed_daemon_certificate_is_accepted(constraints: str, tmp_path: Path) -> None:
+    extensions = {"subjectAltName": "DNS:quiesce", "basicConstraints": constraints, "keyUsage": ""}
+    certificate = create_root(tmp_path, "daemon", Profile(extensions=extensions))
+    assert check_agreement(certificate.install(tmp_path / "daemon"))
+
+
+@pytest.mark.parametrize(
+    ("set_up", "cause"),
+    [
+        (SetUp(leaf=["other name"]), "`daemon` does not contain the DNS name `quiesce`"),
+        (SetUp(leaf=["server only"]), "`daemon` lacks the extended key usage clientAuth"),
+        (SetUp(authorities=[[], ["expired"]]), "the certificate authority expired at"),
+        (SetUp(authorities=[[], ["no authority"]]), "the certificate authority `Intermediate 0` is not valid"),
+        (SetUp(layout="intermediates missing"), "untrusted authority, `Intermediate 0`"),
+        (SetUp(layout="only issuer trusted"), "ca.crt contains the intermediate `Intermediate 0`, but not its root"),
+    ],
+)
+def test_rejection_names_its_cause(set_up: SetUp, cause: str, tmp_path: Path) -> None:
+    directory = install(set_up, tmp_path)
+    assert not check_agreement(directory)
+    rejection = explain_token_rejection(directory)
+    assert cause in rejection
+    assert "Log in" not in rejection
+
+
+@pytest.mark.parametrize(
+    ("authority_profile", "leaf_profile", "cause"),
+    [
+        (Profile(), Profile(key="ed25519"), "gRPC needs an RSA"),
+        (Profile(), Profile(key="secp256k1"), "this type of key cannot sign tokens"),
+        (Profile(extensions={"nameConstraints": "excluded;IP:10.0.0.0/255.0.0.0"}), Profile(), "name constraints"),
+    ],
+)
+def test_doctor_rejects_a_valid_chain_that_grpc_cannot_use(
+    authority_profile: Profile, leaf_profile: Profile, cause: str, tmp_path: Path
+) -> None:
+    leaf = create_root(tmp_path, profile=authority_profile).issue_leaf("daemon", leaf_profile)
+    directory = leaf.install(tmp_path / "daemon")
+    assert not asyncio.run(is_accepted_by_grpc(directory))
+    [error] = list_doctor_errors(directory)
+    assert cause in error
+
+
+def test_server_with_another_name_cannot_issue_a_daemon_certificate(tmp_path: Path) -> None:
+    web_server = create_root(tmp_path).issue_intermediate("Issuing").issue_leaf("www", dns_names=["www.corp.test"])
+    assert not check_agreement(web_server.issue_leaf("daemon").install(tmp_path / "forged"))
+
+
+def test_replaced_intermediate_is_sent_without_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tls, "RELOAD_INTERVAL_S", 0)
+    root = create_root(tmp_path)
+    directory = root.issue_intermediate("Old").issue_leaf("old").install(tmp_path / "daemon")
+    authorities = root.certificate.read_bytes()
+    certificate = DaemonCertificate(directory)
+    old_token = certificate.get_signed_token()
+
+    root.issue_intermediate("New").issue_leaf("new").install(directory)
+    assert verify_token(certificate.get_signed_token(), authorities)[0] == "new"
+    assert verify_token(old_token, authorities)[0] == "old"
+
+
+def test_token_ends_with_its_intermediate(tmp_path: Path) -> None:
+    intermediate = create_root(tmp_path).issue_intermediate("Issuing", Profile(ends=timedelta(minutes=5)))
+    directory = intermediate.issue_leaf("daemon").install(tmp_path / "daemon")
+    _, expires_s = verify_token(sign(directory), (directory / "ca.crt").read_bytes())
+    assert expires_s * 1000 == read_daemon_expiry(directory).authority_expires_ms
+
+
+def pad(size: int) -> Profile:
+    """Return the profile of a certificate that is larger by `size` bytes."""
+    return Profile(extensions={"nsComment": "x" * size})
+
+
+def test_largest_token_passes_the_servers_limit_for_metadata(tmp_path: Path) -> None:
+    intermediate = create_root(tmp_path).issue_intermediate("Issuing", pad(6_500))
+    directory = intermediate.issue_leaf("daemon").install(tmp_path / "daemon")
+    assert len(sign(directory)) > 0.9 * DAEMON_TOKEN_BYTES
+    # With its default limits, gRPC would reject most of these calls, at random.
+    for _ in range(5):
+        assert asyncio.run(try_local_call(DaemonCertificate(directory))) == ""
+
+
+def test_chain_that_is_too_large_for_a_token_works_from_the_trusted_file(tmp_path: Path) -> None:
+    root = create_root(tmp_path)
+    intermediate = root.issue_intermediate("Issuing", pad(9_000))
+    leaf = intermediate.issue_leaf("daemon")
+    with pytest.raises(FileUnusable, match="Move the intermediates"):
+        sign(leaf.install(tmp_path / "daemon"))
+
+    directory = leaf.install(tmp_path / "daemon", trusted=[root, intermediate])
+    assert explain_token_rejection(directory) == ""
+    assert "intermediates" not in jwt.get_unverified_header(sign(directory))
+
+
+def test_malformed_and_oversized_chains_are_refused(tmp_path: Path) -> None:
+    directory = install(SetUp(), tmp_path)
+    header = jwt.get_unverified_header(sign(directory))
+    # Version 0.6.0 insists on this.
+    (encoded_leaf,) = header["x5c"]
+    assert x509.load_der_x509_certificate(base64.b64decode(encoded_leaf)).subject.rfc4514_string() == "CN=daemon"
+
+    def verify(**changes: object) -> None:
+        token = jwt.encode({"exp": 1 << 40}, (directory / "tls.key").read_bytes(), "ES256", headers=header | changes)
+        verify_token(token, (directory / "ca.crt").read_bytes())
+
+    verify(intermediates=header["intermediates"] * DAEMON_TOKEN_INTERMEDIATES)
+    with pytest.raises(NotAuthenticated, match="longer than"):
+        verify(padding="x" * DAEMON_TOKEN_BYTES)
+    too_many = header["intermediates"] * (DAEMON_TOKEN_INTERMEDIATES + 1)
+    for intermediates in (too_many, None, 1, "text", ["text"], [1], [[]], {"a": 1}):
+        with pytest.raises(NotAuthenticated, match="token is not valid"):
+            verify(intermediates=intermediates)
+
+
+@pytest.mark.parametrize(("lifetime", "warning_ms"), [(DAY, DAY_MS // 4), (365 * DAY, 30 * DAY_MS)])
+def test_expiry_warning_scales_with_the_lifetime(lifetime: timedelta, warning_ms: int, tmp_path: Path) -> None:
+    root = create_root(tmp_path, profile=Profile(ends=3_650 * DAY))
+    intermediate = root.issue_intermediate("Issuing", Profile(begins=timedelta(), ends=2 * lifetime))
+    leaf = intermediate.issue_leaf("daemon", Profile(begins=timedelta(), ends=lifetime))
+    expiry = read_daemon_expiry(leaf.install(tmp_path / "daemon"))
+
+    first_warning_ms = expiry.certificate_expires_ms - warning_ms
+    assert not expiry.needs_new_certificate(first_warning_ms - 1)
+    assert expiry.needs_new_certificate(first_warning_ms + 1)
+    assert not expiry.needs_new_authority(first_warning_ms + 1)
+    assert expiry.needs_new_authority(expiry.authority_expires_ms - warning_ms + 1)
+
+
+def test_expiry_of_the_trusted_root_counts_although_a_renewed_one_is_sent(tmp_path: Path) -> None:
+    old_root = create_root(tmp_path, profile=Profile(begins=-365 * DAY, ends=DAY))
+    renewed_root = create_root(tmp_path, profile=Profile(key=old_root.key))
+    directory = renewed_root.issue_leaf("daemon").install(tmp_path / "daemon", sent=[renewed_root], trusted=[old_root])
+    assert read_daemon_expiry(directory).needs_new_authority(clock_ms())
