@@ -272,6 +272,9 @@ class CallDispatcher:
             address = self.router.choose_node(target, clocks.monotonic())
         attempts.tried_in_round.add(address)
         attempts.address = address
+        if self.router.may_be_load_balancer(address):
+            # Spread the calls. Concurrent ones stay on one node, because they share their batches and their probes.
+            self.connections.renew_affinity(address, only_if_idle=True)
         return address
 
     def _should_retry_failed_leader(self, attempts: RetryState) -> bool:
@@ -302,8 +305,11 @@ class CallDispatcher:
         now_s = clocks.monotonic()
         self.router.handle_event(to_routing_event(address, error), now_s)
         can_retry = attempts.record_failure(address, error)
-        if isinstance(error, AwaitingRestore):
-            # This node is empty and waiting for a restore. If all nodes are, retrying cannot help.
+        if can_retry and self.router.may_be_load_balancer(address):
+            self.connections.renew_affinity(address)
+        if isinstance(error, AwaitingRestore) and address not in self.router.list_tunnels():
+            # This node is empty and waiting for a restore. If all nodes are, retrying cannot help. An answer through a
+            # tunnel does not count, because a load balancer has further nodes behind it.
             attempts.awaiting_restore |= {address}
             if attempts.awaiting_restore.issuperset(self.router.addresses):
                 error = ClusterAwaitsRestore()
@@ -321,7 +327,7 @@ class CallDispatcher:
 
         # Search for a new primary if this cluster is no longer the primary or no longer at this address. Also search
         # if it seems to be down and some configured addresses are not its members, because they may be a standby's.
-        is_down = is_unanswered(error) or isinstance(error, NoLeader)
+        is_down = is_unanswered(error) or isinstance(error, NoLeader | AwaitingRestore)
         if isinstance(error, (*_ROLE_REFUSALS, *_ADDRESS_REFUSALS)) or (is_down and self.router.list_tunnels()):
             self.tracker.start_search()
 

@@ -18,6 +18,7 @@ import grpc.aio
 
 from quiesce import clocks
 from quiesce.addresses import split_address
+from quiesce.client.affinity import ServerAffinity
 from quiesce.client.batching import BatchedMethod, Batcher
 from quiesce.client.lifecycle import ProcessLocal, process
 from quiesce.client.loop_thread import ClientLoop
@@ -79,8 +80,8 @@ class Connection:
         self.channel = channel
         # An upper bound on the round trip: the shortest time that a call, or setting up the connection, has taken.
         self.round_trip_s = math.inf
-        # When the latest response arrived, on the monotonic clock.
-        self.responded_s = -math.inf
+        # For new calls. A running call keeps the affinity with which it was sent.
+        self.affinity = ServerAffinity()
         self._on_leader = on_leader
         self.running_calls = 0
         self.opened_s = clocks.monotonic()
@@ -207,6 +208,12 @@ class ConnectionPool(ProcessLocal):
             self._by_address[address] = connection
         return connection
 
+    def renew_affinity(self, address: str, *, only_if_idle: bool = False) -> None:
+        """Give later calls a new routing key, for which an HTTP/2 proxy may choose another server."""
+        connection = self._by_address.get(address)
+        if connection is not None and not (only_if_idle and connection.affinity.running_attempts):
+            connection.affinity = ServerAffinity()
+
     async def reconnect(self, address: str) -> None:
         """Give later calls a new connection to an address, for which a TCP load balancer may choose another server.
 
@@ -319,8 +326,13 @@ class ConnectionPool(ProcessLocal):
         *,
         any_cluster: bool = False,
         metadata: Metadata = (),
+        affinity: ServerAffinity | None = None,
     ) -> Response:
-        """Send one request and return its response. `any_cluster` skips the node's check of the cluster id."""
+        """Send one request and return its response.
+
+        `any_cluster` skips the node's check of the cluster id. With the `affinity` of an earlier call, an HTTP/2 proxy
+        chooses the server that it chose for that call.
+        """
         return await self.send_unary(
             self.get_connection(address),
             select_method,
@@ -329,6 +341,7 @@ class ConnectionPool(ProcessLocal):
             timeout_s,
             any_cluster=any_cluster,
             metadata=metadata,
+            affinity=affinity,
         )
 
     async def send_unary(
@@ -341,19 +354,21 @@ class ConnectionPool(ProcessLocal):
         *,
         any_cluster: bool = False,
         metadata: Metadata = (),
+        affinity: ServerAffinity | None = None,
     ) -> Response:
         """Like `call_unary`, on a connection that the caller has just looked up."""
+        affinity = affinity or connection.affinity
         started_s = clocks.monotonic()
         connection.running_calls += 1
         try:
-            metadata += self._build_metadata(any_cluster=any_cluster)
+            metadata += affinity.metadata + self._build_metadata(any_cluster=any_cluster)
             response = await connection.send(select_method, request, timeout_s, metadata)
         except (grpc.aio.AioRpcError, grpc.aio.UsageError, QuiesceError, asyncio.CancelledError) as failure:
             waited_s = max(round(clocks.monotonic() - started_s, 1), 0.1)
             error = self._translate_failure(failure, connection.address, operation, waited_s)
         else:
-            connection.responded_s = clocks.monotonic()
-            connection.round_trip_s = min(connection.round_trip_s, connection.responded_s - started_s)
+            affinity.responded_s = clocks.monotonic()
+            connection.round_trip_s = min(connection.round_trip_s, affinity.responded_s - started_s)
             return response
         finally:
             connection.running_calls -= 1
@@ -371,16 +386,19 @@ class ConnectionPool(ProcessLocal):
         idle_timeout_s: float,
         any_cluster: bool = False,
         metadata: Metadata = (),
+        affinity: ServerAffinity | None = None,
     ) -> AsyncGenerator[Response, None]:
         """Open a stream to one daemon and yield its responses. Closing the generator cancels the stream.
 
         Wait at most `first_timeout_s` for the first response, and `idle_timeout_s` for each later one. Errors are
         raised only after the stream is released, so that their tracebacks do not keep gRPC objects alive.
-        `any_cluster` skips the check that the daemon belongs to this client's cluster.
+        For `any_cluster` and `affinity`, see `call_unary`.
         """
         metadata += self._build_metadata(any_cluster=any_cluster)
-        # There is no overall deadline, because a stream may run as long as responses arrive and the caller may be slow.
         connection = self.get_connection(address)
+        affinity = affinity or connection.affinity
+        metadata += affinity.metadata
+        # There is no overall deadline, because a stream may run as long as responses arrive and the caller may be slow.
         stream = select_method(connection)(request, metadata=metadata)
         self._streams.add(stream)
         connection.running_calls += 1
@@ -402,7 +420,7 @@ class ConnectionPool(ProcessLocal):
                     break
                 if response is grpc.aio.EOF:
                     return
-                connection.responded_s = clocks.monotonic()
+                affinity.responded_s = clocks.monotonic()
                 yield cast("Response", response)
                 timeout_s = idle_timeout_s
         finally:

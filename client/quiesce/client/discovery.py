@@ -137,6 +137,8 @@ class Discovery:
             is_untrusted = isinstance(attempts.last_error, UntrustedCertificate)
             if is_untrusted and clocks.monotonic() - attempts.started_s >= PROBE_TIMEOUT_S:
                 raise attempts.last_error
+            for address in self._seeds:
+                self._connections.renew_affinity(address)
             await attempts.back_off()
         attempts.contacted.clear()
 
@@ -362,6 +364,7 @@ class Discovery:
             self.start_probing()
 
         if self._router.may_be_load_balancer(address):
+            self._connections.renew_affinity(address)
             await self._connections.reconnect(address)
 
     def _is_expected_node(self, address: str, status: node_pb2.NodeStatus) -> bool:

@@ -36,7 +36,7 @@ from quiesce.v1.records_pb2 import Operation, ScanIndexResponse
 
 if TYPE_CHECKING:
     from quiesce.client.sql.single_reads import KnownDefinition
-    from quiesce.client.sql.statements import NodeView
+    from quiesce.client.sql.views import NodeView
 
 Response = TypeVar("Response")
 
@@ -332,7 +332,7 @@ class AsyncRawClient:
         """
         # Deferred, because the SQL engine is slow to import.
         from quiesce.client.sql.single_reads import KnownDefinition
-        from quiesce.client.sql.statements import NodeView
+        from quiesce.client.sql.views import NodeView
 
         request = arguments.build_message(
             records_pb2.OpenViewRequest,

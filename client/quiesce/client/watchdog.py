@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from google.protobuf.message import Message
 
 from quiesce import clocks
+from quiesce.client.affinity import ServerAffinity
 from quiesce.client.connections import Connection, ConnectionPool, Request, Response, cancel_tasks
 from quiesce.client.retries import RetryState, SharedTimer
 from quiesce.errors import DeadlineExceeded, QuiesceError, Unavailable
@@ -64,8 +64,9 @@ class _Attempt(Generic[Status]):
     """A request that is waiting for its response."""
 
     address: str
-    # Behind a load balancer, a newer connection to the same address may lead to another server.
+    # Behind a load balancer, a newer connection or routing key may lead to another server.
     connection: Connection
+    affinity: ServerAffinity
     call: RetryState
     request: Any
     is_suitable: Callable[[Status], bool] | None
@@ -74,14 +75,14 @@ class _Attempt(Generic[Status]):
 
 
 class Watchdog(Generic[Status]):
-    """Supervises the attempts that are sent through `connections`. Attempts on one connection share their probes."""
+    """Supervises the attempts that are sent through `connections`. Attempts on one server share their probes."""
 
     def __init__(self, connections: ConnectionPool, probe: Probe[Status]) -> None:
         self._connections = connections
         self._probe = probe
         # Connections that carry only probes. They are opened only while large requests fill the ordinary connections.
         self._spare_connections: ConnectionPool | None = None
-        self._latest_probes: dict[Connection, _SentProbe[Status]] = {}
+        self._latest_probes: dict[tuple[Connection, ServerAffinity], _SentProbe[Status]] = {}
         # The size of all requests that have been waiting for longer than the probe interval.
         self._overdue_bytes = 0
         # Most responses arrive long before the first probe is due, so they do not pay for a monitor task.
@@ -125,7 +126,11 @@ class Watchdog(Generic[Status]):
         response = self._connections.send_unary(
             attempt.connection, select_method, request, attempts.operation, timeout_s, metadata=metadata
         )
-        return await self._supervise(attempt, response)
+        attempt.affinity.running_attempts += 1
+        try:
+            return await self._supervise(attempt, response)
+        finally:
+            attempt.affinity.running_attempts -= 1
 
     async def stream(
         self,
@@ -150,18 +155,22 @@ class Watchdog(Generic[Status]):
             idle_timeout_s=attempts.timeout_s,
             metadata=metadata,
         )
-        async with aclosing(responses):
+        attempt.affinity.running_attempts += 1
+        try:
             response = await self._supervise(attempt, anext(responses, None))
             while response is not None:
                 yield response
                 response = await anext(responses, None)
+        finally:
+            attempt.affinity.running_attempts -= 1
+            await responses.aclose()
 
     async def _open_attempt(
         self, address: str, attempts: RetryState, request: Any, is_suitable: Callable[[Status], bool] | None
     ) -> _Attempt[Status]:
         """Return a new attempt as soon as its request can be sent."""
         connection = self._connections.find_ready_connection(address) or await self._connect(address, attempts)
-        return _Attempt(address, connection, attempts, request, is_suitable, asyncio.Timeout(None))
+        return _Attempt(address, connection, connection.affinity, attempts, request, is_suitable, asyncio.Timeout(None))
 
     async def _connect(self, address: str, attempts: RetryState) -> Connection:
         """Wait for the connection for as long as a probe may take."""
@@ -242,7 +251,7 @@ class Watchdog(Generic[Status]):
                 return ""
             else:
                 return "the server reports that it cannot serve the request now"
-        if attempt.connection.responded_s >= started_s:
+        if attempt.affinity.responded_s >= started_s:
             return ""
         return "timed out, and the server does not answer a health check"
 
@@ -255,17 +264,23 @@ class Watchdog(Generic[Status]):
             for probed, probe in self._latest_probes.items()
             if not probe.answer.done() or probe.sent_s > fresh_since_s
         }
-        if connection not in self._latest_probes:
-            # Each attempt decides for itself how long it waits for the probe.
-            timeout_s = max(attempt.call.timeout_s, _SHORT_TIMEOUT_S)
-            answer = asyncio.create_task(self._send_probe(attempt.address, connection, timeout_s))
-            self._latest_probes[connection] = _SentProbe(answer, now_s)
-        return self._latest_probes[connection].answer
+        server = (connection, attempt.affinity)
+        if server not in self._latest_probes:
+            answer = asyncio.create_task(self._send_probe(attempt, connection))
+            self._latest_probes[server] = _SentProbe(answer, now_s)
+        return self._latest_probes[server].answer
 
-    async def _send_probe(self, address: str, connection: Connection, timeout_s: float) -> Status | QuiesceError:
+    async def _send_probe(self, attempt: _Attempt[Status], connection: Connection) -> Status | QuiesceError:
+        # Each attempt decides for itself how long it waits for the probe.
+        timeout_s = max(attempt.call.timeout_s, _SHORT_TIMEOUT_S)
         try:
             return await self._connections.call_unary(
-                address, lambda _: self._probe.select_method(connection), self._probe.request, "the probe", timeout_s
+                attempt.address,
+                lambda _: self._probe.select_method(connection),
+                self._probe.request,
+                "the probe",
+                timeout_s,
+                affinity=attempt.affinity,
             )
         except QuiesceError as error:
             return error

@@ -125,7 +125,23 @@ class ScanStalled(NotApplied, status=Status.ABORTED, retryable=True):
 class ViewClosed(NotApplied, status=Status.ABORTED):
     template = (
         "Read view {view} of database `{database}` is not open on this node. If the server closed the view, check the "
-        "error from `OpenView` for the reason. Open a new view and repeat your reads."
+        "error from `OpenView` for the reason. Open a new view and repeat your reads. If `OpenView` is still running "
+        "on another node, send the same `quiesce-routing-key` header with it and with its reads."
+    )
+
+
+class ViewMisrouted(NotApplied, status=Status.FAILED_PRECONDITION):
+    template = (
+        "A read of this query reached a node that does not have the query's view, because the proxy at {address} sends "
+        "related calls to different nodes ({nodes}). Configure the proxy to hash on the `quiesce-routing-key` header: "
+        "`hash $http_quiesce_routing_key consistent` in nginx, or `balance hdr(quiesce-routing-key)` in HAProxy."
+    )
+
+
+class ViewUnreachable(NotApplied, status=Status.ABORTED):
+    template = (
+        "The query lost its view, because {address} now leads to node {node_id}, and another node has the view. This "
+        "happens when a node starts, stops or fails a health check. Run the query again."
     )
 
 

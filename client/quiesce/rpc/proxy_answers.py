@@ -48,8 +48,8 @@ def explain_proxy_answer(code: grpc.StatusCode, text: str, address: str, seconds
         return ProxyRefused(address=address, answer=f"{code.name} ({text})", remedy=_ACCESS_REMEDY)
     if code is not grpc.StatusCode.DEADLINE_EXCEEDED and _STREAM_ENDED.search(text):
         detail = (
-            "the call was reset, or its response was not gRPC. If a proxy is in between, its log has the cause. Check "
-            "its timeouts and its size limit (`grpc_read_timeout` and `client_max_body_size` in nginx)"
+            "the call was reset, or its response was not gRPC. The server may have stopped. If it is running, check "
+            "the log, timeouts and size limit of any proxy (`grpc_read_timeout` and `client_max_body_size` in nginx)"
         )
         return Unavailable(addresses=address, seconds=f"{seconds:g}", detail=detail)
     return None

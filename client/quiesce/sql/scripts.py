@@ -357,7 +357,8 @@ class ScriptSession:
                 if not self._database.is_view_lost(error):
                     raise
                 self._get_transaction().view_error = error
-        raise TransactionAborted(cause=str(self._get_transaction().view_error).removesuffix("."))
+        view_error = self._get_transaction().view_error
+        raise TransactionAborted(cause=str(view_error).removesuffix(".")) from view_error
 
     def _get_transaction(self) -> _OpenTransaction:
         if self._transaction is None:

@@ -174,7 +174,8 @@ class RecordsServicer(object):
     def OpenView(self, request, context):
         """Opens a consistent view of the store, so that several reads see the same state. Pass the returned id as `view` to
         Get, Lookup, ReadRanges, Scan or ScanIndex, on the same node and for the same database. Only one scan of each
-        kind runs at a time, and others are queued.
+        kind runs at a time, and others are queued. To reach the same node through an HTTP/2 proxy, send the same random
+        value in the `quiesce-routing-key` metadata with this call and with the reads.
 
         The view lasts as long as this call: after one response, the call stays open until the client cancels it. The
         call fails with SCAN_STALLED if the view is unused for a minute (the node's `scan_stall` setting), with

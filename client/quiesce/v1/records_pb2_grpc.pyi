@@ -69,7 +69,8 @@ class RecordsStub:
     OpenView: _grpc.UnaryStreamMultiCallable[_records_pb2.OpenViewRequest, _records_pb2.OpenViewResponse]
     """Opens a consistent view of the store, so that several reads see the same state. Pass the returned id as `view` to
     Get, Lookup, ReadRanges, Scan or ScanIndex, on the same node and for the same database. Only one scan of each
-    kind runs at a time, and others are queued.
+    kind runs at a time, and others are queued. To reach the same node through an HTTP/2 proxy, send the same random
+    value in the `quiesce-routing-key` metadata with this call and with the reads.
 
     The view lasts as long as this call: after one response, the call stays open until the client cancels it. The
     call fails with SCAN_STALLED if the view is unused for a minute (the node's `scan_stall` setting), with
@@ -118,7 +119,8 @@ class RecordsAsyncStub(RecordsStub):
     OpenView: _aio.UnaryStreamMultiCallable[_records_pb2.OpenViewRequest, _records_pb2.OpenViewResponse]  # type: ignore[assignment]
     """Opens a consistent view of the store, so that several reads see the same state. Pass the returned id as `view` to
     Get, Lookup, ReadRanges, Scan or ScanIndex, on the same node and for the same database. Only one scan of each
-    kind runs at a time, and others are queued.
+    kind runs at a time, and others are queued. To reach the same node through an HTTP/2 proxy, send the same random
+    value in the `quiesce-routing-key` metadata with this call and with the reads.
 
     The view lasts as long as this call: after one response, the call stays open until the client cancels it. The
     call fails with SCAN_STALLED if the view is unused for a minute (the node's `scan_stall` setting), with
@@ -218,7 +220,8 @@ class RecordsServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_records_pb2.OpenViewResponse], _abc.AsyncIterator[_records_pb2.OpenViewResponse]]:
         """Opens a consistent view of the store, so that several reads see the same state. Pass the returned id as `view` to
         Get, Lookup, ReadRanges, Scan or ScanIndex, on the same node and for the same database. Only one scan of each
-        kind runs at a time, and others are queued.
+        kind runs at a time, and others are queued. To reach the same node through an HTTP/2 proxy, send the same random
+        value in the `quiesce-routing-key` metadata with this call and with the reads.
 
         The view lasts as long as this call: after one response, the call stays open until the client cancels it. The
         call fails with SCAN_STALLED if the view is unused for a minute (the node's `scan_stall` setting), with

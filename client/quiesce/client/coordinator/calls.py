@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -45,6 +45,8 @@ _log = logging.getLogger(__name__)
 _RETRY_PAUSE_S = 0.3
 _OUTAGE_REPORT_INTERVAL_S = 30.0
 _CHUNK_BYTES = 1 << 20
+# A load balancer chooses a coordinator at random. After this many retries, probably none of them is running.
+_BROKEN_CALL_RETRIES = 5
 # These errors suggest that another coordinator may now be the leader.
 COORDINATOR_LOST = (CoordinatorNotLeader, JobTakenOver, Unavailable, DeadlineExceeded)
 
@@ -83,13 +85,16 @@ class CoordinatorDispatcher:
         self._address = addresses[0]
         self._has_connected = False
 
-    async def send(self, call: RpcCall[ResponseT], deadline_s: float | None = None) -> AsyncGenerator[ResponseT, None]:
+    async def send(
+        self, call: RpcCall[ResponseT], deadline_s: float | None = None, on_keepalive: Callable[[], None] = lambda: None
+    ) -> AsyncGenerator[ResponseT, None]:
         """Send a call to the leading coordinator and yield its responses.
 
         While the coordinator is down, overloaded or not the leader, the call is retried, so that another one can take
         over. The timeout covers all attempts until the first response. In a stream, it then limits the silence.
         Nothing is retried after the first response, because the caller would receive responses twice. A caller
         that reopens a broken stream passes the `deadline_s` for its next response, on the monotonic clock.
+        `on_keepalive` tells that caller that a stream which has responded is still intact.
 
         Only if the client has a `repository_wait` does the timeout start again, each time that the coordinator reports
         that it is still waiting for its repository.
@@ -106,7 +111,7 @@ class CoordinatorDispatcher:
         while True:
             address = self._address
             try:
-                async with contextlib.aclosing(self._send_once(address, call, attempts)) as responses:
+                async with contextlib.aclosing(self._send_once(address, call, attempts, on_keepalive)) as responses:
                     async for response in responses:
                         has_response = True
                         self._has_connected = True
@@ -136,8 +141,11 @@ class CoordinatorDispatcher:
 
                 awaits_leader = awaits_leader or isinstance(error, CoordinatorNotLeader)
                 abandoned = attempts.abandoned_count > 0
+                may_reach_another = is_server_lost(error) and attempts.backoff_count < _BROKEN_CALL_RETRIES
                 is_safe = attempts.record_failure(address, error)
-                if not is_safe or not self._may_retry_help(call, error, awaits_leader or abandoned):
+                if not is_safe or not self._may_retry_help(
+                    call, error, awaits_leader or abandoned or may_reach_another
+                ):
                     # If an attempt may have taken effect, the error must not claim that nothing was changed.
                     with wrap_errors_after_change(LOST_ATTEMPT, has_changed=attempts.maybe_changed):
                         raise attempts.choose_final_error(error, clocks.monotonic()) from None
@@ -145,7 +153,7 @@ class CoordinatorDispatcher:
             attempts.check_remaining_s(clocks.monotonic())
 
     async def _send_once(
-        self, address: str, call: RpcCall[ResponseT], attempts: RetryState
+        self, address: str, call: RpcCall[ResponseT], attempts: RetryState, on_keepalive: Callable[[], None]
     ) -> AsyncGenerator[ResponseT, None]:
         select_method = build_selector(call)
         if not call.method.is_stream:
@@ -154,12 +162,16 @@ class CoordinatorDispatcher:
         silence_ms = math.ceil(min(attempts.timeout_s, clocks.MAX_TIMEOUT_S) * 1000)
         metadata = (*call.metadata, (SILENCE_KEY, str(silence_ms)))
         stream = self._watchdog.stream(address, attempts, select_method, call.request, metadata=metadata)
+        has_response = False
         try:
             async with contextlib.aclosing(stream) as responses:
                 async for response in responses:
                     is_keepalive = not response.ByteSize()
                     if not is_keepalive:
+                        has_response = True
                         yield response
+                    elif has_response:
+                        on_keepalive()
         finally:
             if isinstance(call.request, FileUpload):
                 call.request.end_call()
@@ -167,8 +179,8 @@ class CoordinatorDispatcher:
     def _may_retry_help(self, call: RpcCall[Any], error: QuiesceError, may_recover: bool) -> bool:
         """Return whether a retry is likely to help after an attempt failed.
 
-        If the only coordinator refuses connections, the call fails at once. `may_recover` is set if that coordinator
-        is running, but is slow or waiting for a takeover.
+        If the only address refuses connections, the call fails at once. `may_recover` is set if its coordinator is
+        slow or waiting for a takeover, or if the address may be a load balancer with further coordinators behind it.
         """
         if isinstance(error, ServerOverloaded):
             # Streams hold their share of a server's capacity for a long time, so a short wait would not help.
@@ -183,7 +195,11 @@ class CoordinatorDispatcher:
         The choice is relative to the failed address, so that concurrent calls that fail there all make the same choice.
         Only configured addresses are used. From another network, the leader's own address may lead nowhere or to an
         unrelated server, and every coordinator forwards calls anyway.
+
+        The routing key changes only here, because a coordinator caches the snapshots that it has read, and resumes a
+        read that has timed out.
         """
+        self.connections.renew_affinity(address)
         leader_address = error.fields.get("leader_address")
         if leader_address in self.addresses and leader_address != address:
             self._address = leader_address

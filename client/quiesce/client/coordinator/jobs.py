@@ -245,7 +245,7 @@ class AsyncJobClient(ServiceClient):
         """Send a call that starts or watches a job, and yield the job's progress.
 
         A job outlives the stream that reports on it. So if the stream breaks with a transient error while the job is
-        running, reattach with Jobs.Watch, possibly on another coordinator. Give up after the timeout without an update.
+        running, reattach with Jobs.Watch, possibly on another coordinator. Give up after the timeout without a message.
         """
         # Empty before the job starts and after it finishes. An error at those times comes from the request or from
         # the job itself, and is not retried here.
@@ -254,15 +254,21 @@ class AsyncJobClient(ServiceClient):
         deadline_s = clocks.monotonic() + timeout_s
         # All events so far. A new stream repeats earlier events, which the caller must not see twice.
         seen_events: list[JobEvent] = []
+
+        def extend_deadline() -> None:
+            nonlocal deadline_s
+            deadline_s = clocks.monotonic() + timeout_s
+
         while True:
             try:
-                async with contextlib.aclosing(self._dispatcher.send(call, deadline_s)) as stream:
+                # Keepalives count, because a queued job has no updates when a proxy's reload breaks its stream.
+                async with contextlib.aclosing(self._dispatcher.send(call, deadline_s, extend_deadline)) as stream:
                     async for update in stream:
                         if update.HasField("job"):
                             running_job_id = update.job.id if is_unfinished(update.job) else ""
                         _merge_and_deduplicate_events(update, seen_events)
                         yield models.JobProgress.from_proto(update)
-                        deadline_s = clocks.monotonic() + timeout_s
+                        extend_deadline()
                 return
             except QuiesceError as error:
                 # A job also survives a brief cluster outage, during which the coordinator cannot read its state.

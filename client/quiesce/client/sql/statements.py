@@ -4,7 +4,7 @@ The engine is synchronous. A blocking client runs it in the caller's thread, and
 worker thread (`StatementThread`), except for short lookups (`queries`). In both cases, the requests that it sends run
 in the client's event loop.
 
-All reads of a query go to one consistent view on one node (`NodeView`), except on the fast path in `single_reads`.
+All reads of a query go to one consistent view on one node (`views`), except on the fast path in `single_reads`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import asyncio
 import contextvars
 import ctypes
 import threading
-import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -21,26 +20,21 @@ from dataclasses import is_dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from quiesce import clocks
-from quiesce.client.calls import CallDispatcher
 from quiesce.client.connections import Connection, Request, Response
 from quiesce.client.lifecycle import process
 from quiesce.client.results import WriteResult
-from quiesce.client.retries import RetryState, is_outcome_ambiguous
 from quiesce.client.sql.options import DEFAULT_OPTIONS, StatementOptions
 from quiesce.client.sql.single_reads import KnownDefinition, SingleRead
+from quiesce.client.sql.views import NodeView
 from quiesce.errors import (
     ClusterReplaced,
     DatabaseReplaced,
     QuiesceError,
-    ServerOverloaded,
-    StatementTimeout,
-    ViewClosed,
 )
 from quiesce.indexing import KeyInterval
 from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
 from quiesce.records import RID, RawRecord, arguments, encode_key
 from quiesce.records.schema import Schema
-from quiesce.rpc.method import Idempotency
 from quiesce.sql.database_access import DatabaseView, IndexPage, ScannedRecord
 from quiesce.sql.execution import StatementResult, WriteStatement, run_command
 from quiesce.sql.parsing.parameters import Parameters
@@ -52,12 +46,11 @@ from quiesce.v1.databases_pb2 import Database, IndexDefinition, SchemaChange
 from quiesce.v1.records_pb2 import Operation
 
 if TYPE_CHECKING:
-    from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
+    from grpc.aio import UnaryStreamMultiCallable
 
 # Maximum number of records for one index key. If a key has more, the query reads it as a range.
 MAX_LOOKUP_RECORDS = 10_000
 _RANGE_REQUEST_BYTES = 512 << 10
-_OPERATION = "the query"
 # The worker thread delivers rows in batches. A batch is complete after _STEP_ROWS rows or _STEP_S seconds.
 _STEP_ROWS = 250
 _STEP_S = 0.01
@@ -519,132 +512,3 @@ def _group_ranges(ranges: Sequence[KeyInterval]) -> list[list[records_pb2.IndexR
         groups[-1].append(records_pb2.IndexRange(begin=begin, end=end))
         size_bytes += len(begin) + len(end)
     return groups
-
-
-class NodeView:
-    """A consistent view of a database that one node holds open for this client.
-
-    The view is lost if the node fails, stops or is drained by an operator, or if the view is idle for a minute. Reads
-    then raise the cause, which is also stored in `end_error`. The view survives backups. It also survives a switch to a
-    new primary, because its reads carry no cluster id: the random view id is enough to identify it.
-    """
-
-    @classmethod
-    async def open(
-        cls,
-        calls: CallDispatcher,
-        request: records_pb2.OpenViewRequest,
-        attempts: RetryState,
-        options: StatementOptions,
-    ) -> NodeView:
-        """Open a view on any serving node. The view stays open for as long as its OpenView stream does."""
-        # Weak references, because a traceback must not keep gRPC objects alive (see `ConnectionPool`).
-        tried_connections: list[weakref.ref[Connection]] = []
-
-        def select_open_view(connection: Connection) -> Any:
-            tried_connections.append(weakref.ref(connection))
-            return connection.records.OpenView
-
-        open_stream = calls.stream_with_retries(select_open_view, request, attempts)
-        response = await anext(open_stream)
-        return cls(calls, attempts.cluster_id, attempts.address, tried_connections[-1], open_stream, response, options)
-
-    def __init__(
-        self,
-        calls: CallDispatcher,
-        cluster_id: str,
-        address: str,
-        connection: weakref.ref[Connection],
-        open_stream: AsyncGenerator[records_pb2.OpenViewResponse, None],
-        response: records_pb2.OpenViewResponse,
-        options: StatementOptions,
-    ) -> None:
-        self._options = options
-        self.cluster_id = cluster_id
-        self.database = response.database
-        self.definition_digest = response.definition_digest
-        self.end_error: QuiesceError | None = None
-        self._calls = calls
-        self._address = address
-        self._connection = connection
-        self._open_stream = open_stream
-        self._id = response.view
-
-    async def close(self) -> None:
-        """Release the view on the node."""
-        await self._open_stream.aclose()
-
-    async def call_unary(
-        self, select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]], request: Request
-    ) -> Response:
-        """Send a read request to this view. It is retried only if the node is overloaded."""
-        attempts = self._bind_request_to_view(request)
-        while True:
-            timeout_s = attempts.check_remaining_s(clocks.monotonic())
-            try:
-                return await self._calls.connections.call_unary(
-                    self._address, self._pin(select_method), request, _OPERATION, timeout_s, any_cluster=True
-                )
-            except ServerOverloaded as error:
-                attempts.last_error = error
-                await attempts.back_off()
-            except QuiesceError as error:
-                raise await self._handle_read_error(attempts, error) from None
-
-    async def call_stream(
-        self, select_method: Callable[[Connection], UnaryStreamMultiCallable[Request, Response]], request: Request
-    ) -> AsyncGenerator[Response, None]:
-        """Send a streaming read to this view and yield its responses, subject to the statement's deadline.
-
-        Failures are not retried on other nodes, because the view exists only on this node.
-        """
-        attempts = self._bind_request_to_view(request)
-        timeout_s = attempts.timeout_s
-        responses = self._calls.connections.read_stream(
-            self._address,
-            self._pin(select_method),
-            request,
-            _OPERATION,
-            first_timeout_s=timeout_s,
-            idle_timeout_s=timeout_s,
-            any_cluster=True,
-        )
-        try:
-            while True:
-                response = await self._options.run_before_deadline(lambda: anext(responses, None))
-                if response is None:
-                    return
-                yield response
-                attempts.started_s = clocks.monotonic()
-        except StatementTimeout:
-            # The statement ran out of time, which must not be handled as a node failure below.
-            raise
-        except QuiesceError as error:
-            raise await self._handle_read_error(attempts, error) from None
-        finally:
-            await responses.aclose()
-
-    def _pin(self, select_method: Callable[[Connection], Any]) -> Callable[[Connection], Any]:
-        """Make a read use the connection that opened the view. Behind a load balancer, a newer one has another node."""
-        return lambda newest: select_method(self._connection() or newest)
-
-    def _bind_request_to_view(self, request: Any) -> RetryState:
-        request.database = self.database.name
-        request.view = self._id
-        return self._calls.new_retry_state(_OPERATION, Idempotency.READ_ONLY, self._options.check_remaining_s())
-
-    async def _handle_read_error(self, attempts: RetryState, error: QuiesceError) -> QuiesceError:
-        """Return the error to raise for a failed read. If the view was lost, store the cause in `end_error`."""
-        # Raise StatementTimeout if the statement's own deadline stopped the read, because the node is not at fault.
-        self._options.check_remaining_s()
-        view_ended = isinstance(error, ViewClosed) or error.retryable or is_outcome_ambiguous(error)
-        try:
-            if isinstance(error, ViewClosed):
-                # The OpenView stream has ended too, and reading it raises the cause.
-                await anext(self._open_stream, None)
-            self._calls.handle_failed_attempt(attempts, self._address, error, final=True)
-        except QuiesceError as reason:
-            error = reason
-        if view_ended:
-            self.end_error = error
-        return error

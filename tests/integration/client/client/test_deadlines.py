@@ -17,6 +17,7 @@ import pytest
 
 from dev.harness.cluster import free_ports
 from quiesce.client import AsyncClient, AsyncCoordinator
+from quiesce.client.affinity import ROUTING_KEY
 from quiesce.client.calls import CallDispatcher
 from quiesce.client.coordinator.calls import CoordinatorDispatcher
 from quiesce.errors import NoAnswer, OutcomeUnknown, Unavailable
@@ -148,6 +149,45 @@ async def test_coordinator_that_fails_its_probe_is_left(servers: list[HangingSer
             # On a busy machine, the first call may end before it has tried all three.
             await coordinator.backups.list()
         assert [job.id for job in await coordinator.backups.list()] == ["job"]
+
+
+class HashingProxy(grpc.GenericRpcHandler):
+    """The routing key of the first `List` call leads to a server that hangs. All other keys lead to a healthy one."""
+
+    def __init__(self) -> None:
+        self.hanging_key = ""
+
+    def service(self, details: Any) -> grpc.RpcMethodHandler[bytes, bytes]:
+        key = dict(details.invocation_metadata)[ROUTING_KEY]
+        method = details.method.rpartition("/")[2]
+        if method == "List":
+            self.hanging_key = self.hanging_key or key
+        answers = {
+            "ListMembers": MemberList(cluster_id="c1", members=[Member(node_id=1, address="127.0.0.1:1")]),
+            "GetStatus": NodeStatus(node_id=1, leader_id=1, serving=SERVING_STATE_SERVING),
+        }
+
+        async def answer_or_hang(_request: bytes, _context: Any) -> bytes:
+            if key == self.hanging_key or method == "WatchDrain":
+                await asyncio.Event().wait()
+            return answers[method].SerializeToString() if method in answers else b""
+
+        return grpc.unary_unary_rpc_method_handler(answer_or_hang)
+
+
+@pytest.mark.parametrize("kind", ["coordinator", "node"])
+async def test_call_leaves_a_server_that_hangs_behind_a_proxy(kind: str) -> None:
+    proxy = HashingProxy()
+    server = grpc.aio.server(handlers=[proxy])
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    await server.start()
+    try:
+        async with AsyncCoordinator(address, timeout=20) as coordinator, AsyncClient(address, timeout=20) as client:
+            listing = coordinator.backups.list() if kind == "coordinator" else client.raw.list_databases()
+            assert await listing == []
+    finally:
+        await server.stop(0)
+    assert proxy.hanging_key
 
 
 async def test_slow_coordinator_is_asked_only_once(servers: list[HangingServer]) -> None:

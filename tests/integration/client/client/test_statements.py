@@ -13,7 +13,16 @@ import pytest
 from dev.harness.waiting import async_until
 from quiesce.client import AsyncClient, Client
 from quiesce.client.sql.statements import StatementThread
-from quiesce.errors import DatabaseReplaced, DeadlineExceeded, InvalidRequest, NodeOverloaded, OutOfService
+from quiesce.errors import (
+    DatabaseReplaced,
+    DeadlineExceeded,
+    InvalidRequest,
+    NodeOverloaded,
+    OutOfService,
+    ScanStalled,
+    ViewClosed,
+    ViewUnreachable,
+)
 from tests.support.client.scripted_servers import ScriptedServers, hang, refuse
 
 GONE = OutOfService(node_id=1, detail="a test", others="others")
@@ -48,6 +57,18 @@ async def test_query_raises_node_error_after_first_row(cluster: ScriptedServers,
     with pytest.raises(OutOfService, match="a test"):
         _ = [row async for row in rows]
     assert sum(node.calls.count("Scan") for node in cluster.nodes) == 1
+    await wait_until_views_closed(cluster)
+
+
+@pytest.mark.parametrize("is_view_open", [True, False])
+async def test_read_without_its_view_reports_the_cause(
+    cluster: ScriptedServers, client: AsyncClient, is_view_open: bool
+) -> None:
+    for node in cluster.nodes:
+        node.after["Scan"] = [refuse(ViewClosed(view=1, database="d"))]
+        node.after["OpenView"] = [hang(3_600) if is_view_open else refuse(ScanStalled(seconds=60))]
+    with pytest.raises(ViewUnreachable if is_view_open else ScanStalled):
+        _ = [row async for row in client.database("d").query("SELECT FROM P")]
     await wait_until_views_closed(cluster)
 
 
