@@ -991,7 +991,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "shortcut-fork-hook-stalls-a-server",
         breaks="a server collects its whole heap whenever it starts a process",
         kill="pytest tests/integration/client/client/test_lifecycle.py",
-        where="quiesce.client.lifecycle:ProcessState.prepare_fork",
+        where="quiesce.client.lifecycle:ProcessState._stop_grpc_if_idle",
         changes={"self._has_used_client": "True"},
     ),
 )

@@ -48,6 +48,7 @@ _ERROR_CODE = re.compile(r"<Code>(\w+)</Code>")
 # Matches if no complete response arrived. The group captures the kind of failure.
 _TRANSPORT_ERROR = re.compile(r"HttpError \{\s*kind: (\w+)")
 _CONNECT_ERROR = re.compile(r"\bConnect,")
+_REDIRECT_LOOP = "TooManyRedirects"
 # The server is overloaded, is restarting, or timed out waiting for a slow upload.
 _TRANSIENT_STATUSES = frozenset((408, 429, 499, 500, 502, 503, 504, 509, *range(520, 530)))
 _TRANSIENT_CODES = frozenset(("RequestTimeout", "IncompleteBody", "OperationAborted", "SlowDown", "InternalError"))
@@ -296,7 +297,7 @@ def _is_transient(error: Exception) -> bool:
         return False
     if code in _TRANSIENT_CODES or _get_status(error) in _TRANSIENT_STATUSES:
         return True
-    if code or _get_status(error) or _CERTIFICATE_ERROR.search(str(error)):
+    if code or _get_status(error) or _CERTIFICATE_ERROR.search(str(error)) or _REDIRECT_LOOP in str(error):
         return False
     return _is_transport_error(error)
 
@@ -367,6 +368,9 @@ def _describe_connection_failure(error: Exception, settings: BucketSettings, ser
         variable = "AWS_CA_BUNDLE" if settings.provider is Provider.S3 else "SSL_CERT_FILE"
         remedy = _CERTIFICATE_REMEDIES.get(reason, f"Set {variable} to a file that contains its CA certificate")
         return f"could not verify the certificate of {server} ({reason}). {remedy}"
+
+    if _REDIRECT_LOOP in str(error):
+        return f"{server} or a proxy in front of it redirects the request in a loop. {PROXY_ROUTE_REMEDY}"
 
     reason = _find_connection_problem(error)
     if not reason:
@@ -524,7 +528,7 @@ def _create_api_client(settings: BucketSettings, timeout_s: float) -> Any:
         s3={"addressing_style": "virtual" if settings.is_virtual_hosted else "path"},
     )
     with _api_session_lock:
-        return get_api_session().create_client(
+        client = get_api_session().create_client(
             "s3",
             region_name=settings.region,
             endpoint_url=settings.endpoint or None,
@@ -534,3 +538,18 @@ def _create_api_client(settings: BucketSettings, timeout_s: float) -> Any:
             verify=create_trust_file(settings.authorities) or True,
             config=config,
         )
+    client.meta.events.register("needs-retry.s3.HeadBucket", _refuse_redirect)
+    return client
+
+
+def _refuse_redirect(response: Any, operation: Any, **_: Any) -> None:
+    """Keep botocore from recursing without end if a proxy redirects every request.
+
+    botocore takes a redirect for a wrong region, and sends HeadBucket to find the right one. If that request is
+    redirected too, it sends another.
+    """
+    if response is None:
+        return
+    http_response, parsed_response = response
+    if 300 <= http_response.status_code < 400:
+        raise exceptions.ClientError(parsed_response, operation.name)

@@ -72,3 +72,13 @@ def test_missing_object_is_recognized_if_the_proxy_replaces_error_pages(s3: S3Se
     rules = "proxy_intercept_errors on; error_page 404 /missing; location = /missing { return 404; }"
     with open_store_behind_nginx(s3, tmp_path, rules) as store, pytest.raises(FileNotFoundError):
         store.get("packs/missing")
+
+
+def test_redirect_of_every_request_is_explained(s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_store_timeouts(monkeypatch, outage_s=0.1, short_outage_s=0.1, first_pause_s=0.01)
+    with open_store_behind_nginx(s3, tmp_path, "return 301 /login;") as store:
+        with pytest.raises(RepositoryUnusable, match=r"proxy.* in a loop"):
+            store.get("format.json")
+        # Unlike a download, this listing goes through botocore, which takes a redirect for a wrong region.
+        with pytest.raises(RepositoryUnusable, match=r"proxy.* 301"):
+            store.list_archived_objects("packs")
