@@ -15,7 +15,7 @@ from quiesce.rpc.tls import DNS_NAME, read_authority_ends
 # safe.
 NOT_CONNECTED = "failed to connect to all addresses"
 
-_SET_VERIFY_HOST = "set `verify_host` (QUIESCE_VERIFY_HOST=true, or `quiesce context add --verify-host`)"
+_SET_VERIFY_HOST = "set `verify_host` (QUIESCE_VERIFY_HOST=true, or the option --verify-host of a context)"
 
 
 def explain_connect_error(error: QuiesceError, credentials: Credentials) -> QuiesceError:

@@ -139,7 +139,10 @@ def _check_cluster(state: HealthState) -> Iterator[Condition]:
             remedy = "Start the nodes. If they are already running, check their addresses, ports and certificates."
         elif state.observer or isinstance(error, CertificateRejected):
             summary = f"The nodes could not authenticate {observer}."
-            remedy = "Check its certificate with `quiesce doctor --config FILE`. See docs/guide/security.md"
+            remedy = (
+                "Check its certificate: on its host, run `quiesce doctor` with --config and its configuration file. "
+                "See docs/guide/security.md"
+            )
         else:
             summary = f"The nodes could not authenticate {observer}."
             remedy = "Log in with `quiesce users login`."
