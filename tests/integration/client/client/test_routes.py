@@ -13,7 +13,7 @@ import pytest
 from dev.harness.tunnels import Tunnel
 from dev.harness.waiting import async_until
 from quiesce import AsyncClient, AsyncCoordinator, create
-from quiesce.errors import CoordinatorNotLeader, NodeOverloaded, NoRouteToNode, OutOfService
+from quiesce.errors import AwaitingRestore, CoordinatorNotLeader, NodeOverloaded, NoRouteToNode, OutOfService
 from quiesce.v1 import node_pb2, policies_pb2, policies_pb2_grpc
 from quiesce_core.server.server import RpcServer
 from tests.support.client.scripted_servers import ScriptedServers, discover_routes, refuse
@@ -44,6 +44,20 @@ async def test_given_address_is_kept(cluster: ScriptedServers, balancer: Tunnel,
             await client.database("d").write(WRITE)
             await client.database("d").get([])
     assert len(cluster.applied) == 5
+
+
+async def test_one_empty_node_behind_a_load_balancer_is_not_taken_for_an_empty_cluster(
+    cluster: ScriptedServers, balancer: Tunnel
+) -> None:
+    advertise(cluster, "127.0.0.1:{}")
+    async with AsyncClient(balancer.address, timeout=60) as client:
+        await client.database("d").get([])
+        # Whichever node gets the next call is the empty one.
+        refusals = [refuse(AwaitingRestore(node_id=1))]
+        for node in cluster.nodes:
+            node.before["Get"] = refusals
+        await client.database("d").get([])
+    assert not refusals
 
 
 async def test_other_cluster_at_the_advertised_addresses_is_only_probed(
