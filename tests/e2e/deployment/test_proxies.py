@@ -25,7 +25,7 @@ import yaml
 from playwright.sync_api import expect
 
 from dev.harness import archiving
-from dev.harness.cli import quiesce, user_environment
+from dev.harness.cli import Answer, quiesce, user_environment
 from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports, set_variables
 from dev.harness.paths import ROOT
 from dev.harness.waiting import until
@@ -33,6 +33,7 @@ from quiesce import Client, Coordinator, Database, create
 from quiesce.errors import NoAnswer, TransactionAborted, ViewMisrouted, ViewUnreachable
 from quiesce.v1.node_pb2 import GetStatusRequest
 from quiesce.v1.node_pb2_grpc import NodeStub
+from quiesce_core.server.access import generate_token
 from quiesce_core.server.signed_tokens import sign_token
 from tests.support.company_certificates import CompanyCertificate, Profile, create_root
 from tests.support.e2e.backup import Backup, find_leading_coordinator, wait_until_drainable
@@ -107,6 +108,11 @@ class Entrance:
 
     def run(self, *arguments: str, **variables: str) -> str:
         """Run a `quiesce` command that must succeed, and return its output."""
+        answer = self.try_run(*arguments, **variables)
+        assert answer.code == 0, answer.output + answer.error
+        return answer.output
+
+    def try_run(self, *arguments: str, **variables: str) -> Answer:
         environment = {name: value for name, value in user_environment().items() if name != "QUIESCE_CERTIFICATES"}
         environment |= {
             "QUIESCE_CA": str(self.company.root.certificate),
@@ -115,9 +121,7 @@ class Entrance:
             "QUIESCE_CLUSTER": self.node_address,
             "QUIESCE_COORDINATOR": self.coordinator_address,
         }
-        answer = quiesce(*arguments, environment=environment | variables)
-        assert answer.code == 0, answer.output + answer.error
-        return answer.output
+        return quiesce(*arguments, environment=environment | variables)
 
     def build_config(self, proxy: str, cluster: Cluster) -> str:
         """Return the guide's configuration of `nginx` or `haproxy`. Only addresses and paths differ."""
@@ -280,6 +284,8 @@ def check_restore(
         entrance = Entrance(company, "", *free_ports(4))
         with run_nginx(entrance.build_config("nginx", new), directory / "new-nginx"):
             # Waiting nodes have no users.
+            refusal = entrance.try_run("restore", snapshot_id, QUIESCE_TOKEN=generate_token())
+            assert "set QUIESCE_CERTIFICATES" in refusal.error
             entrance.run("restore", snapshot_id, QUIESCE_CERTIFICATES=str(company.daemon_directory))
         new.wait_until_serving()
         entrance = replace(entrance, token=create_token(new, "grace", "admin"))

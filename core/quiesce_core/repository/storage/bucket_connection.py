@@ -76,7 +76,9 @@ _CREDENTIAL_REMEDIES = {
 _REMEDIES = {
     "NoSuchBucket": "{server} has no such bucket. Create it, or correct the address",
     "InvalidAccessKeyId": "{server} does not recognize the access key from {source}. Check the key and the endpoint",
-    "SignatureDoesNotMatch": "{server} reports that the secret key is wrong. Correct it in {source}",
+    "SignatureDoesNotMatch": "{server} rejected the request's signature. Either the secret key is wrong, so correct it "
+    "in {source}, or a proxy in front of the server replaces the Host header, as nginx does without "
+    "`proxy_set_header Host $http_host`",
     "RequestTimeout": "{server} returned 400 RequestTimeout, because the upload stalled. Check the network",
     "AccessDenied": "{server} denied access to the credentials from {source}. Grant them permission "
     "to list, get, put and delete objects and, in a locked bucket, to get and put object retention",

@@ -21,18 +21,27 @@ pytestmark = pytest.mark.extended
 
 
 @contextlib.contextmanager
-def open_store_behind_nginx(s3: S3Server, directory: Path, rules: str = "") -> Iterator[ObjectStore]:
+def open_store_behind_nginx(
+    s3: S3Server, directory: Path, rules: str = "proxy_set_header Host $http_host;"
+) -> Iterator[ObjectStore]:
     [port] = free_ports(1)
     config = f"""server {{
         listen 127.0.0.1:{port};
         location / {{
             proxy_pass {s3.endpoint};
-            proxy_set_header Host $http_host;
         }}
         {rules}
     }}"""
     with run_nginx(config, directory):
         yield open_store(parse_repository_address(s3.address(directory.name, f"http://127.0.0.1:{port}")))
+
+
+def test_replaced_host_header_is_named(s3: S3Server, tmp_path: Path) -> None:
+    with (
+        open_store_behind_nginx(s3, tmp_path, rules="") as store,
+        pytest.raises(RepositoryUnusable, match=r"proxy.*proxy_set_header Host"),
+    ):
+        store.put_if_absent("packs/small", b"x")
 
 
 def test_default_size_limit_is_named(s3: S3Server, tmp_path: Path) -> None:
@@ -69,7 +78,12 @@ def test_answer_of_the_proxy_is_explained(
 
 
 def test_missing_object_is_recognized_if_the_proxy_replaces_error_pages(s3: S3Server, tmp_path: Path) -> None:
-    rules = "proxy_intercept_errors on; error_page 404 /missing; location = /missing { return 404; }"
+    rules = """
+        proxy_set_header Host $http_host;
+        proxy_intercept_errors on;
+        error_page 404 /missing;
+        location = /missing { return 404; }
+    """
     with open_store_behind_nginx(s3, tmp_path, rules) as store, pytest.raises(FileNotFoundError):
         store.get("packs/missing")
 

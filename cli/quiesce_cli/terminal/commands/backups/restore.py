@@ -26,6 +26,7 @@ from quiesce.client import Client
 from quiesce.client.connections import split_addresses
 from quiesce.errors import (
     ArchiveDamaged,
+    AwaitingRestore,
     ClusterAwaitsRestore,
     DamagedObject,
     DeadlineExceeded,
@@ -355,7 +356,14 @@ def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str
     address = addresses[0]
     client = connect_cluster(cluster)
     restored = (status for status in _fetch_statuses(client, addresses) if status.HasField("restored_by"))
-    status = next(restored, None) or wait.call(partial(client.admin.status, address)).proto
+    try:
+        status = next(restored, None) or wait.call(partial(client.admin.status, address)).proto
+    except (AwaitingRestore, ClusterAwaitsRestore):
+        # A waiting node tells its status to every caller who has a certificate.
+        raise click.UsageError(
+            "Nothing was restored. The waiting nodes have no users, so they cannot verify your token. Use the context "
+            "that `quiesce init` created, or set QUIESCE_CERTIFICATES to a daemon's certificate directory."
+        ) from None
     if status.serving != SERVING_STATE_AWAITING_RESTORE and not status.HasField("restored_by"):
         raise NotAwaitingRestore(node_id=status.node_id, address=address)
     if not status.members:
