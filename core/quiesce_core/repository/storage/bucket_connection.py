@@ -284,7 +284,7 @@ def may_be_from_proxy(error: Exception) -> bool:
     else:
         is_body_missing = _BODY_MISSING.search(str(error)) is not None
     # Without a body there can be no code. For these statuses, the server is then the likelier sender.
-    return not (is_body_missing and status in (400, 403, 404))
+    return not (is_body_missing and status in (400, 401, 403, 404))
 
 
 def _may_be_refused_credentials(error: Exception) -> bool:
