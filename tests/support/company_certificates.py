@@ -17,13 +17,16 @@ from pathlib import Path
 
 # The arguments of `openssl genpkey` for each type of key.
 KEY_TYPES = {
+    "p224": "-algorithm EC -pkeyopt ec_paramgen_curve:P-224",
     "p256": "-algorithm EC -pkeyopt ec_paramgen_curve:P-256",
     "p384": "-algorithm EC -pkeyopt ec_paramgen_curve:P-384",
     "p521": "-algorithm EC -pkeyopt ec_paramgen_curve:P-521",
     "secp256k1": "-algorithm EC -pkeyopt ec_paramgen_curve:secp256k1",
     "rsa1024": "-algorithm RSA -pkeyopt rsa_keygen_bits:1024",
     "rsa2048": "-algorithm RSA -pkeyopt rsa_keygen_bits:2048",
+    "rsa-pss": "-algorithm RSA-PSS -pkeyopt rsa_keygen_bits:2048",
     "ed25519": "-algorithm ED25519",
+    "ed448": "-algorithm ED448",
 }
 _AUTHORITY_EXTENSIONS = {"basicConstraints": "critical,CA:TRUE", "keyUsage": "critical,keyCertSign,cRLSign"}
 _LEAF_EXTENSIONS = {

@@ -28,7 +28,7 @@ from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import list_archived_timelines
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
-from quiesce_core.server.daemon_certificate import CERTIFICATE, KEY, get_process_certificate
+from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.server.signed_tokens import is_statement_signed, sign_statement
 from quiesce_core.snapshot.lineage import build_takeover
 from quiesce_core.snapshot.manifest import Takeover
@@ -52,8 +52,7 @@ def sign_marker(primary_id: str, successor_id: str, takeover: Takeover | None = 
     if (certificate := get_process_certificate()) is None:
         return PromotionMarker(successor_id, takeover=takeover)
     statement = _format_statement(primary_id, successor_id)
-    directory = certificate.directory
-    return PromotionMarker(successor_id, sign_statement(directory / CERTIFICATE, directory / KEY, statement), takeover)
+    return PromotionMarker(successor_id, sign_statement(certificate.load_key_pair(), statement), takeover)
 
 
 def _is_trusted(marker: PromotionMarker, primary_id: str) -> bool:

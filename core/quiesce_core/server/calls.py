@@ -19,7 +19,6 @@ import time
 from collections.abc import AsyncIterator
 from contextvars import ContextVar
 from ipaddress import ip_address
-from pathlib import Path
 from typing import Any, NamedTuple, Self, cast
 from urllib.parse import unquote
 
@@ -29,7 +28,7 @@ from quiesce.caching import cache_once
 from quiesce.limits import DEFAULT_WAIT_S
 from quiesce.rpc.credentials import FORWARDED_FOR, Metadata
 from quiesce.rpc.method import SILENCE_KEY
-from quiesce_core.server.daemon_certificate import CERTIFICATE, KEY, get_process_certificate
+from quiesce_core.server.daemon_certificate import DaemonCertificate, get_process_certificate
 
 Context = grpc.aio.ServicerContext[Any, Any]
 PROOF_KEY = "quiesce-forwarded-proof"
@@ -93,7 +92,7 @@ def build_origin_metadata(context: Context, *, with_proof: bool) -> Metadata:
     certificate = get_process_certificate() if with_proof else None
     if certificate is None:
         return metadata
-    return (*metadata, (PROOF_KEY, _sign_proof(certificate.directory, _get_cache_period())))
+    return (*metadata, (PROOF_KEY, _sign_proof(certificate, _get_cache_period())))
 
 
 def format_source(context: Context) -> str:
@@ -243,11 +242,11 @@ def _get_cache_period() -> int:
 
 
 @cache_once(1)
-def _sign_proof(directory: Path, _cache_period: int) -> str:
+def _sign_proof(certificate: DaemonCertificate, _cache_period: int) -> str:
     # Imported lazily, because it takes 100 ms and a server without certificates never needs it.
     from quiesce_core.server.signed_tokens import sign_statement
 
-    return sign_statement(directory / CERTIFICATE, directory / KEY, _PROOF_STATEMENT)
+    return sign_statement(certificate.load_key_pair(), _PROOF_STATEMENT)
 
 
 @cache_once(_CACHED_PROOFS)

@@ -1,7 +1,8 @@
-"""Validates certificate chains by the rules of mutual TLS, and reads names and expiry times from certificates.
+"""Validates certificate chains by the TLS rules of both ports, and reads names and expiry times from certificates.
 
 OpenSSL validates the path, as it does for the internal port. The verifier in `cryptography` applies the rules of the
-public web, and so rejects authorities that TLS accepts (decision 0061).
+public web, and so rejects authorities that TLS accepts (decision 0061). The client port uses gRPC's BoringSSL, which
+supports less than OpenSSL, and has no interface for checking a chain. Its limits are therefore written out here.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from typing import TypeVar
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-from cryptography.x509.oid import ExtendedKeyUsageOID
+from cryptography.x509.oid import CertificatePoliciesOID, ExtendedKeyUsageOID, ExtensionOID, PublicKeyAlgorithmOID
 from OpenSSL import crypto
 from OpenSSL.SSL import X509VerificationCodes
 
@@ -31,9 +32,19 @@ E = TypeVar("E", bound=x509.ExtensionType)
 # The common name of every authority that `quiesce certs` creates.
 OWN_AUTHORITY_NAME = "Quiesce certificate authority"
 # Python's TLS contexts use OpenSSL's security level 2, which requires 112 bits of security.
-_MIN_CURVE_BITS = 224
 _MIN_MODULUS_BITS = 2048
 _WEAK_HASHES = (hashes.MD5, hashes.SHA1)
+# What gRPC supports. It verifies certificates with more types of keys than it can use in a handshake.
+_DAEMON_KEY_TYPES = ("RSA", "P-256", "P-384")
+_AUTHORITY_KEY_TYPES = (*_DAEMON_KEY_TYPES, "P-224", "P-521", "Ed25519")
+_CURVE_NAMES = {"secp224r1": "P-224", "secp256r1": "P-256", "secp384r1": "P-384", "secp521r1": "P-521"}
+_PSS_HASHES = (hashes.SHA256, hashes.SHA384, hashes.SHA512)
+_SIGNATURE_HASHES = (hashes.SHA224, *_PSS_HASHES)
+# OpenSSL allows these extensions to be critical, but gRPC does not.
+_NEVER_CRITICAL = {
+    ExtensionOID.CRL_DISTRIBUTION_POINTS: "crlDistributionPoints",
+    ExtensionOID.OCSP_NO_CHECK: "noCheck",
+}
 # Each daemon is both a server and a client.
 _PURPOSES = {ExtendedKeyUsageOID.SERVER_AUTH: "serverAuth", ExtendedKeyUsageOID.CLIENT_AUTH: "clientAuth"}
 # Netscape's predecessor of the extended key usage, which old recipes still set. Its first two bits allow TLS.
@@ -56,22 +67,26 @@ def verify_chain(
     `intermediates` are not trusted, and may be in any order. `authorities` is the content of `ca.crt`.
 
     Raises:
-        CertificateRejected: mutual TLS between daemons would reject the certificate.
+        CertificateRejected: the TLS of the internal port or of the client port would reject the certificate.
     """
     path = _validate_path(certificate, intermediates, authorities)
-    if DNS_NAME not in get_dns_names(certificate):
+    if DNS_NAME not in map(str.lower, get_dns_names(certificate)):
         # A company-wide authority may also issue certificates to servers that are not our daemons.
         raise CertificateRejected(detail=f"{_describe(certificate)} does not contain the DNS name `{DNS_NAME}`")
 
     # TLS checks these properties in addition to the path.
     _check_signing_allowed(certificate)
     _check_netscape_type(certificate)
-    for link in path:
+    for depth, link in enumerate(path):
         _check_purposes(link)
-        _check_key_size(link)
-    # The root is trusted because it is in `ca.crt`, so its own signature does not matter.
+        _check_key(link, _AUTHORITY_KEY_TYPES if depth else _DAEMON_KEY_TYPES)
+    for authority in path[1:]:
+        _check_address_constraints(authority, certificate)
+    # The root is trusted because it is in `ca.crt`, so its own signature and policies do not matter.
     for link in path[:-1]:
-        _check_signature_hash(link)
+        _check_signature_algorithm(link)
+        _check_critical_extensions(link, authorities)
+    _check_policies(path[:-1])
     return path
 
 
@@ -146,19 +161,111 @@ def _check_purposes(certificate: x509.Certificate) -> None:
             raise CertificateRejected(detail=f"{_describe(certificate)} lacks the extended key usage {name}")
 
 
-def _check_key_size(certificate: x509.Certificate) -> None:
+def _check_key(certificate: x509.Certificate, supported_types: Sequence[str]) -> None:
+    key_type = _get_key_type(certificate)
+    if key_type not in supported_types:
+        raise CertificateRejected(
+            detail=f"{_describe(certificate)} has a key of type {key_type}, "
+            f"but gRPC supports only {', '.join(supported_types)}"
+        )
     key = certificate.public_key()
-    min_bits = _MIN_CURVE_BITS if isinstance(key, ec.EllipticCurvePublicKey) else _MIN_MODULUS_BITS
-    # Ed25519 and Ed448 keys have a fixed size, which is sufficient.
-    bits = getattr(key, "key_size", min_bits)
-    if bits < min_bits:
-        raise CertificateRejected(detail=f"{_describe(certificate)} has a key of {bits} bits, but TLS needs {min_bits}")
+    if isinstance(key, rsa.RSAPublicKey) and key.key_size < _MIN_MODULUS_BITS:
+        raise CertificateRejected(
+            detail=f"{_describe(certificate)} has a key of {key.key_size} bits, but TLS needs {_MIN_MODULUS_BITS}"
+        )
 
 
-def _check_signature_hash(certificate: x509.Certificate) -> None:
-    algorithm = certificate.signature_hash_algorithm
+def _get_key_type(certificate: x509.Certificate) -> str:
+    key = certificate.public_key()
+    if isinstance(key, ec.EllipticCurvePublicKey):
+        return _CURVE_NAMES.get(key.curve.name, key.curve.name)
+    if isinstance(key, rsa.RSAPublicKey):
+        return "RSA-PSS" if certificate.public_key_algorithm_oid == PublicKeyAlgorithmOID.RSASSA_PSS else "RSA"
+    return type(key).__name__.removesuffix("PublicKey")
+
+
+def _check_signature_algorithm(certificate: x509.Certificate) -> None:
+    try:
+        algorithm = certificate.signature_hash_algorithm
+    except UnsupportedAlgorithm:
+        raise CertificateRejected(detail=f"{_describe(certificate)} has an unsupported type of signature") from None
+    if algorithm is None:
+        # Ed25519 has a fixed hash function.
+        return
+    signed_with = f"{_describe(certificate)} is signed with {algorithm.name}"
     if isinstance(algorithm, _WEAK_HASHES):
-        raise CertificateRejected(detail=f"{_describe(certificate)} is signed with {algorithm.name}, which is too weak")
+        raise CertificateRejected(detail=f"{signed_with}, which is too weak")
+    if not isinstance(algorithm, _SIGNATURE_HASHES):
+        raise CertificateRejected(detail=f"{signed_with}, which gRPC does not support")
+
+    parameters = certificate.signature_algorithm_parameters
+    if isinstance(parameters, padding.PSS):
+        # `cryptography` has no public attribute for the salt length.
+        has_usual_salt = parameters._salt_length == algorithm.digest_size  # noqa: SLF001
+        if not has_usual_salt or not isinstance(algorithm, _PSS_HASHES):
+            raise CertificateRejected(
+                detail=f"{signed_with} and PSS padding, for which gRPC needs sha256, sha384 or sha512, and a salt as "
+                "long as the hash"
+            )
+
+
+def _check_critical_extensions(certificate: x509.Certificate, authorities: bytes) -> None:
+    for extension in certificate.extensions:
+        is_unsupported = extension.critical and extension.oid in _NEVER_CRITICAL
+        # gRPC does not check this in the certificates that it trusts.
+        if is_unsupported and certificate not in x509.load_pem_x509_certificates(authorities):
+            raise CertificateRejected(
+                detail=f"{_describe(certificate)} marks {_NEVER_CRITICAL[extension.oid]} as critical, which gRPC does "
+                "not support"
+            )
+
+
+def _check_address_constraints(authority: x509.Certificate, certificate: x509.Certificate) -> None:
+    constraints = _find_extension(authority, x509.NameConstraints)
+    if constraints is None or not get_ip_addresses(certificate):
+        return
+    subtrees = [*(constraints.permitted_subtrees or ()), *(constraints.excluded_subtrees or ())]
+    if any(isinstance(subtree, x509.IPAddress) for subtree in subtrees):
+        raise CertificateRejected(
+            detail=f"{_describe(certificate)} contains an IP address, but gRPC does not support the name constraints "
+            f"on IP addresses in {_format_name(authority.subject)}. Issue the certificate with DNS names only"
+        )
+
+
+def _check_policies(links: Sequence[x509.Certificate]) -> None:
+    """Check that the certificates below a root share a policy, if one of them requires it (RFC 5280, section 6.1).
+
+    Only gRPC enforces this. OpenSSL's check needs a list of acceptable policies, which pyOpenSSL cannot set.
+    """
+    requiring_links = [link for depth, link in enumerate(links) if _requires_policy(link, depth)]
+    if not requiring_links:
+        return
+    if any(extension.oid == ExtensionOID.POLICY_MAPPINGS for link in links for extension in link.extensions):
+        # A mapping renames policies, and `cryptography` cannot parse it. The trial call of `doctor` covers this case.
+        return
+    policy_sets = [_list_policies(link, links[depth + 1 :]) for depth, link in enumerate(links)]
+    specific_sets = [policies for policies in policy_sets if CertificatePoliciesOID.ANY_POLICY not in policies]
+    if specific_sets and not set.intersection(*specific_sets):
+        raise CertificateRejected(
+            detail=f"the policy constraints of {_describe(requiring_links[0])} require a certificate policy that the "
+            "daemon's certificate and all of its intermediates share, but there is none"
+        )
+
+
+def _requires_policy(certificate: x509.Certificate, depth: int) -> bool:
+    constraints = _find_extension(certificate, x509.PolicyConstraints)
+    skipped_links = constraints.require_explicit_policy if constraints else None
+    return skipped_links is not None and skipped_links <= depth
+
+
+def _list_policies(certificate: x509.Certificate, issuers: Sequence[x509.Certificate]) -> set[x509.ObjectIdentifier]:
+    """Return a certificate's policies, without `anyPolicy` if one of its issuers (the direct one first) inhibits it."""
+    policies = {policy.policy_identifier for policy in _find_extension(certificate, x509.CertificatePolicies) or ()}
+    for distance, issuer in enumerate(issuers):
+        inhibition = _find_extension(issuer, x509.InhibitAnyPolicy)
+        if inhibition is not None and inhibition.skip_certs <= distance:
+            policies.discard(CertificatePoliciesOID.ANY_POLICY)
+    return policies
 
 
 def _describe(certificate: x509.Certificate) -> str:

@@ -5,7 +5,7 @@ use the directory too. Its path is kept in an environment variable, so that the 
 drills inherit it.
 
 Changed files are reloaded without a restart. If the files do not match, for example because only some have been copied
-so far, the previous versions stay in use.
+so far, the previous versions stay in use. They also stay in use if they pass the chain check and the new files do not.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from quiesce.rpc.credentials import (
     is_insecure_by_default,
     should_verify_host,
 )
+from quiesce_core.server.key_pair import KeyPair, read_key_pair
 
 # The files in a daemon's certificate directory, named as in Kubernetes' cert-manager.
 AUTHORITY = "ca.crt"
@@ -35,6 +36,14 @@ CERTIFICATES_VARIABLE = "QUIESCE_CERTIFICATES"
 # The user on whose behalf a coordinator's child process acts.
 ON_BEHALF_OF_VARIABLE = "QUIESCE_ON_BEHALF_OF"
 _TOKEN_REFRESH_S = 300.0
+_PROTOCOLS: tuple[int, ...] = (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
+# OpenSSL's reasons for refusing to load a certificate and its key.
+_MISMATCH_REASONS = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
+_WEAKNESSES = {
+    "CA_MD_TOO_WEAK": "it is signed with SHA-1 or MD5, which is too weak. Get a certificate that uses SHA-256",
+    "EE_KEY_TOO_SMALL": "its key is too short. Use RSA with at least 2048 bits, P-256 or P-384",
+    "CA_KEY_TOO_SMALL": "the key of one of its authorities is too short. RSA keys need at least 2048 bits",
+}
 
 
 class _CachedToken(NamedTuple):
@@ -43,8 +52,7 @@ class _CachedToken(NamedTuple):
     next_check_s: float = 0.0
     # When to sign a new token, in Unix seconds.
     refresh_at_s: float = 0.0
-    # The certificate's modification time when the token was signed.
-    signed_mtime_ns: int = 0
+    signer: KeyPair | None = None
 
 
 class DaemonCertificate:
@@ -58,9 +66,11 @@ class DaemonCertificate:
         self.directory = directory
         self.authorities = tls.TrustedAuthorities(directory / AUTHORITY)
         self._cached_token = _CachedToken()
-        # The last context that loaded successfully, keyed by SSL protocol.
-        self._contexts: dict[int, ssl.SSLContext] = {}
-        self.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT)
+        self._key_pair = self._read_key_pair()
+        # The last contexts that were created with that key pair, keyed by SSL protocol.
+        self._contexts = {protocol: self._create_ssl_context(protocol, self._key_pair) for protocol in _PROTOCOLS}
+        # The changed files that were tried last, and when to try them again, on the monotonic clock.
+        self._last_renewal: tuple[KeyPair | None, float] = (None, 0.0)
 
     @property
     def credentials(self) -> Credentials:
@@ -70,58 +80,94 @@ class DaemonCertificate:
     def get_signed_token(self) -> str:
         """Return a short-lived token signed with this certificate's key.
 
-        The token is cached, and renewed every few minutes or when the certificate file changes. If renewal fails, the
-        previous token is returned. Without a previous token, the error (FileUnusable or OSError) is raised.
+        The token is cached, and renewed every few minutes or when the certificate changes. If renewal fails, the
+        previous token is returned. Without a previous token, FileUnusable is raised.
         """
-        token, next_check_s, refresh_at_s, signed_mtime_ns = self._cached_token
+        token, next_check_s, refresh_at_s, signer = self._cached_token
         now_s = time.monotonic()
         if now_s < next_check_s:
             return token
 
-        certificate = self.directory / CERTIFICATE
+        key_pair = self.load_key_pair()
         try:
-            mtime_ns = certificate.stat().st_mtime_ns
             # Token expiry uses the wall clock, so also renew the token if that clock jumps in either direction.
             is_fresh = 0 <= refresh_at_s - time.time() <= _TOKEN_REFRESH_S
-            if not is_fresh or mtime_ns != signed_mtime_ns:
+            if not is_fresh or key_pair != signer:
                 # Imported lazily, because it takes 100 ms and most commands have no certificate.
-                from quiesce_core.server.signed_tokens import sign_token
+                from quiesce_core.server.signed_tokens import sign_token_with_pair
 
-                user = os.environ.get(ON_BEHALF_OF_VARIABLE, "")
-                token = sign_token(certificate, self.directory / KEY, on_behalf_of=user)
+                token = sign_token_with_pair(key_pair, on_behalf_of=os.environ.get(ON_BEHALF_OF_VARIABLE, ""))
                 refresh_at_s = time.time() + _TOKEN_REFRESH_S
-                signed_mtime_ns = mtime_ns
-        except (FileUnusable, OSError) as error:
+                signer = key_pair
+        except FileUnusable as error:
             if not token:
                 raise
             # The previous token stays valid for a few more minutes.
             tls.warn_reload_failed(error)
-        self._cached_token = _CachedToken(token, now_s + tls.RELOAD_INTERVAL_S, refresh_at_s, signed_mtime_ns)
+        self._cached_token = _CachedToken(token, now_s + tls.RELOAD_INTERVAL_S, refresh_at_s, signer)
         return token
 
-    def load_ssl_context(self, protocol: int) -> ssl.SSLContext:
-        """Load a mutual TLS context from the current files. If they are unusable, return the last good context."""
+    def load_key_pair(self) -> KeyPair:
+        """Return the certificate and key in use, after switching to changed files unless they are broken."""
         try:
-            self._contexts[protocol] = self._create_ssl_context(protocol)
+            key_pair = self._read_key_pair()
+            if key_pair != self._key_pair:
+                self._try_renewal(key_pair)
         except FileUnusable as error:
-            if protocol not in self._contexts:
-                raise
             tls.warn_reload_failed(error)
+        return self._key_pair
+
+    def load_ssl_context(self, protocol: int) -> ssl.SSLContext:
+        """Return a mutual TLS context with the certificate in use and the current authorities."""
+        key_pair = self.load_key_pair()
+        try:
+            self._contexts[protocol] = self._create_ssl_context(protocol, key_pair)
+        except FileUnusable:
+            # Python loads certificates only from files, so the last context must do. It can gain authorities, but not
+            # lose any. The cause is logged by `load_key_pair` or `load_certificates`.
+            self.authorities.add_to_context(self._contexts[protocol], self.authorities.load_certificates())
         return self._contexts[protocol]
 
-    def _create_ssl_context(self, protocol: int) -> ssl.SSLContext:
+    def _read_key_pair(self) -> KeyPair:
+        return read_key_pair(self.directory / CERTIFICATE, self.directory / KEY)
+
+    def _try_renewal(self, key_pair: KeyPair) -> None:
+        """Switch to a new key pair, or raise FileUnusable. Do nothing if it has just been tried."""
+        tried_pair, next_check_s = self._last_renewal
+        # Every connection leads here. Refused files can become valid later, when `ca.crt` changes or time passes.
+        if key_pair == tried_pair and time.monotonic() < next_check_s:
+            return
+        self._last_renewal = (key_pair, time.monotonic() + tls.RELOAD_INTERVAL_S)
+        from quiesce_core.server.signed_tokens import diagnose_key_pair
+
+        contexts = {protocol: self._create_ssl_context(protocol, key_pair) for protocol in _PROTOCOLS}
+        authorities = tls.read_file(self.authorities.path)
+        rejection = diagnose_key_pair(key_pair, authorities)
+        if rejection and not diagnose_key_pair(self._key_pair, authorities):
+            raise FileUnusable(file=key_pair.certificate_path, detail=rejection)
+        self._contexts = contexts
+        self._key_pair = key_pair
+
+    def _create_ssl_context(self, protocol: int, key_pair: KeyPair) -> ssl.SSLContext:
+        """Create a context from the files. Raises FileUnusable, also if they no longer contain `key_pair`."""
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.verify_mode = ssl.CERT_REQUIRED
         self.authorities.add_to_context(context, tls.read_file(self.authorities.path))
-        certificate = self.directory / CERTIFICATE
-        key = self.directory / KEY
         try:
-            context.load_cert_chain(certificate, key)
-        except (OSError, ssl.SSLError) as error:
-            detail = f"it is missing, or does not match the key {key}: {error}"
-            raise FileUnusable(file=certificate, detail=detail) from None
+            context.load_cert_chain(key_pair.certificate_path, key_pair.key_path)
+        except OSError as error:
+            raise FileUnusable(file=key_pair.certificate_path, detail=_explain_load_error(error, key_pair)) from None
+        if self._read_key_pair() != key_pair:
+            raise FileUnusable(file=key_pair.certificate_path, detail="it changed while it was being loaded")
         return context
+
+
+def _explain_load_error(error: OSError, key_pair: KeyPair) -> str:
+    reason = getattr(error, "reason", "")
+    if reason in _MISMATCH_REASONS:
+        return key_pair.explain_mismatch()
+    return _WEAKNESSES.get(reason, f"it or the key {key_pair.key_path} is incomplete or not in PEM format: {error}")
 
 
 _load_certificate = cache_once()(DaemonCertificate)

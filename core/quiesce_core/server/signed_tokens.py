@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import jwt
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from OpenSSL import crypto
 
@@ -26,11 +26,12 @@ from quiesce.errors import CertificateRejected, FileUnusable, NotAuthenticated
 from quiesce.limits import DAEMON_TOKEN_BYTES, DAEMON_TOKEN_INTERMEDIATES
 from quiesce.rpc.tls import read_file
 from quiesce_core.server.certificate_chains import get_common_name, is_root, verify_chain
+from quiesce_core.server.key_pair import KeyPair, read_key_pair
 
 _TOKEN_TTL_S = 600
 # The clock skew tolerated between daemons.
 _LEEWAY_S = 300
-_ALGORITHMS = ("ES256", "ES384", "ES512", "EdDSA", "RS256")
+_ALGORITHMS = ("ES256", "ES384", "RS256")
 _INTERMEDIATES_FIELD = "intermediates"
 # Version 0.6.0 accepts 8 KiB of metadata, and a forwarded call contains two tokens.
 _SMALL_TOKEN_BYTES = 3_500
@@ -63,10 +64,15 @@ def sign_token(certificate_path: Path, key_path: Path, ttl_s: int = _TOKEN_TTL_S
     Raises:
         FileUnusable: a file cannot be read, or the certificate chain is too large for a token.
     """
+    return sign_token_with_pair(read_key_pair(certificate_path, key_path), ttl_s, on_behalf_of)
+
+
+def sign_token_with_pair(key_pair: KeyPair, ttl_s: int = _TOKEN_TTL_S, on_behalf_of: str = "") -> str:
+    """Return a token like `sign_token`, for files that have already been read. Raises FileUnusable."""
     claims: dict[str, Any] = {"exp": int(time.time()) + ttl_s}
     if on_behalf_of:
         claims["sub"] = on_behalf_of
-    return _sign_claims(certificate_path, key_path, claims)
+    return _sign_claims(key_pair, claims)
 
 
 def sign_token_with_key(certificate: x509.Certificate, private_key: Any) -> str:
@@ -74,9 +80,9 @@ def sign_token_with_key(certificate: x509.Certificate, private_key: Any) -> str:
     return _encode_claims(certificate, [], private_key, {"exp": int(time.time()) + _TOKEN_TTL_S})
 
 
-def sign_statement(certificate_path: Path, key_path: Path, statement: str) -> str:
+def sign_statement(key_pair: KeyPair, statement: str) -> str:
     """Sign a string. The result is safe to publish: without `exp` it is not a valid token. Raises FileUnusable."""
-    return _sign_claims(certificate_path, key_path, {"statement": statement})
+    return _sign_claims(key_pair, {"statement": statement})
 
 
 def is_statement_signed(signature: str, authorities: bytes, statement: str) -> bool:
@@ -88,18 +94,21 @@ def is_statement_signed(signature: str, authorities: bytes, statement: str) -> b
     return bool(claims["statement"] == statement)
 
 
-def _sign_claims(certificate_path: Path, key_path: Path, claims: dict[str, Any]) -> str:
+def _sign_claims(key_pair: KeyPair, claims: dict[str, Any]) -> str:
+    certificate_path = key_pair.certificate_path
     try:
-        certificate, *issuers = x509.load_pem_x509_certificates(certificate_path.read_bytes())
-        private_key: Any = load_pem_private_key(key_path.read_bytes(), None)
-    except (OSError, *_PARSE_ERRORS) as error:
+        certificate, *issuers = x509.load_pem_x509_certificates(key_pair.chain)
+        private_key: Any = load_pem_private_key(key_pair.key, None)
+    except _PARSE_ERRORS as error:
         raise FileUnusable(
             file=certificate_path, detail=f"the certificate or its key cannot be read: {error}"
         ) from None
     if private_key.public_key() != certificate.public_key():
-        raise FileUnusable(file=certificate_path, detail=f"it does not match the key {key_path}")
+        raise FileUnusable(file=certificate_path, detail=key_pair.explain_mismatch())
     if not _select_jwt_algorithm(private_key):
-        raise FileUnusable(file=key_path, detail="this type of key cannot sign tokens. Use RSA, P-256 or P-384")
+        raise FileUnusable(
+            file=key_pair.key_path, detail="gRPC does not support this type of key. Use RSA, P-256 or P-384"
+        )
 
     # A root is useless in a token, because the receiver trusts only its own `ca.crt`.
     intermediates = [issuer for issuer in dict.fromkeys(issuers) if not is_root(issuer)]
@@ -144,10 +153,8 @@ def _encode_certificate(certificate: x509.Certificate) -> str:
 def _select_jwt_algorithm(key: object) -> str:
     """Return the name of the signature algorithm for a key (RFC 7518, section 3.1), or "" if there is none."""
     if isinstance(key, ec.EllipticCurvePrivateKey):
-        return {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "ES512"}.get(key.curve.name, "")
-    if isinstance(key, rsa.RSAPrivateKey):
-        return "RS256"
-    return "EdDSA" if isinstance(key, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey) else ""
+        return {"secp256r1": "ES256", "secp384r1": "ES384"}.get(key.curve.name, "")
+    return "RS256" if isinstance(key, rsa.RSAPrivateKey) else ""
 
 
 def verify_token(token: str, authorities: bytes) -> tuple[str, float]:
@@ -159,6 +166,15 @@ def verify_token(token: str, authorities: bytes) -> tuple[str, float]:
     """
     verified = _verify_claims(token, authorities, required="exp")
     return verified.signer, min(verified.claims["exp"] + _LEEWAY_S, verified.chain_expires_s)
+
+
+def diagnose_key_pair(key_pair: KeyPair, authorities: bytes) -> str:
+    """Return why a daemon that trusts `authorities` would reject the tokens of a key pair, or "" if it would not."""
+    try:
+        verify_token(sign_token_with_pair(key_pair), authorities)
+    except (NotAuthenticated, FileUnusable) as error:
+        return error.fields["detail"]
+    return ""
 
 
 def _verify_claims(token: str, authorities: bytes, *, required: str) -> _VerifiedClaims:

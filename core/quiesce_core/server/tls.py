@@ -11,10 +11,8 @@ import time
 import grpc
 import structlog
 
-from quiesce.errors import FileUnusable, NotAuthenticated
-from quiesce.rpc.tls import read_file, warn_reload_failed
 from quiesce_core.server.access import Authorizer
-from quiesce_core.server.daemon_certificate import CERTIFICATE, KEY, get_process_certificate
+from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.server.expiry import CertificateExpiry
 
 _log = structlog.get_logger(__name__)
@@ -28,16 +26,9 @@ def diagnose_own_certificate() -> str:
     own_certificate = get_process_certificate()
     if own_certificate is None:
         return ""
-    from quiesce_core.server.signed_tokens import sign_token, verify_token
+    from quiesce_core.server.signed_tokens import diagnose_key_pair
 
-    try:
-        verify_token(
-            sign_token(own_certificate.directory / CERTIFICATE, own_certificate.directory / KEY),
-            own_certificate.authorities.load_certificates(),
-        )
-    except (NotAuthenticated, FileUnusable) as error:
-        return error.fields["detail"]
-    return ""
+    return diagnose_key_pair(own_certificate.load_key_pair(), own_certificate.authorities.load_certificates())
 
 
 def check_own_certificate() -> None:
@@ -55,7 +46,7 @@ def create_authorizer() -> Authorizer | None:
 
 
 def read_certificate_expiry() -> CertificateExpiry:
-    """Return the expiry of this process's certificate. All times are 0 if it is missing or unreadable."""
+    """Return the expiry of the certificate that this process uses. All times are 0 if it is missing or unreadable."""
     own_certificate = get_process_certificate()
     if own_certificate is None:
         return CertificateExpiry()
@@ -63,9 +54,9 @@ def read_certificate_expiry() -> CertificateExpiry:
     from quiesce_core.server.certificate_chains import compute_expiry
 
     try:
-        chain = read_file(own_certificate.directory / CERTIFICATE)
+        chain = own_certificate.load_key_pair().chain
         return compute_expiry(chain, own_certificate.authorities.load_certificates())
-    except (FileUnusable, ValueError):
+    except ValueError:
         return CertificateExpiry()
 
 
@@ -74,12 +65,7 @@ def create_server_credentials() -> grpc.ServerCredentials | None:
     own_certificate = get_process_certificate()
     if own_certificate is None:
         return None
-    directory = own_certificate.directory
-
-    def read_key_and_certificate() -> tuple[bytes, bytes]:
-        return read_file(directory / KEY), read_file(directory / CERTIFICATE)
-
-    active_pair = read_key_and_certificate()
+    active_pair = own_certificate.load_key_pair()
     last_handshake_s = 0.0
 
     def reload_if_changed() -> grpc.ServerCertificateConfiguration | None:
@@ -92,18 +78,16 @@ def create_server_credentials() -> grpc.ServerCredentials | None:
         """
         nonlocal active_pair, last_handshake_s
         try:
-            if read_key_and_certificate() != active_pair:
+            if own_certificate.load_key_pair() != active_pair:
                 time.sleep(max(0.0, last_handshake_s + _REPLACE_DELAY_S - time.monotonic()))
-                active_pair = read_key_and_certificate()
-                return grpc.ssl_server_certificate_configuration([active_pair])
-        except FileUnusable as error:
-            warn_reload_failed(error)
+                active_pair = own_certificate.load_key_pair()
+                return grpc.ssl_server_certificate_configuration([(active_pair.key, active_pair.chain)])
         finally:
             last_handshake_s = time.monotonic()
         return None
 
     return grpc.dynamic_ssl_server_credentials(
-        grpc.ssl_server_certificate_configuration([active_pair]),
+        grpc.ssl_server_certificate_configuration([(active_pair.key, active_pair.chain)]),
         reload_if_changed,  # type: ignore[arg-type]
     )
 

@@ -438,7 +438,8 @@ class IncomingCall:
         if not certificate:
             # This node does not use TLS.
             return
-        if ("DNS", tls.DNS_NAME) not in certificate.get("subjectAltName", ()):
+        dns_names = [name.lower() for kind, name in certificate.get("subjectAltName", ()) if kind == "DNS"]
+        if tls.DNS_NAME not in dns_names:
             # A company CA may issue certificates for many purposes. The caller logs this error, hence "this node".
             raise self.build_refusal_error(f"this node's certificate is missing the DNS name `{tls.DNS_NAME}`")
         names = {name: value for part in certificate.get("subject", ()) for name, value in part}

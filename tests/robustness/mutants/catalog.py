@@ -611,7 +611,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="each server of a company whose authority issues the certificates may read and delete everything",
         kill="pytest tests/unit/core/server/test_access.py -k certificate_without_daemon",
         where="quiesce_core.server.certificate_chains:verify_chain",
-        changes={"DNS_NAME not in get_dns_names(certificate)": "False"},
+        changes={"DNS_NAME not in map(str.lower, get_dns_names(certificate))": "False"},
     ),
     Mutant(
         "a-server-certificate-signs-tokens",

@@ -14,10 +14,10 @@ import grpc
 
 from quiesce.errors import NotAuthenticated, QuiesceError, UntrustedCertificate
 from quiesce.limits import CLIENT_TIMEOUT_S
-from quiesce.rpc.tls import DNS_NAME, read_file
+from quiesce.rpc.tls import DNS_NAME
 from quiesce.v1 import node_pb2
 from quiesce_core.server.access import Authorizer
-from quiesce_core.server.daemon_certificate import CERTIFICATE, KEY, DaemonCertificate
+from quiesce_core.server.daemon_certificate import DaemonCertificate
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.server import RpcServer
 
@@ -47,10 +47,10 @@ def try_internal_handshake(certificate: DaemonCertificate) -> str:
 
 async def try_local_call(certificate: DaemonCertificate) -> str:
     """Serve gRPC with a certificate on a loopback port, and call it with a daemon token. Return the error, or ""."""
-    key_pair = (read_file(certificate.directory / KEY), read_file(certificate.directory / CERTIFICATE))
+    key_pair = certificate.load_key_pair()
     server = RpcServer(
         "127.0.0.1:0",
-        credentials=lambda: grpc.ssl_server_credentials([key_pair]),
+        credentials=lambda: grpc.ssl_server_credentials([(key_pair.key, key_pair.chain)]),
         make_authorizer=lambda: Authorizer(certificate.authorities.load_certificates),
     )
 
@@ -70,6 +70,9 @@ async def try_local_call(certificate: DaemonCertificate) -> str:
         error = await _call_status(f"127.0.0.1:{port}", certificate, CLIENT_TIMEOUT_S)
     finally:
         await server.stop(0)
+    if isinstance(error, UntrustedCertificate):
+        # The client's own message advises about proxies and other clusters, which play no part in this call.
+        return "gRPC's TLS library rejects the certificate or one of its authorities"
     return error.fields.get("detail", error.message()) if error else ""
 
 

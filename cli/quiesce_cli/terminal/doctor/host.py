@@ -77,7 +77,6 @@ _NETWORK_FILE_SYSTEMS = frozenset(
 # The return value of adjtimex(2) if the clock is not synchronized.
 _TIME_ERROR = 5
 _MAX_LISTED_PATHS = 5
-_GRPC_LIMITS = "gRPC needs an RSA, P-256 or P-384 key, and does not support name constraints on IP addresses"
 _COMMON_AUTHORITY_REMEDY = "Give all daemons the same ca.crt, and certificates that lead to a root in that file."
 
 
@@ -456,7 +455,7 @@ def _load_working_certificate(directory: Path) -> DaemonCertificate:
     if failure := try_internal_handshake(certificate):
         raise FileUnusable(file=directory / CERTIFICATE, detail=f"the TLS handshake between nodes fails: {failure}")
     if failure := asyncio.run(try_local_call(certificate)):
-        raise FileUnusable(file=directory / CERTIFICATE, detail=f"a trial call failed ({failure}). {_GRPC_LIMITS}")
+        raise FileUnusable(file=directory / CERTIFICATE, detail=f"a trial call failed: {failure}")
     return certificate
 
 

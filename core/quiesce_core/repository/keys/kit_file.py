@@ -22,12 +22,6 @@ from quiesce_core.repository.storage.format_file import FormatFile
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.snapshot.containers import DEFAULT_COMPRESSION, Compression
 
-KIT_SECRECY = (
-    "The recovery kit is as sensitive as all of your data. Anyone with the kit and access to a repository can read "
-    "and forge every snapshot, and its certificate authority lets them act as a cluster administrator. Keep it "
-    "outside the cluster and its buckets, for example in a password manager and in a safe. Without the kit or "
-    "another key, encrypted snapshots cannot be restored."
-)
 _FORMAT_NAME = "quiesce-recovery-kit"
 _VERSION = 1
 _KIT_MARK = re.compile(rf"^\s*(# Quiesce recovery kit|format\s*=\s*.{_FORMAT_NAME})", re.MULTILINE)
@@ -115,6 +109,16 @@ class RecoveryKit(msgspec.Struct, frozen=True, kw_only=True):
     repositories: tuple[KitRepository, ...] = ()
     alarms: KitAlarms = KitAlarms()
 
+    def describe_secrecy(self) -> str:
+        """Return the warning about what this kit allows its holder to do, and where to keep it."""
+        has_authority_key = self.authority is not None and self.authority.key
+        access = ", and its certificate authority lets them act as a cluster administrator" if has_authority_key else ""
+        return (
+            "The recovery kit is as sensitive as all of your data. Anyone with the kit and access to a repository can "
+            f"read and forge every snapshot{access}. Keep it outside the cluster and its buckets, for example in a "
+            "password manager and in a safe. Without the kit or another key, encrypted snapshots cannot be restored."
+        )
+
     def find_repository(self, repository_id: str) -> KitRepository | None:
         """Return the repository with this id, or None."""
         return next((repository for repository in self.repositories if repository.id == repository_id), None)
@@ -145,7 +149,7 @@ def format_kit(kit: RecoveryKit) -> str:
     del document["alarms"]
     lines = [
         "# Quiesce recovery kit. SECRET.",
-        *textwrap.wrap(KIT_SECRECY, 100, initial_indent="# ", subsequent_indent="# "),
+        *textwrap.wrap(kit.describe_secrecy(), 100, initial_indent="# ", subsequent_indent="# "),
         "# To use it, set QUIESCE_KEY_FILE to this file. The guide: docs/runbooks/site-lost.md",
         *_format_table("", {"format": _FORMAT_NAME, "version": _VERSION, **document}),
     ]

@@ -344,15 +344,23 @@ def test_site_is_rebuilt_from_a_kit_without_the_authoritys_key(
 ) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(Path("config").absolute()))
     company = create_root(Path("pki")).issue_intermediate("Issuing").issue_leaf("daemon").install(Path("company"))
+    capsys.readouterr()
     run_ok(f"repository kit write {KIT} --certs company")
     run_ok(f"init shop --from-kit {KIT} --host db1")
-    assert "temporary authority" in "".join(capsys.readouterr())
+    printed = "".join(capsys.readouterr())
+    assert "temporary authority" in printed
+    assert printed.count("forge every snapshot") == 2
+    assert "cluster administrator" not in printed
 
     # The nodes work at once, and accept the company's certificates, so that these can be installed one by one.
     node = Path("shop/db1/certs/node-1")
     for signer in (node, company):
         verify_token(sign_token(signer / "tls.crt", signer / "tls.key"), (node / "ca.crt").read_bytes())
     assert read_kit(Path("shop/recovery-kit.toml")).authority == read_kit(KIT).authority
+
+
+def test_kit_with_the_authoritys_key_warns_that_it_grants_access() -> None:
+    assert "cluster administrator" in read_kit(KIT).describe_secrecy()
 
 
 def test_truncated_or_mistyped_kit_is_refused() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import ssl
 import tempfile
 from collections.abc import Mapping, Sequence
@@ -26,9 +27,12 @@ from quiesce.text import DAY_MS, clock_ms
 from quiesce_cli.terminal.doctor.handshakes import try_local_call
 from quiesce_cli.terminal.doctor.host import HostedDaemon, check_certificates
 from quiesce_coordinator.health.conditions import Severity
+from quiesce_core.server.certificate_chains import get_common_name
 from quiesce_core.server.certificates import read_daemon_expiry
-from quiesce_core.server.daemon_certificate import DaemonCertificate
+from quiesce_core.server.daemon_certificate import DaemonCertificate, get_process_certificate
+from quiesce_core.server.server import RpcServer
 from quiesce_core.server.signed_tokens import sign_token, verify_token
+from quiesce_core.server.tls import read_certificate_expiry
 from tests.support.company_certificates import CompanyCertificate, Profile, create_root
 
 pytestmark = pytest.mark.filterwarnings("ignore:The RSA key is 1024 bits long")
@@ -49,6 +53,14 @@ COMMON_TRAITS: dict[str, dict[str, Any]] = {
     "p384": {"key": "p384"},
     "p521": {"key": "p521"},
     "ed25519": {"key": "ed25519"},
+    "ed448": {"key": "ed448"},
+    "p224": {"key": "p224"},
+    "secp256k1": {"key": "secp256k1"},
+    "rsa-pss": {"key": "rsa-pss"},
+    "policy": extend(certificatePolicies="1.2.3.5"),
+    "any policy": extend(certificatePolicies="2.5.29.32.0"),
+    "requires a policy": extend(policyConstraints="requireExplicitPolicy:0"),
+    "critical revocation list": extend(crlDistributionPoints="critical,URI:http://corp.test/crl"),
     "sha1": {"options": "-md sha1"},
     "sha224": {"options": "-md sha224"},
     "no key usage": extend(keyUsage=""),
@@ -69,6 +81,9 @@ AUTHORITY_TRAITS = COMMON_TRAITS | {
     "permits our names": extend(nameConstraints="critical,permitted;DNS:quiesce,permitted;DNS:localhost"),
     "permits other names": extend(nameConstraints="critical,permitted;DNS:corp.test"),
     "excludes our name": extend(nameConstraints="critical,excluded;DNS:quiesce"),
+    "excludes addresses": extend(nameConstraints="excluded;IP:10.0.0.0/255.0.0.0"),
+    "requires a policy later": extend(policyConstraints="requireExplicitPolicy:2"),
+    "inhibits any policy": extend(inhibitAnyPolicy="0"),
     "version 1": extend(basicConstraints="", keyUsage=""),
 }
 LEAF_TRAITS = COMMON_TRAITS | {
@@ -78,6 +93,8 @@ LEAF_TRAITS = COMMON_TRAITS | {
     "netscape client and server": extend(nsCertType="client,server"),
     "other name": extend(subjectAltName="DNS:www.corp.test"),
     "longer name": extend(subjectAltName="DNS:quiesce.corp.test"),
+    "upper case": extend(subjectAltName="DNS:QUIESCE"),
+    "no address": extend(subjectAltName="DNS:quiesce"),
     "no name": extend(subjectAltName=""),
 }
 LAYOUTS = (
@@ -96,8 +113,6 @@ LAYOUTS = (
     "cross-signed",
     "both cross-signed editions",
 )
-# gRPC's TLS library cannot serve with these keys. Their chains are valid, and a command may sign its tokens with them.
-KEYS_WITHOUT_GRPC = ("ed25519", "p521")
 
 
 @dataclass(frozen=True)
@@ -115,8 +130,8 @@ def build_profile(traits: Sequence[str], known_traits: Mapping[str, dict[str, An
         changes = known_traits[trait]
         extensions = {**(profile.extensions or {}), **changes.get("extensions", {})}
         profile = replace(profile, **{**changes, "extensions": extensions})
-    # Ed25519 has a fixed hash function.
-    return replace(profile, options="") if (issuer_key or profile.key) == "ed25519" else profile
+    # These algorithms have a fixed hash function.
+    return replace(profile, options="") if (issuer_key or profile.key) in ("ed25519", "ed448") else profile
 
 
 def install(set_up: SetUp, directory: Path) -> Path:
@@ -210,7 +225,7 @@ def sign(directory: Path) -> str:
 def explain_token_rejection(directory: Path) -> str:
     try:
         verify_token(sign(directory), (directory / "ca.crt").read_bytes())
-    except CertificateRejected as error:
+    except (CertificateRejected, FileUnusable) as error:
         return error.message()
     return ""
 
@@ -220,23 +235,22 @@ def list_doctor_errors(directory: Path) -> list[str]:
     return [problem.text for problem in problems if problem.severity is Severity.ERROR]
 
 
-def check_agreement(directory: Path, *, can_serve_grpc: bool = True) -> bool:
+def check_agreement(directory: Path) -> bool:
     """Check that the token check and `doctor` agree with TLS about a daemon's files. Return whether they are valid."""
     is_valid_internally = asyncio.run(is_accepted_by_internal_port(directory))
     is_valid_for_grpc = asyncio.run(is_accepted_by_grpc(directory))
     verdicts = f"internal port: {is_valid_internally}, gRPC: {is_valid_for_grpc}"
 
     rejection = explain_token_rejection(directory)
-    is_valid_chain = is_valid_internally and (is_valid_for_grpc or not can_serve_grpc)
+    is_valid_chain = is_valid_internally and is_valid_for_grpc
     assert (not rejection) == is_valid_chain, f"{verdicts}, token: {rejection or 'accepted'}"
     errors = list_doctor_errors(directory)
-    assert (not errors) == (is_valid_internally and is_valid_for_grpc), f"{verdicts}, doctor: {errors}"
+    assert (not errors) == is_valid_chain, f"{verdicts}, doctor: {errors}"
     return is_valid_chain
 
 
 def check_set_up(set_up: SetUp, directory: Path) -> bool:
-    can_serve_grpc = build_profile(set_up.leaf, LEAF_TRAITS, None).key not in KEYS_WITHOUT_GRPC
-    return check_agreement(install(set_up, directory), can_serve_grpc=can_serve_grpc)
+    return check_agreement(install(set_up, directory))
 
 
 SINGLE_CHANGES = {
@@ -280,8 +294,20 @@ def test_token_check_agrees_with_tls_about_generated_chains(set_up: SetUp) -> No
         # Version 0.6.0 works with these authorities, which the rules of the public web reject.
         SetUp(authorities=[["ed25519"]]),
         SetUp(authorities=[["version 1"]], leaf=["no key ids", "no purposes"]),
+        SetUp(leaf=["upper case"]),
+        SetUp(authorities=[["excludes addresses"]], leaf=["no address"]),
+        SetUp(authorities=[[], ["requires a policy", "any policy"]], leaf=["policy"]),
+        SetUp(authorities=[[], ["critical revocation list"]], layout="intermediates trusted"),
     ],
-    ids=["two intermediates", "Ed25519", "version 1"],
+    ids=[
+        "two intermediates",
+        "Ed25519",
+        "version 1",
+        "upper case",
+        "no address to constrain",
+        "shared policy",
+        "trusted",
+    ],
 )
 def test_valid_chain_is_accepted(set_up: SetUp, tmp_path: Path) -> None:
     assert check_set_up(set_up, tmp_path)
@@ -309,6 +335,15 @@ def test_self_signed_daemon_certificate_is_accepted(constraints: str, tmp_path: 
         (SetUp(authorities=[[], ["no authority"]]), "the certificate authority `Intermediate 0` is not valid"),
         (SetUp(layout="intermediates missing"), "untrusted authority, `Intermediate 0`"),
         (SetUp(layout="only issuer trusted"), "ca.crt contains the intermediate `Intermediate 0`, but not its root"),
+        (SetUp(leaf=["ed25519"]), "gRPC does not support this type of key"),
+        (SetUp(leaf=["rsa-pss"]), "`daemon` has a key of type RSA-PSS"),
+        (SetUp(authorities=[["ed448"]]), "`Root` has a key of type Ed448"),
+        (SetUp(authorities=[["excludes addresses"]]), "name constraints on IP addresses in `Root`"),
+        (SetUp(leaf=["critical revocation list"]), "marks crlDistributionPoints as critical"),
+        (
+            SetUp(authorities=[[], ["requires a policy", "policy", "inhibits any policy"]], leaf=["any policy"]),
+            "the policy constraints of the certificate `Intermediate 0`",
+        ),
     ],
 )
 def test_rejection_names_its_cause(set_up: SetUp, cause: str, tmp_path: Path) -> None:
@@ -320,21 +355,33 @@ def test_rejection_names_its_cause(set_up: SetUp, cause: str, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(
-    ("authority_profile", "leaf_profile", "cause"),
-    [
-        (Profile(), Profile(key="ed25519"), "gRPC needs an RSA"),
-        (Profile(), Profile(key="secp256k1"), "this type of key cannot sign tokens"),
-        (Profile(extensions={"nameConstraints": "excluded;IP:10.0.0.0/255.0.0.0"}), Profile(), "name constraints"),
-    ],
+    "options", ["-md sha3-256", "-md sha512-256", "-sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:max"]
 )
-def test_doctor_rejects_a_valid_chain_that_grpc_cannot_use(
-    authority_profile: Profile, leaf_profile: Profile, cause: str, tmp_path: Path
-) -> None:
-    leaf = create_root(tmp_path, profile=authority_profile).issue_leaf("daemon", leaf_profile)
+def test_signature_that_grpc_cannot_verify_is_rejected(options: str, tmp_path: Path) -> None:
+    root = create_root(tmp_path, profile=Profile(key="rsa2048"))
+    assert not check_agreement(root.issue_leaf("daemon", Profile(options=options)).install(tmp_path / "daemon"))
+
+
+def test_trial_call_does_not_blame_a_proxy(tmp_path: Path) -> None:
+    directory = install(SetUp(authorities=[["excludes addresses"]]), tmp_path)
+    assert asyncio.run(try_local_call(DaemonCertificate(directory))).startswith("gRPC's TLS library rejects")
+
+
+@pytest.mark.parametrize("issuer_key", ["p256", "rsa2048"])
+def test_chain_in_reverse_order_is_explained(issuer_key: str, tmp_path: Path) -> None:
+    intermediate = create_root(tmp_path).issue_intermediate("Issuing", Profile(key=issuer_key))
+    leaf = intermediate.issue_leaf("daemon")
     directory = leaf.install(tmp_path / "daemon")
-    assert not asyncio.run(is_accepted_by_grpc(directory))
-    [error] = list_doctor_errors(directory)
-    assert cause in error
+    (directory / "tls.crt").write_bytes(intermediate.certificate.read_bytes() + leaf.certificate.read_bytes())
+    for load in (DaemonCertificate, sign):
+        with pytest.raises(FileUnusable, match="The daemon's certificate must come first"):
+            load(directory)
+
+
+@pytest.mark.parametrize(("trait", "cause"), [("sha1", "signed with SHA-1"), ("short rsa", "its key is too short")])
+def test_weak_certificate_is_not_reported_as_a_mismatch(trait: str, cause: str, tmp_path: Path) -> None:
+    with pytest.raises(FileUnusable, match=cause):
+        DaemonCertificate(install(SetUp(leaf=[trait]), tmp_path))
 
 
 def test_server_with_another_name_cannot_issue_a_daemon_certificate(tmp_path: Path) -> None:
@@ -353,6 +400,62 @@ def test_replaced_intermediate_is_sent_without_a_restart(tmp_path: Path, monkeyp
     root.issue_intermediate("New").issue_leaf("new").install(directory)
     assert verify_token(certificate.get_signed_token(), authorities)[0] == "new"
     assert verify_token(old_token, authorities)[0] == "old"
+
+
+def read_presented_name(server_context: ssl.SSLContext, client_context: ssl.SSLContext) -> str:
+    """Run a mutual TLS handshake in memory, and return the common name in the server's certificate."""
+    to_client = ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    client = client_context.wrap_bio(to_client, to_server, server_hostname="quiesce")
+    server = server_context.wrap_bio(to_server, to_client, server_side=True)
+    for side in (client, server, client, server):
+        with contextlib.suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    return get_common_name(x509.load_der_x509_certificate(client.getpeercert(binary_form=True) or b"").subject)
+
+
+async def test_broken_renewal_is_not_used_until_it_is_valid(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(tls, "RELOAD_INTERVAL_S", 0)
+    root = create_root(tmp_path)
+    intermediate = root.issue_intermediate("Issuing")
+    directory = intermediate.issue_leaf("old", Profile(ends=DAY)).install(tmp_path / "daemon")
+    monkeypatch.setenv("QUIESCE_CERTIFICATES", str(directory))
+    certificate = get_process_certificate()
+    assert certificate is not None
+    server = RpcServer("127.0.0.1:0")
+    port = await server.start([])
+
+    async def list_names_in_use() -> set[str]:
+        authorities = (directory / "ca.crt").read_bytes()
+        served = await asyncio.to_thread(ssl.get_server_certificate, ("127.0.0.1", port))
+        server_context = certificate.load_ssl_context(ssl.PROTOCOL_TLS_SERVER)
+        return {
+            get_common_name(x509.load_pem_x509_certificate(served.encode()).subject),
+            read_presented_name(server_context, certificate.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT)),
+            verify_token(certificate.get_signed_token(), authorities)[0],
+            read_certificate_expiry().certificate_name,
+        }
+
+    try:
+        intermediate.issue_leaf("incomplete").install(directory, sent=[])
+        assert await list_names_in_use() == {"old"}
+        assert "untrusted authority, `Issuing`" in caplog.text
+
+        # In a rotation, the certificate may arrive before its root.
+        new_root = create_root(tmp_path, "New Root")
+        new_leaf = new_root.issue_leaf("new")
+        new_leaf.install(directory, trusted=[root])
+        assert await list_names_in_use() == {"old"}
+        new_leaf.install(directory, trusted=[root, new_root])
+        assert await list_names_in_use() == {"new"}
+
+        # There is nothing to keep once the certificate in use has lost its root.
+        intermediate.issue_leaf("incomplete").install(directory, sent=[])
+        assert read_certificate_expiry().certificate_name == "incomplete"
+    finally:
+        await server.stop(0)
 
 
 def test_token_ends_with_its_intermediate(tmp_path: Path) -> None:

@@ -122,6 +122,7 @@ async def test_request_gets_response(server: PeerServer) -> None:
         ("node-1", ""),
         ("coordinator", ""),
         ("node-2", "Node 1 is using a certificate that was issued to `node-2`"),
+        ("upper-case", ""),
         ("www", "is missing the DNS name `quiesce`"),
         ("expired", "expired"),
         ("foreign", "issued by an untrusted authority"),
@@ -146,6 +147,8 @@ async def test_caller_certificate_is_verified(
     server.set_handlers({PeerHello.METHOD_MEET: answers.meet})
     if name == "www":
         monkeypatch.setattr(certificates, "DNS_NAME", "www.example.com")
+    if name == "upper-case":
+        monkeypatch.setattr(certificates, "DNS_NAME", "QUIESCE")
     authority = tmp_path / "other" if name == "foreign" else tmp_path
     issue_certificate(authority, name, tmp_path / "caller", days=-0.01 if name == "expired" else 1)
     use(tmp_path / "caller")

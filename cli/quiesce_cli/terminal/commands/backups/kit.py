@@ -20,7 +20,7 @@ from quiesce_cli.terminal.options import DIRECTORY, names_option
 from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, is_repository_name, parse_repository_address
 from quiesce_core.repository.keys.key_files import KeyFile, read_configured_key_file, read_key_file, read_kit
-from quiesce_core.repository.keys.kit_file import KIT_SECRECY, KitAuthority, RecoveryKit
+from quiesce_core.repository.keys.kit_file import KitAuthority, RecoveryKit
 from quiesce_core.repository.maintenance.recovery_kit import prepare_kit_entry, read_authority, update_kit, write_kit
 from quiesce_core.repository.storage.storage import check_repository_user
 from quiesce_core.server.certificates import has_authority
@@ -156,7 +156,7 @@ def write_recovery_kit(
         if name not in refresh_errors
     ]
     json_form |= {"file": str(file), "previous_file": str(report.previous_file or ""), "problems": problems}
-    output.print_result(json_form, "\n".join([*lines, KIT_SECRECY]))
+    output.print_result(json_form, "\n".join([*lines, kit.describe_secrecy()]))
     for problem in problems:
         output.print_message(problem)
     return ExitCode.ATTENTION if problems else ExitCode.SUCCESS

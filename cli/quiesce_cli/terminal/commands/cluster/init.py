@@ -55,7 +55,7 @@ from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_named_repositories
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_kit
 from quiesce_core.repository.keys.keys import CLUSTER_LABEL, RECOVERY_LABEL, create_repository, generate_key
-from quiesce_core.repository.keys.kit_file import KIT_SECRECY, KitAlarms, KitAuthority, KitRepository, RecoveryKit
+from quiesce_core.repository.keys.kit_file import KitAlarms, KitAuthority, KitRepository, RecoveryKit
 from quiesce_core.repository.maintenance.recovery_kit import (
     DEFAULT_KIT_FILE,
     ensure_cluster_key,
@@ -720,7 +720,8 @@ def _format_next_steps(
         else:
             access = f"It has the token of the user `{FIRST_ADMIN}`."
         lines.append(f"The current context is now `{context}`. {access}")
-    lines += ["", f"1. Store {directory / DEFAULT_KIT_FILE} off-site. {KIT_SECRECY}"]
+    kit_file = directory / DEFAULT_KIT_FILE
+    lines += ["", f"1. Store {kit_file} off-site. {read_kit(kit_file).describe_secrecy()}"]
     if plan.hosts:
         lines += _format_host_steps(plan)
         third_step = "Restore the data" if plan.await_restore else "Schedule backups"
