@@ -15,12 +15,13 @@ ROUTING_KEY = "quiesce-routing-key"
 
 
 class ServerAffinity:
-    """A random routing key, and what is known about the server to which it leads."""
+    """A routing key, which is random by default, and what is known about the server to which it leads."""
 
-    __slots__ = ("metadata", "responded_s", "running_attempts")
+    __slots__ = ("key", "metadata", "responded_s", "running_attempts")
 
-    def __init__(self) -> None:
-        self.metadata: Metadata = ((ROUTING_KEY, secrets.token_hex(8)),)
+    def __init__(self, key: str = "") -> None:
+        self.key = key or secrets.token_hex(8)
+        self.metadata: Metadata = ((ROUTING_KEY, self.key),)
         # When the latest response arrived, on the monotonic clock.
         self.responded_s = -math.inf
         # The attempts that the watchdog has sent with this key and that have not ended, including open views.

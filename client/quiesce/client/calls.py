@@ -239,13 +239,16 @@ class CallDispatcher:
     ) -> None:
         """Record a failed attempt. Return if it can be retried on another node or a new primary, otherwise raise."""
         needs_other_node = is_server_lost(error) or isinstance(error, OutOfService | LeaderUnreachable)
-        if needs_other_node and self.router.may_be_load_balancer(address):
+        may_be_load_balancer = self.router.may_be_load_balancer(address)
+        if needs_other_node and may_be_load_balancer:
             await self.connections.reconnect(address)
         try:
             self.handle_failed_attempt(attempts, address, error, final=final)
         except NotApplied as refusal:
             if final or not attempts.may_move or not await self.wait_for_primary(attempts, refusal):
                 raise
+        if is_server_lost(error) and may_be_load_balancer:
+            await self.discovery.wait_for_working_key(address, attempts)
 
     async def wait_for_primary(self, attempts: RetryState, refusal: NotApplied) -> bool:
         """Search for a new primary if `refusal` suggests that there is one. Return whether to retry the call."""
@@ -272,9 +275,9 @@ class CallDispatcher:
             address = self.router.choose_node(target, clocks.monotonic())
         attempts.tried_in_round.add(address)
         attempts.address = address
-        if self.router.may_be_load_balancer(address):
+        if self.router.may_spread_calls(address, clocks.monotonic()):
             # Spread the calls. Concurrent ones stay on one node, because they share their batches and their probes.
-            self.connections.renew_affinity(address, only_if_idle=True)
+            self.connections.renew_idle_affinity(address)
         return address
 
     def _should_retry_failed_leader(self, attempts: RetryState) -> bool:
@@ -305,8 +308,8 @@ class CallDispatcher:
         now_s = clocks.monotonic()
         self.router.handle_event(to_routing_event(address, error), now_s)
         can_retry = attempts.record_failure(address, error)
-        if can_retry and self.router.may_be_load_balancer(address):
-            self.connections.renew_affinity(address)
+        if (can_retry or is_unanswered(error)) and self.router.may_be_load_balancer(address):
+            self.connections.abandon_routing_key(address, attempts.routing_key)
         if isinstance(error, AwaitingRestore) and address not in self.router.list_tunnels():
             # This node is empty and waiting for a restore. If all nodes are, retrying cannot help. An answer through a
             # tunnel does not count, because a load balancer has further nodes behind it.

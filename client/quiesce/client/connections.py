@@ -208,10 +208,16 @@ class ConnectionPool(ProcessLocal):
             self._by_address[address] = connection
         return connection
 
-    def renew_affinity(self, address: str, *, only_if_idle: bool = False) -> None:
-        """Give later calls a new routing key, for which an HTTP/2 proxy may choose another server."""
+    def renew_idle_affinity(self, address: str) -> None:
+        """Unless a call is running, choose a new routing key, for which an HTTP/2 proxy may choose another server."""
         connection = self._by_address.get(address)
-        if connection is not None and not (only_if_idle and connection.affinity.running_attempts):
+        if connection is not None and not connection.affinity.running_attempts:
+            connection.affinity = ServerAffinity()
+
+    def abandon_routing_key(self, address: str, failed_key: str) -> None:
+        """Replace a routing key with which a call has failed. If it was replaced already, its successor stays."""
+        connection = self._by_address.get(address)
+        if connection is not None and connection.affinity.key == failed_key:
             connection.affinity = ServerAffinity()
 
     async def reconnect(self, address: str) -> None:
@@ -230,6 +236,8 @@ class ConnectionPool(ProcessLocal):
         self._retired.append(self._by_address.pop(address))
         new = self.get_connection(address)
         new.round_trip_s = old.round_trip_s
+        # The key may be one that has just been found to work.
+        new.affinity = ServerAffinity(old.affinity.key)
         new.stalled_predecessors = old.stalled_predecessors + 1 if is_stalled else 0
 
         unused = [retired for retired in self._retired if not retired.running_calls]

@@ -8,7 +8,8 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from quiesce import clocks
-from quiesce.client.connections import PROBE_TIMEOUT_S, ConnectionPool, cancel_tasks
+from quiesce.client.affinity import ServerAffinity
+from quiesce.client.connections import PROBE_TIMEOUT_S, ConnectionPool, build_selector, cancel_tasks
 from quiesce.client.retries import RetryState, describe_failure, is_outcome_ambiguous
 from quiesce.client.routing import (
     DrainReported,
@@ -28,6 +29,7 @@ from quiesce.errors import (
     WrongCluster,
 )
 from quiesce.rpc import methods_pb2 as rpc
+from quiesce.rpc.connect_errors import extract_cause
 from quiesce.v1 import node_pb2
 
 if TYPE_CHECKING:
@@ -46,6 +48,8 @@ IDLE_S = 30.0
 # How long the client waits for the best route before it uses another one. An address that drops packets causes no
 # longer delay than this. It is the "connection attempt delay" of Happy Eyeballs (RFC 8305).
 HEAD_START_S = 0.25
+# With one of three nodes down, this many random routing keys all lead to that node once in 243 times.
+_CANDIDATE_KEYS = 5
 
 
 class Discovery:
@@ -69,6 +73,8 @@ class Discovery:
         self._drain_watch_task: asyncio.Task[None] | None = None
         # The running probes of routes that are not confirmed yet, by address.
         self._route_tasks: dict[str, asyncio.Task[None]] = {}
+        # The latest search for a routing key that works, by address.
+        self._key_tasks: dict[str, asyncio.Task[None]] = {}
         # Set while `_drain_watch_task` is running, once its initial request for the member list has finished.
         self._drain_known = asyncio.Event()
         self._refreshed_s = 0.0
@@ -138,7 +144,7 @@ class Discovery:
             if is_untrusted and clocks.monotonic() - attempts.started_s >= PROBE_TIMEOUT_S:
                 raise attempts.last_error
             for address in self._seeds:
-                self._connections.renew_affinity(address)
+                self._connections.renew_idle_affinity(address)
             await attempts.back_off()
         attempts.contacted.clear()
 
@@ -212,6 +218,39 @@ class Discovery:
             if address not in self._route_tasks and not (is_other_site and address in self._router.list_tunnels()):
                 self._route_tasks[address] = asyncio.create_task(self._probe_node(address))
 
+    async def wait_for_working_key(self, address: str, attempts: RetryState) -> None:
+        """Look for a routing key that leads to a usable node, so that a retry does not meet the lost node again.
+
+        The wait is short, because the keys have no effect if the address is a TCP load balancer.
+        """
+        if self._connections.is_closed:
+            return
+        if address not in self._key_tasks or self._key_tasks[address].done():
+            self._key_tasks[address] = asyncio.create_task(self._adopt_working_key(address))
+        remaining_s = attempts.compute_remaining_s(clocks.monotonic())
+        await asyncio.wait({self._key_tasks[address]}, timeout=min(HEAD_START_S, remaining_s / 4))
+
+    async def _adopt_working_key(self, address: str) -> None:
+        """Probe with several new routing keys at once, and keep the first with which a usable node answers."""
+        call = rpc.Node.GetStatus()
+        timeout_s = self._connections.compute_probe_timeout_s(address)
+
+        async def probe_with(affinity: ServerAffinity) -> ServerAffinity | None:
+            status = await self._connections.call_unary(
+                address, build_selector(call), call.request, call.method.operation, timeout_s, affinity=affinity
+            )
+            return affinity if self.is_usable(status) else None
+
+        probes = [asyncio.create_task(probe_with(ServerAffinity())) for _ in range(_CANDIDATE_KEYS)]
+        try:
+            for probe in asyncio.as_completed(probes):
+                with contextlib.suppress(QuiesceError):
+                    if affinity := await probe:
+                        self._connections.get_connection(address).affinity = affinity
+                        return
+        finally:
+            await cancel_tasks(*probes)
+
     def check_slow_node(self, address: str) -> None:
         """After a slow read, ask its node in the background whether it lags. The read may simply have been large."""
         if not self._connections.is_closed and (self._slow_node_task is None or self._slow_node_task.done()):
@@ -231,7 +270,8 @@ class Discovery:
     async def stop(self) -> None:
         """Cancel the background tasks. The next call starts them again, possibly in another event loop."""
         await cancel_tasks(self._discover_task, self._probe_task, self._slow_node_task, self._drain_watch_task)
-        await cancel_tasks(*self._route_tasks.values())
+        await cancel_tasks(*self._route_tasks.values(), *self._key_tasks.values())
+        self._key_tasks = {}
         self._route_tasks = {}
         self._slow_node_task = None
         self._discover_task = None
@@ -280,9 +320,11 @@ class Discovery:
         for error in errors:
             if not is_outcome_ambiguous(error) and not isinstance(error, Unavailable):
                 return error
-        causes = (error.fields.get("detail", "timed out").rpartition(": ")[2] for error in errors)
+        causes = (extract_cause(error.fields.get("detail", "timed out")) for error in errors)
         details = "; ".join(dict.fromkeys(causes))
-        return Unavailable(addresses=", ".join(self._seeds), seconds=errors[0].fields.get("seconds"), detail=details)
+        merged = Unavailable(addresses=", ".join(self._seeds), seconds=errors[0].fields.get("seconds"), detail=details)
+        merged.failed_handshake = all(isinstance(error, Unavailable) and error.failed_handshake for error in errors)
+        return merged
 
     async def _fetch_members(self, address: str) -> node_pb2.MemberList:
         timeout_s = self._connections.compute_probe_timeout_s(address)
@@ -349,7 +391,9 @@ class Discovery:
     async def _probe_node(self, address: str) -> None:
         """Ask who answers at an address and whether that node is serving, and tell the router."""
         status = None
+        routing_key = ""
         with contextlib.suppress(QuiesceError):
+            routing_key = self._connections.get_connection(address).affinity.key
             timeout_s = self._connections.compute_probe_timeout_s(address)
             status = await self._connections.call(address, rpc.Node.GetStatus(), timeout_s)
 
@@ -364,7 +408,7 @@ class Discovery:
             self.start_probing()
 
         if self._router.may_be_load_balancer(address):
-            self._connections.renew_affinity(address)
+            self._connections.abandon_routing_key(address, routing_key)
             await self._connections.reconnect(address)
 
     def _is_expected_node(self, address: str, status: node_pb2.NodeStatus) -> bool:
@@ -378,14 +422,16 @@ class Discovery:
 def _merge_rounds(earlier: QuiesceError | None, latest: QuiesceError) -> QuiesceError:
     """Return the error of the latest round of discovery, without losing the cause that an earlier round has found.
 
-    If a host has several IP addresses, gRPC reports the failure of only one. In one round that may be a wrong
-    certificate, and in the next a refused connection to the host's IPv6 address.
+    If a host has several IP addresses, gRPC reports the failure of only one. In one round that may be a failed
+    handshake, and in the next a refused connection to the host's IPv6 address, which would mislead.
     """
     if type(latest) is not Unavailable:
         return latest
     if isinstance(earlier, UntrustedCertificate):
         return earlier
-    if type(earlier) is not Unavailable:
+    if type(earlier) is not Unavailable or latest.failed_handshake:
         return latest
+    if earlier.failed_handshake:
+        return earlier
     causes = f"{describe_failure(earlier)}; {describe_failure(latest)}".split("; ")
     return latest.with_fields(detail="; ".join(dict.fromkeys(causes)))

@@ -35,6 +35,7 @@ from quiesce.errors import (
     Unavailable,
     UntrustedCertificate,
 )
+from quiesce.rpc.connect_errors import extract_cause
 from quiesce.rpc.method import Idempotency
 
 Item = TypeVar("Item")
@@ -70,8 +71,18 @@ def describe_failure(error: QuiesceError | None) -> str:
     """Return the cause of a failed attempt, without the duration and the addresses."""
     if error is None or type(error) is DeadlineExceeded:
         return "timed out"
-    # The last part is the most specific, as in "failed to connect to all addresses: Connection refused".
-    return error.fields["detail"].rpartition(": ")[2] if "detail" in error.fields else error.message()
+    return extract_cause(error.fields["detail"]) if "detail" in error.fields else error.message()
+
+
+def _hides_handshake_failure(error: QuiesceError, other: QuiesceError) -> bool:
+    """Whether `error` only says that no server was reached, although `other` tells why a handshake has failed.
+
+    If a host has several IP addresses, gRPC reports the failure of only one. One attempt may report a wrong
+    certificate, and the next a refused connection to the host's IPv6 address.
+    """
+    if not (isinstance(error, Unavailable) and isinstance(other, Unavailable)):
+        return False
+    return other.failed_handshake and error.never_sent and not error.failed_handshake
 
 
 def to_routing_event(address: str, error: QuiesceError) -> RoutingEvent:
@@ -103,6 +114,8 @@ class RetryState:
     random: Random
     # The node of the latest attempt.
     address: str = ""
+    # The routing key of the latest attempt that had a connection.
+    routing_key: str = ""
     # A round tries each node at most once. `back_off` starts a new round.
     tried_in_round: set[str] = field(default_factory=set)
     # The nodes that reported that they are waiting for a restore.
@@ -176,7 +189,7 @@ class RetryState:
         # respond, and neither does the timeout of a last attempt that only had a few milliseconds.
         timed_out = isinstance(error, DeadlineExceeded | Unavailable) and not error.is_remote
         is_uninformative = isinstance(error, NotLeader) or (self.attempt_shortened and timed_out)
-        if self.last_error is None or not is_uninformative:
+        if self.last_error is None or not (is_uninformative or _hides_handshake_failure(error, self.last_error)):
             self.last_error = error
 
         if is_outcome_ambiguous(error):

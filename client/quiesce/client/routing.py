@@ -110,6 +110,8 @@ class _Route:
     node_id: int = 0
     failed_until: float = 0.0
     not_serving_until: float = 0.0
+    # A response does not end this period, because behind a proxy it may come from another node than the failure did.
+    keeps_routing_key_until: float = 0.0
 
     def get_blocked_until(self, target: RoutingTarget) -> float:
         # A drained node may briefly remain the leader, and accepts writes for as long as it does.
@@ -197,6 +199,10 @@ class Router:
         # A load balancer on the client's 127.0.0.1 can have the very address that a node advertises.
         return address in self.list_tunnels() or (address in self.seeds and len(self._preferred) < len(self._addresses))
 
+    def may_spread_calls(self, address: str, now_s: float) -> bool:
+        """Return whether to try new routing keys at an address. After a failure, they may lead to the failed node."""
+        return self.may_be_load_balancer(address) and self._routes[address].keeps_routing_key_until <= now_s
+
     def list_blocked_nodes(self, now_s: float) -> list[str]:
         """Return the routes that would get calls, but are currently avoided."""
         usable = self._list_unblocked(self._preferred, RoutingTarget.SERVING, now_s)
@@ -235,6 +241,7 @@ class Router:
             case NodeFailed(address):
                 if route := self._routes.get(address):
                     route.failed_until = now_s + BLOCK_S
+                    route.keeps_routing_key_until = now_s + BLOCK_S
                 if self.leader == address:
                     self._set_leader(0)
             case NodeNotLeading(address, leader):
@@ -249,6 +256,7 @@ class Router:
         if route := self._routes.get(address):
             route.failed_until = 0.0
             route.not_serving_until = now_s + BLOCK_S
+            route.keeps_routing_key_until = now_s + BLOCK_S
 
     def forget_members(self) -> None:
         """Reset to the seeds when switching clusters, because node ids and log indexes are specific to one cluster."""

@@ -170,6 +170,7 @@ class Watchdog(Generic[Status]):
     ) -> _Attempt[Status]:
         """Return a new attempt as soon as its request can be sent."""
         connection = self._connections.find_ready_connection(address) or await self._connect(address, attempts)
+        attempts.routing_key = connection.affinity.key
         return _Attempt(address, connection, connection.affinity, attempts, request, is_suitable, asyncio.Timeout(None))
 
     async def _connect(self, address: str, attempts: RetryState) -> Connection:

@@ -56,6 +56,8 @@ class Unavailable(QuiesceError, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, 
 
     # If true, no connection was established, so the request cannot have reached a node.
     never_sent: bool = False
+    # If true, a server accepted the connection, but the handshake of TLS or HTTP/2 failed.
+    failed_handshake: bool = False
     # If true, a server sent this error because it cannot reach other servers. The connection to that server is intact.
     is_from_server: bool = False
 

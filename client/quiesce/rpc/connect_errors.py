@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from pathlib import Path
 
@@ -15,6 +16,10 @@ from quiesce.rpc.tls import DNS_NAME, read_authority_ends
 # safe.
 NOT_CONNECTED = "failed to connect to all addresses"
 
+# OpenSSL's name for an alert that the server has sent, such as TLSV1_ALERT_INTERNAL_ERROR.
+_TLS_ALERT = re.compile(r"(?:TLSV1|TLSV13|SSLV3)_ALERT_([A-Z_]+)")
+# The alerts with which proxies refuse an unknown host name, if they do not send the one that is meant for it.
+_REFUSAL_ALERTS = ("INTERNAL_ERROR", "HANDSHAKE_FAILURE", "ACCESS_DENIED")
 _SET_VERIFY_HOST = "set `verify_host` (QUIESCE_VERIFY_HOST=true, or the option --verify-host of a context)"
 
 
@@ -27,12 +32,26 @@ def explain_connect_error(error: QuiesceError, credentials: Credentials) -> Quie
     explained: Unavailable
     if cause := _describe_wrong_name(detail, credentials) or _describe_certificate_failure(detail, credentials):
         explained = UntrustedCertificate(**{**error.fields, "detail": f"{NOT_CONNECTED}: {cause}", "cause": cause})
+        explained.failed_handshake = True
     else:
-        cause = _describe_connect_failure(detail, credentials)
+        handshake_cause = _describe_handshake_failure(detail, credentials)
+        cause = handshake_cause or extract_cause(detail)
         explained = Unavailable(**{**error.fields, "detail": f"{NOT_CONNECTED}: {cause}", "connect_error": cause})
+        explained.failed_handshake = bool(handshake_cause)
     explained.never_sent = True
     explained.is_from_server = error.is_from_server
     return explained
+
+
+def extract_cause(detail: str) -> str:
+    """Return the most specific part of an error's detail, such as `Connection refused`."""
+    # gRPC ends the error of a handshake with the result of the certificate check, even if none has taken place.
+    return detail.removesuffix(": OK").rpartition(": ")[2]
+
+
+def _find_tls_alert(detail: str) -> str:
+    match = _TLS_ALERT.search(detail)
+    return match[1] if match else ""
 
 
 def _describe_wrong_name(detail: str, credentials: Credentials) -> str:
@@ -41,6 +60,11 @@ def _describe_wrong_name(detail: str, credentials: Credentials) -> str:
         problem = "the server's certificate is not valid for"
     elif "UNRECOGNIZED_NAME" in detail:
         problem = "the server has no certificate for"
+    elif (alert := _find_tls_alert(detail)) in _REFUSAL_ALERTS:
+        problem = (
+            f"the server refused the TLS handshake with the alert {alert}. Its log has the reason. "
+            "Usually, it has no certificate for"
+        )
     else:
         return ""
 
@@ -88,8 +112,8 @@ def _describe_certificate_failure(detail: str, credentials: Credentials) -> str:
     )
 
 
-def _describe_connect_failure(detail: str, credentials: Credentials) -> str:
-    """Reduce gRPC's verbose connection error to a short explanation of the cause."""
+def _describe_handshake_failure(detail: str, credentials: Credentials) -> str:
+    """Explain why the handshake of TLS or HTTP/2 failed. Return an empty string if the error has another cause."""
     if "WRONG_VERSION_NUMBER" in detail:
         return "the server does not use TLS"
     if any(sign in detail for sign in ("http1.x server", "NO_APPLICATION_PROTOCOL", "selected ALPN")):
@@ -106,4 +130,12 @@ def _describe_connect_failure(detail: str, credentials: Credentials) -> str:
             "Socket closed. If the cluster uses TLS, select its context with --context, "
             "set QUIESCE_CA, pass `ca=` to the Python client, or set `certificates` in the daemon's configuration"
         )
-    return detail.rpartition(": ")[2]
+    if "Unwrap failed" in detail or "CERTIFICATE" in _find_tls_alert(detail):
+        # In TLS 1.3, the server's refusal arrives after the client has finished its handshake.
+        return "the server ended the TLS session. If it is a proxy, it must not require a client certificate"
+    if "handshake failed" in detail.lower() and uses_tls(credentials):
+        cause = f"the TLS handshake failed with {extract_cause(detail).rpartition(':')[2]}. See the server's log"
+        if credentials["verify_host"]:
+            return f"{cause}, and check that it serves the name in the address, which `verify_host` sends"
+        return f"{cause}. If it is an ingress, {_SET_VERIFY_HOST}"
+    return ""

@@ -13,6 +13,8 @@ _HTTP_STATUS = re.compile(r"Received http2 header with status: (\d{3})")
 # In a streaming call, grpcio also reports these instead of the HTTP status if the answer arrives very early. "Internal
 # error from Core" means that the stream ended while a message was being sent (grpc/grpc#36066).
 _STREAM_ENDED = re.compile(r"RST_STREAM|END_STREAM|^Stream removed$|^Internal error from Core$")
+# The response had HTTP status 200, but neither a body nor a gRPC status.
+_EMPTY_RESPONSE = "No status received"
 
 _ROUTE_REMEDY = "Check that it passes every path of this host to the cluster as gRPC (`grpc_pass` in nginx)"
 _ACCESS_REMEDY = "Check its access rules. It must pass the `authorization` header on, and not ask for a login itself"
@@ -46,6 +48,9 @@ def explain_proxy_answer(code: grpc.StatusCode, text: str, address: str, seconds
     if code in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED):
         # Envoy translates its HTTP statuses to gRPC's. A daemon would have attached its error.
         return ProxyRefused(address=address, answer=f"{code.name} ({text})", remedy=_ACCESS_REMEDY)
+    if text == _EMPTY_RESPONSE:
+        detail = f"a proxy returned an empty response that is not gRPC. {_ROUTE_REMEDY}"
+        return Unavailable(addresses=address, seconds=f"{seconds:g}", detail=detail)
     if code is not grpc.StatusCode.DEADLINE_EXCEEDED and _STREAM_ENDED.search(text):
         detail = (
             "the call was reset, or its response was not gRPC. The server may have stopped. If it is running, check "

@@ -17,9 +17,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from quiesce.caching import cache_once
+from quiesce.contexts import ClusterContext, find_context_by_address
 from quiesce.errors import FileUnusable
 from quiesce.rpc import tls
 from quiesce.rpc.credentials import (
+    CA_VARIABLE,
     INSECURE_VARIABLE,
     Credentials,
     find_default_credentials,
@@ -199,8 +201,32 @@ def get_daemon_credentials() -> Credentials:
 
 
 def find_command_credentials(addresses: str, context_name: str = "") -> Credentials:
-    """Return a command's credentials: a daemon certificate if one is configured, or else the user's defaults."""
+    """Return a command's credentials: a daemon certificate if one is configured, or else the user's defaults.
+
+    A proxy need not have its certificate from the cluster's authority. With `verify_host`, the authority therefore
+    comes from QUIESCE_CA or the context, even if the command authenticates with a daemon certificate.
+    """
     certificate = get_process_certificate()
     if certificate is None:
         return find_default_credentials(addresses, context_name)
-    return certificate.credentials | {"verify_host": should_verify_host()}
+
+    ca = os.environ.get(CA_VARIABLE, "")
+    context = None if ca else _find_tls_context(addresses, context_name)
+    if not should_verify_host(context):
+        return certificate.credentials
+    trusted_ca = context.ca if context else ca or certificate.authorities.path
+    return certificate.credentials | {"ca": trusted_ca, "verify_host": True}
+
+
+def _find_tls_context(addresses: str, context_name: str) -> ClusterContext | None:
+    """Return the context that says how to verify the servers at these addresses, if there is one."""
+    try:
+        named_context = find_context_by_address(addresses, context_name)
+    except FileUnusable:
+        # A daemon certificate is the last way in, and is often used under `sudo`, with another user's home directory.
+        return None
+    if named_context is None:
+        return None
+    _, context = named_context
+    # A public or company-wide CA also vouches for unrelated servers, which must not get a daemon's token.
+    return context if context.uses_tls and context.has_hosts(addresses) else None

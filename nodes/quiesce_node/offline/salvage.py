@@ -23,7 +23,11 @@ from quiesce.internal.v1.peer_pb2 import LogEntry, Membership
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.base import durable_files
-from quiesce_core.server.daemon_certificate import find_command_credentials
+from quiesce_core.server.daemon_certificate import (
+    find_command_credentials,
+    get_daemon_credentials,
+    get_process_certificate,
+)
 from quiesce_core.snapshot.lineage import generate_cluster_id
 from quiesce_node.data_directory import DataDirectory, NodeIdentity, require_identity, write_identity
 from quiesce_node.offline.check_files import ReadOnlyDisk, read_entries_after
@@ -290,7 +294,9 @@ async def _fetch_all_statuses(cluster_id: str, members: Mapping[int, str]) -> di
 
 
 async def _fetch_status(cluster_id: str, address: str) -> NodeStatus | QuiesceError:
-    async with ConnectionPool(find_command_credentials(address), cluster_id=cluster_id) as connections:
+    # A context may be meant for a proxy. With its settings, a running node could fail verification and seem to be down.
+    credentials = get_daemon_credentials() if get_process_certificate() else find_command_credentials(address)
+    async with ConnectionPool(credentials, cluster_id=cluster_id) as connections:
         # This is outside the `try`, because PlainTextRefused does not prove that the node is down. It must abort.
         connections.get_connection(address)
         try:

@@ -132,6 +132,8 @@ def test_commands_and_the_web_server_trust_the_system_authorities(ingress: Ingre
         refused(quiesce("databases", environment=environment), UntrustedCertificate, "system's", "verify_host")
 
         environment["SSL_CERT_FILE"] = str(ingress.certificate.root.certificate)
+        with_certificate = environment | {"QUIESCE_CERTIFICATES": os.environ["QUIESCE_CERTIFICATES"]}
+        assert "shop" in quiesce("databases", "--context", "corp", environment=with_certificate).output
         run("users", "login", "ada", "--password-file", "-", script=PASSWORD)
         assert "shop" in run("databases")
         run("health", ingress.address)
@@ -181,6 +183,16 @@ def test_wrong_name_or_authority_is_reported_at_once(ingress: Ingress, tmp_path:
             ):
                 coordinator.backups.list()
         assert nginx.list_requests() == []
+
+
+def test_name_that_nginx_rejects_is_reported_at_once(ingress: Ingress) -> None:
+    credentials = ingress.credentials | {"verify_host": False}
+    with (
+        ingress.run("ssl_reject_handshake on;"),
+        Client(ingress.address, timeout=ENDLESS_S, **credentials) as client,
+        pytest.raises(UntrustedCertificate, match=r"no certificate for the name `quiesce`.*set `verify_host`"),
+    ):
+        client.admin.members()
 
 
 def test_proxy_that_passes_tls_through_routes_by_the_host_name(ingress: Ingress, tmp_path: Path) -> None:
@@ -249,6 +261,7 @@ def test_imports_above_the_default_limit_of_nginx_name_it(ingress: Ingress, tmp_
         ("return 503", Unavailable, "proxy returned HTTP status 503"),
         ("return 504", Unavailable, "proxy returned HTTP status 504.*grpc_read_timeout"),
         ("return 444", Unavailable, "was reset.*proxy"),
+        ("return 200", Unavailable, "empty response that is not gRPC.*grpc_pass"),
         ("return 200 '<html>Welcome</html>'", Unavailable, "not gRPC.*proxy"),
     ],
 )

@@ -120,7 +120,7 @@ class CoordinatorDispatcher:
             except QuiesceError as error:
                 # Switch even if this call is not retried, so that the next call avoids the unresponsive coordinator.
                 if isinstance(error, COORDINATOR_LOST):
-                    self._switch_from(address, error)
+                    self._switch_from(address, attempts.routing_key, error)
                 if is_server_lost(error):
                     # The address may be a load balancer.
                     await self.connections.reconnect(address)
@@ -189,7 +189,7 @@ class CoordinatorDispatcher:
             return isinstance(error, CoordinatorNotLeader)
         return may_recover or len(self.addresses) > 1
 
-    def _switch_from(self, address: str, error: QuiesceError) -> None:
+    def _switch_from(self, address: str, routing_key: str, error: QuiesceError) -> None:
         """Switch to the leader that `error` reports, or else to the coordinator that follows `address` in the list.
 
         The choice is relative to the failed address, so that concurrent calls that fail there all make the same choice.
@@ -199,7 +199,7 @@ class CoordinatorDispatcher:
         The routing key changes only here, because a coordinator caches the snapshots that it has read, and resumes a
         read that has timed out.
         """
-        self.connections.renew_affinity(address)
+        self.connections.abandon_routing_key(address, routing_key)
         leader_address = error.fields.get("leader_address")
         if leader_address in self.addresses and leader_address != address:
             self._address = leader_address

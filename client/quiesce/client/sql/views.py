@@ -174,6 +174,7 @@ class NodeView:
             return self._missing_cause
 
         view_ended = error.retryable or is_outcome_ambiguous(error)
+        attempts.routing_key = self._route.affinity.key
         try:
             self._calls.handle_failed_attempt(attempts, self._route.address, error, final=True)
         except QuiesceError as reason:

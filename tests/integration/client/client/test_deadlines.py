@@ -10,15 +10,17 @@ import contextlib
 import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
+from random import Random
 from typing import Any
 
 import grpc
 import pytest
 
 from dev.harness.cluster import free_ports
-from quiesce.client import AsyncClient, AsyncCoordinator
+from quiesce.client import AsyncClient, AsyncCoordinator, discovery, routing
 from quiesce.client.affinity import ROUTING_KEY
 from quiesce.client.calls import CallDispatcher
+from quiesce.client.connections import ConnectionPool
 from quiesce.client.coordinator.calls import CoordinatorDispatcher
 from quiesce.errors import NoAnswer, OutcomeUnknown, Unavailable
 from quiesce.internal import methods_pb2 as internal_rpc
@@ -152,42 +154,94 @@ async def test_coordinator_that_fails_its_probe_is_left(servers: list[HangingSer
 
 
 class HashingProxy(grpc.GenericRpcHandler):
-    """The routing key of the first `List` call leads to a server that hangs. All other keys lead to a healthy one."""
+    """The routing key of the first `List` call leads to a server that hangs, and so do the next few new keys."""
 
-    def __init__(self) -> None:
-        self.hanging_key = ""
+    def __init__(self, hanging_key_count: int) -> None:
+        self._hanging_key_count = hanging_key_count
+        self.hanging_keys: set[str] = set()
+        # The key of each `List` call.
+        self.list_keys: list[str] = []
 
     def service(self, details: Any) -> grpc.RpcMethodHandler[bytes, bytes]:
         key = dict(details.invocation_metadata)[ROUTING_KEY]
         method = details.method.rpartition("/")[2]
         if method == "List":
-            self.hanging_key = self.hanging_key or key
+            self.list_keys.append(key)
+        if self.list_keys and len(self.hanging_keys) < self._hanging_key_count:
+            self.hanging_keys.add(key)
         answers = {
             "ListMembers": MemberList(cluster_id="c1", members=[Member(node_id=1, address="127.0.0.1:1")]),
             "GetStatus": NodeStatus(node_id=1, leader_id=1, serving=SERVING_STATE_SERVING),
         }
 
         async def answer_or_hang(_request: bytes, _context: Any) -> bytes:
-            if key == self.hanging_key or method == "WatchDrain":
+            if key in self.hanging_keys or method == "WatchDrain":
                 await asyncio.Event().wait()
             return answers[method].SerializeToString() if method in answers else b""
 
         return grpc.unary_unary_rpc_method_handler(answer_or_hang)
 
 
-@pytest.mark.parametrize("kind", ["coordinator", "node"])
-async def test_call_leaves_a_server_that_hangs_behind_a_proxy(kind: str) -> None:
-    proxy = HashingProxy()
+@contextlib.asynccontextmanager
+async def serve_proxy(proxy: HashingProxy) -> AsyncIterator[str]:
     server = grpc.aio.server(handlers=[proxy])
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
     try:
-        async with AsyncCoordinator(address, timeout=20) as coordinator, AsyncClient(address, timeout=20) as client:
-            listing = coordinator.backups.list() if kind == "coordinator" else client.raw.list_databases()
-            assert await listing == []
+        yield address
     finally:
         await server.stop(0)
-    assert proxy.hanging_key
+
+
+@pytest.mark.parametrize("kind", ["coordinator", "node"])
+async def test_call_leaves_a_server_that_hangs_behind_a_proxy(kind: str) -> None:
+    proxy = HashingProxy(hanging_key_count=1)
+    async with (
+        serve_proxy(proxy) as address,
+        AsyncCoordinator(address, timeout=20) as coordinator,
+        AsyncClient(address, timeout=20) as client,
+    ):
+        listing = coordinator.backups.list() if kind == "coordinator" else client.raw.list_databases()
+        assert await listing == []
+    assert proxy.hanging_keys
+
+
+async def test_client_finds_a_working_key_and_keeps_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The result must not depend on the speed of the machine.
+    monkeypatch.setattr(discovery, "HEAD_START_S", 60)
+    monkeypatch.setattr(routing, "BLOCK_S", 3_600)
+    proxy = HashingProxy(hanging_key_count=4)
+    async with serve_proxy(proxy) as address, AsyncClient(address, timeout=30) as client:
+        for _ in range(10):
+            await client.raw.list_databases()
+    first_key, *later_keys = proxy.list_keys
+    assert first_key in proxy.hanging_keys
+    assert len(later_keys) == 10
+    assert len(set(later_keys)) == 1
+
+
+def test_calls_are_spread_again_when_a_failure_has_expired() -> None:
+    router = routing.Router(["proxy:1"], Random(0))
+    router.handle_event(routing.MembersReported(((1, "node:1"),), leader_id=1), 0)
+    router.handle_event(routing.NodeFailed("proxy:1"), 0)
+    router.handle_event(routing.NodeResponded("proxy:1"), 1)
+    assert not router.may_spread_calls("proxy:1", routing.BLOCK_S - 1)
+    assert router.may_spread_calls("proxy:1", routing.BLOCK_S)
+
+
+async def test_late_failure_does_not_replace_a_newer_routing_key() -> None:
+    address = "127.0.0.1:1"
+    async with ConnectionPool(PLAIN) as connections:
+        failed_key = connections.get_connection(address).affinity.key
+        connections.abandon_routing_key(address, failed_key)
+        newer_key = connections.get_connection(address).affinity.key
+        assert newer_key != failed_key
+
+        # Only a connection of some age is replaced.
+        connections.get_connection(address).opened_s = -math.inf
+        await connections.reconnect(address)
+        connections.abandon_routing_key(address, failed_key)
+        assert connections.get_connection(address).affinity.key == newer_key
 
 
 async def test_slow_coordinator_is_asked_only_once(servers: list[HangingServer]) -> None:

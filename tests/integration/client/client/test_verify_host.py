@@ -19,6 +19,8 @@ from quiesce_cli.context_file import write_contexts
 from quiesce_cli.terminal import main
 from quiesce_cli.terminal.commands.access import context as context_command
 from quiesce_core.server.certificates import create_authority
+from quiesce_core.server.daemon_certificate import find_command_credentials, get_daemon_credentials
+from tests.support.company_certificates import create_root
 
 SAVED = "saved token"
 
@@ -100,6 +102,26 @@ def test_updated_context_keeps_the_setting_but_drops_the_token_for_a_new_host(mo
     assert read_contexts().find("corp") == ClusterContext("stranger:443", "backup:443", verify_host=True)
     # Without a CA file, turning the setting off would also turn TLS off.
     assert main.run(["context", "add", "corp", "--no-verify-host"]) == 2
+
+
+@pytest.mark.parametrize("has_ca", [True, False])
+def test_command_with_a_daemon_certificate_follows_the_context(
+    ca: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_ca: bool
+) -> None:
+    directory = create_root(tmp_path / "pki").issue_leaf("node").install(tmp_path / "node")
+    monkeypatch.setenv("QUIESCE_CERTIFICATES", str(directory))
+    own = get_daemon_credentials()
+    context_ca = str(ca) if has_ca else ""
+    save_context(context_ca)
+    for context_name in ("corp", ""):
+        assert find_command_credentials("db:443", context_name) == own | {"ca": context_ca, "verify_host": True}
+    assert find_command_credentials("stranger:443", "corp") == own
+    assert not get_daemon_credentials()["verify_host"]
+
+    save_context(ca, verify_host=False)
+    assert find_command_credentials("db:443") == own
+    get_contexts_path().write_text("damaged")
+    assert find_command_credentials("db:443") == own
 
 
 def test_contexts_file_has_only_the_fields_that_version_0_6_0_accepts() -> None:
