@@ -8,6 +8,7 @@ import re
 from pathlib import Path
 
 from docutils import nodes
+from pygments.lexers.special import TextLexer
 from sphinx.addnodes import pending_xref
 from sphinx.application import Sphinx
 
@@ -60,6 +61,7 @@ def unlink_repository_paths(app: Sphinx, tree: nodes.document) -> None:
 
 
 def setup(app: Sphinx) -> None:
-    """Connect the functions above."""
+    """Connect the functions above, and show HAProxy's configuration as plain text, because Pygments lacks it."""
+    app.add_lexer("haproxy", TextLexer)
     app.connect("source-read", add_navigation)
     app.connect("doctree-read", unlink_repository_paths)
