@@ -16,6 +16,8 @@ from quiesce.rpc.tls import DNS_NAME, read_authority_ends
 # safe.
 NOT_CONNECTED = "failed to connect to all addresses"
 
+# OpenSSL's reason for a failed handshake, such as NO_SHARED_CIPHER.
+_TLS_REASON = re.compile(r"OPENSSL_internal:(\w+)")
 # OpenSSL's name for an alert that the server has sent, such as TLSV1_ALERT_INTERNAL_ERROR.
 _TLS_ALERT = re.compile(r"(?:TLSV1|TLSV13|SSLV3)_ALERT_([A-Z_]+)")
 # The alerts with which proxies refuse an unknown host name, if they do not send the one that is meant for it.
@@ -46,6 +48,8 @@ def explain_connect_error(error: QuiesceError, credentials: Credentials) -> Quie
 def extract_cause(detail: str) -> str:
     """Return the most specific part of an error's detail, such as `Connection refused`."""
     # gRPC ends the error of a handshake with the result of the certificate check, even if none has taken place.
+    if match := _TLS_REASON.search(detail):
+        return match[1]
     return detail.removesuffix(": OK").rpartition(": ")[2]
 
 
@@ -134,7 +138,7 @@ def _describe_handshake_failure(detail: str, credentials: Credentials) -> str:
         # In TLS 1.3, the server's refusal arrives after the client has finished its handshake.
         return "the server ended the TLS session. If it is a proxy, it must not require a client certificate"
     if "handshake failed" in detail.lower() and uses_tls(credentials):
-        cause = f"the TLS handshake failed with {extract_cause(detail).rpartition(':')[2]}. See the server's log"
+        cause = f"the TLS handshake failed with {extract_cause(detail)}. See the server's log"
         if credentials["verify_host"]:
             return f"{cause}, and check that it serves the name in the address, which `verify_host` sends"
         return f"{cause}. If it is an ingress, {_SET_VERIFY_HOST}"
