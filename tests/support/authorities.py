@@ -1,4 +1,4 @@
-"""Certificates and authorities that end sooner than those of `quiesce certs`."""
+"""Creates certificates and authorities with shorter lifetimes than `quiesce certs` gives them."""
 
 from __future__ import annotations
 

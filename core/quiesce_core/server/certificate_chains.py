@@ -273,7 +273,7 @@ def _describe(certificate: x509.Certificate) -> str:
 
 
 def _format_name(name: x509.Name) -> str:
-    # A stranger may have chosen the name, which appears in logs and must fit into the metadata of an error.
+    # Limit the name, because an unauthenticated caller can choose it, and it appears in logs and in gRPC metadata.
     text = get_common_name(name) or name.rfc4514_string()
     return f"`{repr(text[:_MAX_NAME_LENGTH])[1:-1]}`"
 

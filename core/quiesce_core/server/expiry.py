@@ -23,7 +23,7 @@ class CertificateExpiry(NamedTuple):
     authority_expires_ms: int = 0
     certificate_lifetime_ms: int = 0
     authority_lifetime_ms: int = 0
-    # Whether the certificate was issued by another authority than that of `quiesce certs`.
+    # Whether the issuer is an external authority, which `quiesce certs` did not create.
     has_external_authority: bool = False
 
     @property

@@ -1,4 +1,4 @@
-"""Applications that start under traffic. They are run like those of `process_programs`."""
+"""Applications that start under traffic. Tests run them like the programs in `process_programs`."""
 
 from __future__ import annotations
 

@@ -165,7 +165,7 @@ class DirectRoute:
         until: datetime | str | None = None,
         **filters: Any,
     ) -> GetHistoryResponse:
-        """Return the statements or record versions that match the arguments, which are those of `get_history`."""
+        """Return the matching statements or record versions. `get_history` describes the arguments."""
         record_id = None if record is None else record.to_proto()
         request = GetHistoryRequest(record=record_id, **to_period_fields(since, until), **filters)
         return read_history(open_only_history(self.repository, self._source.source_cluster), request)

@@ -26,7 +26,7 @@ _FIRST_FILE_WITH_CHANGES = 1
 
 
 class HistoryPosition(NamedTuple):
-    """A log position in one of several consecutive timelines, such as those of a history. Earlier ones sort first."""
+    """A log position in one of a history's consecutive timelines. Positions in earlier timelines sort first."""
 
     timeline_index: int
     position: ChangePosition
@@ -104,7 +104,7 @@ def clip_ranges(ranges: Sequence[ChangeRange], period: StatementPeriod) -> Perio
     clipped_ranges = []
     for archive, range_after, range_until in ranges:
         index = timeline_ids.index(archive.timeline_id)
-        # Any client can send a period, so it may claim to end after the archive does.
+        # The period comes from a client, so it may claim to end after the archive does.
         range_end = range_until or _read_last_position(archive, default=range_after)
         start = max(HistoryPosition(index, range_after), after or first_position)
         end = min(HistoryPosition(index, range_end), until or first_position)
