@@ -25,6 +25,19 @@ _SIZE = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([kmgt]?)(i?)b?", re.IGNORECASE)
 _EXACT_SIZE_UNITS = {"GiB": 1 << 30, "GB": 10**9, "MiB": 1 << 20, "MB": 10**6, "KiB": 1 << 10, "kB": 10**3}
 
 
+def parse_boolean(text: str) -> bool:
+    """Parse `true` or `false`, or another spelling that is common in environment variables, such as `1` and `off`.
+
+    Raises:
+        ValueError: the string is not a boolean.
+    """
+    if text.lower() in ("true", "1", "yes", "on"):
+        return True
+    if text.lower() in ("false", "0", "no", "off"):
+        return False
+    raise ValueError(f"`{text}` is not a boolean; use true or false")
+
+
 def parse_duration_ms(text: str, minimum: int = 0, maximum: int = MAX_DURATION_MS) -> int:
     """Parse a duration such as `500ms`, `1h30m`, `1w` or `3 min 20 s` into milliseconds.
 

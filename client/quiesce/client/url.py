@@ -16,6 +16,7 @@ from urllib.parse import unquote
 from quiesce.client.connections import split_addresses
 from quiesce.errors import InvalidRequest
 from quiesce.records import arguments
+from quiesce.text import parse_boolean
 
 DEFAULT_PORT = 7101
 DEFAULT_COORDINATOR_PORT = 7100
@@ -103,9 +104,11 @@ def _parse_string(_name: str, value: str) -> str:
 
 
 def _parse_boolean(name: str, value: str) -> bool:
-    if value not in ("true", "false"):
-        raise _build_url_error(f"`{name}` must be `true` or `false`, not {_quote(value)}")
-    return value == "true"
+    try:
+        return parse_boolean(value)
+    except ValueError:
+        # The parser's message would quote the value, which may contain a token.
+        raise _build_url_error(f"`{name}` must be `true` or `false`, not {_quote(value)}") from None
 
 
 def _parse_seconds(name: str, value: str) -> float:

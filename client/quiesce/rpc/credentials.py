@@ -16,13 +16,12 @@ from quiesce.addresses import is_loopback
 from quiesce.contexts import ClusterContext, find_context_by_address
 from quiesce.errors import FileUnusable, InvalidConfiguration, InvalidRequest, PlainTextRefused, SecretWithoutTls
 from quiesce.rpc.tls import TrustedAuthorities, read_file
+from quiesce.text import parse_boolean
 
 CA_VARIABLE = "QUIESCE_CA"
 TOKEN_VARIABLE = "QUIESCE_TOKEN"  # noqa: S105
 INSECURE_VARIABLE = "QUIESCE_INSECURE"
 VERIFY_HOST_VARIABLE = "QUIESCE_VERIFY_HOST"
-_TRUE_VALUES = ("1", "true", "yes", "on")
-_FALSE_VALUES = ("0", "false", "no", "off")
 # The metadata key and prefix for the bearer token (RFC 6750).
 AUTHORIZATION = "authorization"
 BEARER = "Bearer "
@@ -173,14 +172,19 @@ def should_verify_host(context: ClusterContext | None = None) -> bool:
     value = os.environ.get(VERIFY_HOST_VARIABLE, "")
     if not value:
         return context is not None and context.verify_host
-    if value.lower() not in _TRUE_VALUES + _FALSE_VALUES:
-        raise InvalidConfiguration(detail=f"{VERIFY_HOST_VARIABLE} must be `true` or `false`, not `{value}`")
-    return value.lower() in _TRUE_VALUES
+    try:
+        return parse_boolean(value)
+    except ValueError as error:
+        raise InvalidConfiguration(detail=f"{VERIFY_HOST_VARIABLE}: {error}") from None
 
 
 def is_insecure_by_default() -> bool:
     """Return whether QUIESCE_INSECURE allows connections to remote hosts without TLS."""
-    return os.environ.get(INSECURE_VARIABLE, "").lower() in _TRUE_VALUES
+    try:
+        return parse_boolean(os.environ.get(INSECURE_VARIABLE, ""))
+    except ValueError:
+        # TLS then stays required, and the error for a connection without it names the valid value.
+        return False
 
 
 def uses_tls(credentials: Credentials) -> bool:

@@ -18,6 +18,7 @@ import click
 from quiesce.addresses import is_loopback
 from quiesce.errors import InvalidConfiguration, UnsupportedAddress
 from quiesce.text import DAY_MS, parse_rate_bytes, parse_size_bytes
+from quiesce.text import parse_boolean as parse_boolean_text
 from quiesce.text import parse_duration_ms as parse_milliseconds
 from quiesce_core.base import event_log
 from quiesce_core.base.advanced_option import AdvancedOption
@@ -119,13 +120,10 @@ def parse_directory(key: str, value: str) -> Path:
 
 def parse_boolean(key: str, value: object) -> bool:
     """Parse a boolean, accepting the spellings that are common in environment variables, such as `yes` and `off`."""
-    if isinstance(value, bool):
-        return value
-    if str(value).lower() in ("true", "1", "yes", "on"):
-        return True
-    if str(value).lower() in ("false", "0", "no", "off"):
-        return False
-    raise InvalidConfiguration(detail=f"{key}: `{value}` is not a boolean; use true or false")
+    try:
+        return parse_boolean_text(str(value))
+    except ValueError as error:
+        raise InvalidConfiguration(detail=f"{key}: {error}") from None
 
 
 def make_integer_parser(minimum: int, maximum: int) -> Callable[[str, object], int]:

@@ -71,7 +71,7 @@ def test_invalid_values_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(InvalidRequest, match="`verify_host` must be"):
         AsyncClient("db:443?verify_host=db")
     monkeypatch.setenv("QUIESCE_VERIFY_HOST", "ture")
-    with pytest.raises(InvalidConfiguration, match="QUIESCE_VERIFY_HOST must be"):
+    with pytest.raises(InvalidConfiguration, match="QUIESCE_VERIFY_HOST: `ture` is not a boolean"):
         AsyncClient("localhost")
 
 

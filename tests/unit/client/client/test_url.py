@@ -38,7 +38,7 @@ def test_url_is_parsed(url: str, expected: ConnectionUrl) -> None:
         (f"a/shop&token={SECRET}", "must follow a"),
         (f"a?ca=x?token={SECRET}", "Separate options"),
         ("a?timeout=5s", "positive number of seconds, not `5s`"),
-        ("a?insecure=no", "`true` or `false`"),
+        ("a?insecure=maybe", "`true` or `false`"),
         ("a?ca=x&ca=y", "twice"),
         ("7101", "must be a host"),
         ("quiesce:///shop", "address is missing"),
