@@ -1,4 +1,7 @@
-"""Explains a call that was ended by a proxy, such as an ingress or a load balancer, rather than by a daemon."""
+"""Explains a call that was ended by a proxy, such as an ingress or a load balancer, rather than by a daemon.
+
+The remedies for HTTP statuses also apply to a proxy in front of a bucket.
+"""
 
 from __future__ import annotations
 
@@ -17,25 +20,41 @@ _STREAM_ENDED = re.compile(r"RST_STREAM|END_STREAM|^Stream removed$|^Internal er
 _EMPTY_RESPONSE = "No status received"
 
 _ROUTE_REMEDY = "Check that it passes every path of this host to the cluster as gRPC (`grpc_pass` in nginx)"
-_ACCESS_REMEDY = "Check its access rules. It must pass the `authorization` header on, and not ask for a login itself"
-_LIMIT_REMEDIES = {
-    413: "Raise its limit on the size of a request (`client_max_body_size 0` in nginx, whose default is 1 MiB)",
-    431: "Raise its limit on the size of headers (`large_client_header_buffers` in nginx)",
-}
-_REFUSAL_REMEDIES = {
-    400: "Check whether it requires a client certificate, or limits the size of headers",
+_ACCESS_REMEDY = (
+    "Check the proxy's access rules. It must not ask for a login, or change `authorization` or other request headers"
+)
+_TIMEOUT_REMEDY = "Raise the proxy's timeouts (`{timeout_directive}` and `client_body_timeout` in nginx)"
+THROTTLING_REMEDY = "It is throttling requests. Check its load and its rate limits"
+_HEALTH_REMEDY = "Check the server's health, and the proxy's log, health checks and limits"
+_REMEDIES = {
+    400: "Check whether the proxy requires TLS or a client certificate, or limits the size of headers",
     401: _ACCESS_REMEDY,
     403: _ACCESS_REMEDY,
     407: _ACCESS_REMEDY,
-}
-_TIMEOUT_REMEDY = "Raise its timeouts (`grpc_read_timeout` and `client_body_timeout` in nginx)"
-_FAILURE_REMEDIES = {
     408: _TIMEOUT_REMEDY,
-    429: "Raise its limit on the rate of requests",
-    502: "It could not reach a server, or lost the connection. Check its log, and that it uses gRPC over TLS",
-    503: "It has no healthy server, or is limiting requests. Check its log, its health checks and its limits",
-    504: f"The server did not respond to it in time. {_TIMEOUT_REMEDY}",
+    413: "Raise the proxy's limit on the size of a request (`client_max_body_size 0` in nginx, whose default is 1 MiB)",
+    429: THROTTLING_REMEDY,
+    431: "Raise the proxy's limit on the size of headers (`large_client_header_buffers` in nginx)",
+    502: "The proxy could not reach the server, or lost the connection. Check the proxy's log, the server's health, "
+    "and that the proxy uses the server's protocol, with TLS if the server requires it",
+    504: f"The server did not respond to the proxy in time. {_TIMEOUT_REMEDY}",
 }
+_SIZE_LIMIT_STATUSES = (413, 431)
+# Unlike after the other statuses below 500, a retry may succeed.
+_TRANSIENT_STATUSES = (408, 429)
+
+
+def get_proxy_remedy(status: int, *, route_remedy: str, timeout_directive: str) -> str:
+    """Return the remedy for an HTTP status that a proxy has returned, without a final period.
+
+    Args:
+        status: the HTTP status.
+        route_remedy: the remedy for a status that suggests a wrong route, such as 301 or 404.
+        timeout_directive: nginx's name for the read timeout, which depends on the server's protocol.
+    """
+    if status in _REMEDIES:
+        return _REMEDIES[status].format(timeout_directive=timeout_directive)
+    return _HEALTH_REMEDY if status >= 500 else route_remedy
 
 
 def explain_proxy_answer(code: grpc.StatusCode, text: str, address: str, seconds: float) -> QuiesceError | None:
@@ -62,12 +81,12 @@ def explain_proxy_answer(code: grpc.StatusCode, text: str, address: str, seconds
 
 def _explain_http_status(status: int, address: str, seconds: float) -> QuiesceError:
     answer = f"HTTP status {status}"
-    if status in _LIMIT_REMEDIES:
-        return ProxyLimitExceeded(address=address, answer=answer, remedy=_LIMIT_REMEDIES[status])
-    if 300 <= status < 500 and status not in _FAILURE_REMEDIES:
-        return ProxyRefused(address=address, answer=answer, remedy=_REFUSAL_REMEDIES.get(status, _ROUTE_REMEDY))
+    remedy = get_proxy_remedy(status, route_remedy=_ROUTE_REMEDY, timeout_directive="grpc_read_timeout")
+    if status in _SIZE_LIMIT_STATUSES:
+        return ProxyLimitExceeded(address=address, answer=answer, remedy=remedy)
+    if 300 <= status < 500 and status not in _TRANSIENT_STATUSES:
+        return ProxyRefused(address=address, answer=answer, remedy=remedy)
 
-    remedy = _FAILURE_REMEDIES.get(status, _ROUTE_REMEDY)
     error = Unavailable(addresses=address, seconds=f"{seconds:g}", detail=f"a proxy returned {answer}. {remedy}")
     # A rate limit applies before the call is passed on.
     error.never_sent = status == 429

@@ -25,6 +25,7 @@ from obstore.store import AzureStore, GCSStore, S3Store
 from quiesce.caching import cache_once
 from quiesce.errors import InvalidConfiguration, QuiesceError, RepositoryFull, RepositoryUnusable
 from quiesce.limits import NAME_LOOKUP_S
+from quiesce.rpc.proxy_answers import THROTTLING_REMEDY, get_proxy_remedy
 from quiesce.text import clock_ms, format_duration, format_time
 from quiesce_core.base.paths import Bucket, Provider, strip_profile
 from quiesce_core.base.store_timeouts import RetryLimit, get_store_timeouts
@@ -92,22 +93,6 @@ _REMEDIES = {
     "NotImplemented": "{server} does not support this request. Check AWS_SERVER_SIDE_ENCRYPTION and the server version",
     "ObjectLockConfigurationNotFoundError": "object lock is not enabled on its bucket. "
     "Create a new bucket with object lock",
-}
-_THROTTLING_REMEDY = "It is throttling requests. Check its load and its rate limits"
-# Remedies by HTTP status, for responses without an error code. Object stores always send a code, but proxies do not.
-_PROXY_ACCESS_REMEDY = "Check the proxy's access rules. It must not ask for a login, or change the request's headers"
-_PROXY_TIMEOUT_REMEDY = "Raise the proxy's timeouts (`proxy_read_timeout` and `client_body_timeout` in nginx)"
-_PROXY_REMEDIES = {
-    401: _PROXY_ACCESS_REMEDY,
-    403: _PROXY_ACCESS_REMEDY,
-    407: _PROXY_ACCESS_REMEDY,
-    408: _PROXY_TIMEOUT_REMEDY,
-    413: "Raise the proxy's limit on the size of a request (`client_max_body_size 0` in nginx, whose default is 1 MiB)",
-    429: _THROTTLING_REMEDY,
-    431: "Raise the proxy's limit on the size of headers (`large_client_header_buffers` in nginx)",
-    502: "The proxy could not reach the server, or lost the connection. Check the proxy's log and the server's health",
-    503: "Check the server's health, and the proxy's log and limits",
-    504: f"The server did not respond to the proxy in time. {_PROXY_TIMEOUT_REMEDY}",
 }
 PROXY_ROUTE_REMEDY = "Check the endpoint in the address, and that the proxy passes every path and method to the server"
 ARCHIVED_CODE = "InvalidObjectState"
@@ -391,12 +376,11 @@ def _describe_error_response(error: Exception, settings: BucketSettings, server:
     code = get_error_code(error)
     if may_be_from_proxy(error):
         proxy = f"the proxy {settings.proxy_address}" if settings.proxy else "a proxy in front of it"
-        # The other statuses from 500 on are failures, as 503 is, rather than wrong routes.
-        remedy = _PROXY_REMEDIES.get(status, _PROXY_REMEDIES[503] if status >= 500 else PROXY_ROUTE_REMEDY)
+        remedy = get_proxy_remedy(status, route_remedy=PROXY_ROUTE_REMEDY, timeout_directive="proxy_read_timeout")
         return f"{server} or {proxy} returned {status}. {remedy}"
 
     if status == 429 or code in _THROTTLING_CODES:
-        remedy = _THROTTLING_REMEDY
+        remedy = THROTTLING_REMEDY
     elif status == 413:
         remedy = "Raise its limit on the size of a request"
     elif status > 429 or _is_transient(error):
