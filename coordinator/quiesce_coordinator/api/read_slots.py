@@ -80,7 +80,11 @@ _CURRENT_READ = ContextVar[_SnapshotRead]("current_read")
 
 
 class SharedLoads(Generic[Result]):
-    """Lets the reads in `ReadSlots` share a slow step. The step continues as long as any of them is wanted."""
+    """Lets the reads in `ReadSlots` share a slow step. The step continues as long as any of them is wanted.
+
+    `load_in_task` would run the step as part of the first read. Pausing that read would then stall the other reads,
+    and abandoning it would fail them, and discard what has been downloaded.
+    """
 
     def __init__(self) -> None:
         self._loads: dict[Hashable, _SnapshotRead] = {}

@@ -256,7 +256,8 @@ def _check_exporter_version(survey: ExportSurvey) -> None:
     version = survey.info.exporter_version
     if version in KNOWN_EXPORTER_VERSIONS:
         return
-    oldest, newest = KNOWN_EXPORTER_VERSIONS[0], KNOWN_EXPORTER_VERSIONS[-1]
+    oldest = KNOWN_EXPORTER_VERSIONS[0]
+    newest = KNOWN_EXPORTER_VERSIONS[-1]
     if not survey.allows_unknown_version:
         raise UnknownExportVersion(file=survey.path, version=version, oldest=oldest, newest=newest)
     survey.notes.append(f"the file has the unknown format version {version}, and was read as version {newest}")

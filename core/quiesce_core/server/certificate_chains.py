@@ -235,7 +235,8 @@ def _check_address_constraints(authority: x509.Certificate, certificate: x509.Ce
 def _check_policies(links: Sequence[x509.Certificate]) -> None:
     """Check that the certificates below a root share a policy, if one of them requires it (RFC 5280, section 6.1).
 
-    Only gRPC enforces this. OpenSSL's check needs a list of acceptable policies, which pyOpenSSL cannot set.
+    Only gRPC enforces this. OpenSSL's flag POLICY_CHECK cannot replace this function: it needs a list of acceptable
+    policies, which pyOpenSSL cannot set, and without that list it rejects even a chain that shares a policy.
     """
     requiring_links = [link for depth, link in enumerate(links) if _requires_policy(link, depth)]
     if not requiring_links:

@@ -1,4 +1,8 @@
-"""Holds a daemon's certificate chain and private key in memory, so that they stay usable after their files change."""
+"""Holds a daemon's certificate chain and private key in memory, so that they stay usable after their files change.
+
+This is a separate module because both `daemon_certificate.py` and `signed_tokens.py` need it. The first imports the
+second, but only on demand, because the token libraries take 100 ms to load.
+"""
 
 from __future__ import annotations
 

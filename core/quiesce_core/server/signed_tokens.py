@@ -33,7 +33,8 @@ _TOKEN_TTL_S = 600
 _LEEWAY_S = 300
 _ALGORITHMS = ("ES256", "ES384", "RS256")
 _INTERMEDIATES_FIELD = "intermediates"
-# Version 0.6.0 accepts 8 KiB of metadata, and a forwarded call contains two tokens.
+# The largest token that version 0.6.0 always accepts. That version keeps gRPC's default limit of 8 KiB of metadata, and
+# a forwarded call contains two tokens.
 _SMALL_TOKEN_BYTES = 3_500
 # What the libraries raise for a token or a certificate that they cannot parse.
 _PARSE_ERRORS = (
@@ -114,7 +115,8 @@ def _sign_claims(key_pair: KeyPair, claims: dict[str, Any]) -> str:
     intermediates = [issuer for issuer in dict.fromkeys(issuers) if not is_root(issuer)]
     token = _encode_claims(certificate, intermediates, private_key, claims)
     if intermediates and len(token) > _SMALL_TOKEN_BYTES:
-        # Version 0.6.0 needs the intermediates in `ca.crt`. Sending them too could exceed its limit during an upgrade.
+        # A cluster that upgrades from 0.6.0 has its intermediates in every `ca.crt`, and sending them too could exceed
+        # that version's limit. A small token keeps them, because the receiver's `ca.crt` may differ from ours.
         intermediates = _omit_trusted(intermediates, certificate_path.with_name("ca.crt"))
         token = _encode_claims(certificate, intermediates, private_key, claims)
 
