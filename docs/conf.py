@@ -61,7 +61,8 @@ def unlink_repository_paths(app: Sphinx, tree: nodes.document) -> None:
 
 
 def setup(app: Sphinx) -> None:
-    """Connect the functions above, and show HAProxy's configuration as plain text, because Pygments lacks it."""
+    """Connect the functions above."""
+    # Pygments cannot highlight HAProxy's configuration.
     app.add_lexer("haproxy", TextLexer)
     app.connect("source-read", add_navigation)
     app.connect("doctree-read", unlink_repository_paths)

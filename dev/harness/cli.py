@@ -47,6 +47,13 @@ def user_environment() -> dict[str, str]:
     }
 
 
+def token_environment(ca: Path | str, token: str) -> dict[str, str]:
+    """Return the environment of a user who has a token in place of the certificate of the tests."""
+    environment = user_environment()
+    environment.pop("QUIESCE_CERTIFICATES", None)
+    return environment | {"QUIESCE_CA": str(ca), "QUIESCE_TOKEN": token}
+
+
 def quiesce(
     *arguments: str,
     script: str = "",

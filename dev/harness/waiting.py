@@ -8,6 +8,8 @@ from typing import Any, TypeVar, overload
 
 # Callers state how long something may take on a quiet machine. A busy one gets so many times as long.
 PATIENCE = 4
+# Longer than the limit for a test, which therefore fails if a client waits for this timeout.
+ENDLESS_S = 3_600
 Result = TypeVar("Result")
 
 

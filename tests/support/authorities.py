@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 
 def change_authority_end(directory: Path, expires: datetime) -> None:
-    """Give the authority in a directory of `quiesce certs` another end. Its key stays."""
+    """Change when the authority in a directory of `quiesce certs` expires. It keeps its key."""
     change_certificate_end(directory / "ca.crt", directory, expires)
 
 

@@ -128,12 +128,12 @@ class CompanyCertificate:
 
 
 def create_root(directory: Path, name: str = "Corp Root", profile: Profile = ORDINARY) -> CompanyCertificate:
-    """Create a self-signed authority. Its files, and the files of all that it issues, are kept below `directory`."""
+    """Create a self-signed authority. Its files, and all certificates below it, are stored in `directory`."""
     directory.mkdir(parents=True, exist_ok=True)
     return _issue(directory, name, None, _AUTHORITY_EXTENSIONS, profile)
 
 
-def run_openssl(directory: Path, *arguments: str | Path) -> None:
+def _run_openssl(directory: Path, *arguments: str | Path) -> None:
     """Run the `openssl` command in a directory, and fail with its output if it fails."""
     result = subprocess.run(["openssl", *arguments], cwd=directory, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
@@ -149,9 +149,9 @@ def _issue(
     directory = Path(tempfile.mkdtemp(dir=parent)).absolute()
     key = profile.key
     if isinstance(key, str):
-        run_openssl(directory, "genpkey", *KEY_TYPES[key].split(), "-out", "key.pem")
+        _run_openssl(directory, "genpkey", *KEY_TYPES[key].split(), "-out", "key.pem")
         key = directory / "key.pem"
-    run_openssl(directory, "req", "-new", "-key", key, "-subj", f"/CN={name}", "-out", "request.pem")
+    _run_openssl(directory, "req", "-new", "-key", key, "-subj", f"/CN={name}", "-out", "request.pem")
 
     extensions = {**usual_extensions, **(profile.extensions or {})}
     lines = [f"{extension} = {value}\n" for extension, value in extensions.items() if value]
@@ -167,5 +167,5 @@ def _issue(
     if lines:
         # Without any extension, OpenSSL 3.0 issues a certificate of X.509 version 1.
         arguments += ["-extfile", "extensions.cnf"]
-    run_openssl(directory, "ca", *arguments, *profile.options.split())
+    _run_openssl(directory, "ca", *arguments, *profile.options.split())
     return CompanyCertificate(directory / "cert.pem", key, issuer)

@@ -10,7 +10,9 @@ import socket
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
+from dev.harness.cli import token_environment
 from dev.harness.cluster import free_ports
 from dev.harness.daemon import Daemon
 from dev.harness.paths import program
@@ -24,8 +26,7 @@ pid nginx.pid;
 error_log stderr notice;
 events {{}}
 http {{
-    log_format upstreams '$upstream_addr $status $request_uri';
-    access_log access.log upstreams;
+    access_log access.log;
     client_body_temp_path body;
     proxy_temp_path proxy;
     fastcgi_temp_path fastcgi;
@@ -37,12 +38,35 @@ http {{
 
 
 @dataclass(frozen=True)
-class NginxRequest:
-    """A finished request. `upstream` is the address to which nginx passed it, or `-`."""
+class ProxyAccess:
+    """The ports of a proxy, and what a user needs to connect: the root of the proxy's certificate, and a token."""
 
-    upstream: str
-    status: int
-    path: str
+    ca: Path
+    token: str
+    node_port: int
+    coordinator_port: int
+
+    @property
+    def node_address(self) -> str:
+        return f"localhost:{self.node_port}"
+
+    @property
+    def coordinator_address(self) -> str:
+        return f"localhost:{self.coordinator_port}"
+
+    @property
+    def credentials(self) -> dict[str, Any]:
+        """The arguments for `Client` and `Coordinator`."""
+        return {"ca": self.ca, "token": self.token, "verify_host": True}
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The variables for a `quiesce` command."""
+        return token_environment(self.ca, self.token) | {
+            "QUIESCE_VERIFY_HOST": "true",
+            "QUIESCE_CLUSTER": self.node_address,
+            "QUIESCE_COORDINATOR": self.coordinator_address,
+        }
 
 
 @dataclass(frozen=True)
@@ -52,10 +76,8 @@ class Nginx:
     daemon: Daemon
     directory: Path
 
-    def list_requests(self) -> list[NginxRequest]:
-        lines = (self.directory / "access.log").read_text().splitlines()
-        rows = (line.rsplit(" ", 2) for line in lines)
-        return [NginxRequest(upstream, int(status), path) for upstream, status, path in rows]
+    def read_access_log(self) -> str:
+        return (self.directory / "access.log").read_text()
 
     def reload(self) -> None:
         """Read the configuration and the certificates again, and wait until the old worker accepts no connections."""
@@ -72,13 +94,12 @@ class Nginx:
 class HAProxy:
     """A running HAProxy."""
 
-    daemon: Daemon
     statistics_port: int
 
-    def fetch_servers(self, backend: str = "quiesce") -> dict[int, dict[str, str]]:
+    def fetch_servers(self) -> dict[int, dict[str, str]]:
         """Return the statistics of the servers `node-N` by N. For example, `stot` counts the sessions of a server."""
         with socket.create_connection(("127.0.0.1", self.statistics_port)) as connection:
-            connection.sendall(f"show stat {backend} 4 -1\n".encode())
+            connection.sendall(b"show stat quiesce 4 -1\n")
             with connection.makefile() as lines:
                 return {int(row["svname"].removeprefix("node-")): row for row in csv.DictReader(lines)}
 
@@ -116,7 +137,7 @@ def run_haproxy(config: str, directory: Path) -> Iterator[HAProxy]:
     path.write_text(f"{config}\nglobal\n    stats socket 127.0.0.1:{statistics_port}\n")
     daemon = Daemon(["-W", "-db", "-f", str(path)], directory / "haproxy.log", program=[executable])
     with _run_proxy(daemon, "Loading success"):
-        yield HAProxy(daemon, statistics_port)
+        yield HAProxy(statistics_port)
 
 
 @contextlib.contextmanager

@@ -16,6 +16,7 @@ import pytest
 
 from dev.harness.cli import quiesce, refused, user_environment
 from dev.harness.cluster import Cluster, free_ports, set_variables
+from dev.harness.waiting import ENDLESS_S
 from quiesce import Client, create
 from quiesce.client import Coordinator
 from quiesce.errors import (
@@ -32,43 +33,26 @@ from quiesce.v1.query_pb2 import SelectRequest
 from quiesce.v1.query_pb2_grpc import QueryStub
 from tests.support.company_certificates import CompanyCertificate, Profile, create_root
 from tests.support.e2e.web import Web, running_web
-from tests.support.proxies import Nginx, run_haproxy, run_nginx
+from tests.support.proxies import Nginx, ProxyAccess, run_haproxy, run_nginx
 
 pytestmark = pytest.mark.extended
 PASSWORD = "correct horse"
-# The nodes advertise 127.0.0.1, so the tests notice if the client verifies the wrong one of the two names.
+# The nodes advertise 127.0.0.1. The certificate lacks that address, so a client fails if it verifies the wrong name.
 ONLY_LOCALHOST = Profile(extensions={"subjectAltName": "DNS:localhost"})
-# Longer than the limit for a test, which therefore fails if a client waits for its timeout.
-ENDLESS_S = 3_600
 
 
-@dataclass
-class Ingress:
+@dataclass(frozen=True)
+class Ingress(ProxyAccess):
     """Starts nginx in front of a cluster, with a certificate from an authority that the cluster does not know."""
 
     cluster: Cluster
     certificate: CompanyCertificate
-    token: str
     directory: Path
-    port: int
-    coordinator_port: int
-
-    @property
-    def address(self) -> str:
-        return f"localhost:{self.port}"
-
-    @property
-    def coordinator(self) -> str:
-        return f"localhost:{self.coordinator_port}"
-
-    @property
-    def credentials(self) -> dict[str, Any]:
-        return {"ca": self.certificate.root.certificate, "token": self.token, "verify_host": True}
 
     def run(self, rules: str = "", protocol: str = "http2") -> AbstractContextManager[Nginx]:
         """Run nginx during the block, with `rules` in the `server` blocks of the nodes and the coordinator."""
         files = self.certificate.install(self.directory / "certificates")
-        upstreams = {self.port: self.cluster.members[1], self.coordinator_port: self.cluster.coordinator_address}
+        upstreams = {self.node_port: self.cluster.members[1], self.coordinator_port: self.cluster.coordinator_address}
         servers = [
             f"""server {{
                 listen 127.0.0.1:{port} ssl {protocol};
@@ -84,7 +68,7 @@ class Ingress:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    # The daemons must ignore the variable. They would refuse this value.
+    # The daemons must ignore the variable. If they read it, this invalid value would stop them.
     with (
         set_variables(QUIESCE_VERIFY_HOST="not for daemons"),
         Cluster(tmp_path_factory.mktemp("cluster"), size=1) as running,
@@ -101,11 +85,8 @@ def ingress(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     with cluster.client() as client:
         token = client.users.create_token("ada").token
     certificate = create_root(tmp_path / "pki").issue_intermediate("issuing").issue_leaf("ingress", ONLY_LOCALHOST)
-    return Ingress(cluster, certificate, token, tmp_path, *free_ports(2))
-
-
-def build_environment_without_certificate() -> dict[str, str]:
-    return {name: value for name, value in user_environment().items() if name != "QUIESCE_CERTIFICATES"}
+    node_port, coordinator_port = free_ports(2)
+    return Ingress(certificate.root.certificate, token, node_port, coordinator_port, cluster, certificate, tmp_path)
 
 
 def count_items(cluster: Cluster, name: str) -> int:
@@ -118,7 +99,8 @@ def write_item(client: Client, name: str, size: int = 0) -> None:
 
 
 def test_commands_and_the_web_server_trust_the_system_authorities(ingress: Ingress, tmp_path: Path) -> None:
-    environment = build_environment_without_certificate()
+    environment = user_environment()
+    certificates = environment.pop("QUIESCE_CERTIFICATES")
     environment["XDG_CONFIG_HOME"] = str(tmp_path / "config")
 
     def run(*arguments: str, script: str = "") -> str:
@@ -127,16 +109,16 @@ def test_commands_and_the_web_server_trust_the_system_authorities(ingress: Ingre
         return answer.output
 
     with ingress.run():
-        addresses = ["--cluster", ingress.address, "--coordinator", ingress.coordinator]
+        addresses = ["--cluster", ingress.node_address, "--coordinator", ingress.coordinator_address]
         run("context", "add", "corp", *addresses, "--verify-host")
         refused(quiesce("databases", environment=environment), UntrustedCertificate, "system's", "verify_host")
 
-        environment["SSL_CERT_FILE"] = str(ingress.certificate.root.certificate)
-        with_certificate = environment | {"QUIESCE_CERTIFICATES": os.environ["QUIESCE_CERTIFICATES"]}
+        environment["SSL_CERT_FILE"] = str(ingress.ca)
+        with_certificate = environment | {"QUIESCE_CERTIFICATES": certificates}
         assert "shop" in quiesce("databases", "--context", "corp", environment=with_certificate).output
         run("users", "login", "ada", "--password-file", "-", script=PASSWORD)
         assert "shop" in run("databases")
-        run("health", ingress.address)
+        run("health", ingress.node_address)
         run("backup")
         assert len(json.loads(run("snapshots", "--output", "json"))["snapshots"]) == 1
         report = quiesce("doctor", environment=environment).output
@@ -169,7 +151,7 @@ def test_wrong_name_or_authority_is_reported_at_once(ingress: Ingress, tmp_path:
     ]
     with ingress.run() as nginx:
         for host, changes, cause in cases:
-            addresses = f"{host}:{ingress.port},{host}:{ingress.coordinator_port}"
+            addresses = f"{host}:{ingress.node_port},{host}:{ingress.coordinator_port}"
             credentials = ingress.credentials | changes
             message = f"{cause}.*`verify_host`"
             with (
@@ -182,14 +164,14 @@ def test_wrong_name_or_authority_is_reported_at_once(ingress: Ingress, tmp_path:
                 pytest.raises(UntrustedCertificate, match=message),
             ):
                 coordinator.backups.list()
-        assert nginx.list_requests() == []
+        assert nginx.read_access_log() == ""
 
 
 def test_name_that_nginx_rejects_is_reported_at_once(ingress: Ingress) -> None:
     credentials = ingress.credentials | {"verify_host": False}
     with (
         ingress.run("ssl_reject_handshake on;"),
-        Client(ingress.address, timeout=ENDLESS_S, **credentials) as client,
+        Client(ingress.node_address, timeout=ENDLESS_S, **credentials) as client,
         pytest.raises(UntrustedCertificate, match=r"no certificate for the name `quiesce`.*set `verify_host`"),
     ):
         client.admin.members()
@@ -203,14 +185,14 @@ defaults
     timeout client 1m
     timeout server 1m
 frontend ingress
-    bind 127.0.0.1:{ingress.port}
+    bind 127.0.0.1:{ingress.node_port}
     tcp-request inspect-delay 5s
     tcp-request content accept if {{ req_ssl_hello_type 1 }}
     use_backend quiesce if {{ req_ssl_sni localhost }}
 backend quiesce
     server node-1 {ingress.cluster.members[1]}
 """
-    url = f"quiesce://{ingress.address}?ca={os.environ['QUIESCE_CA']}&token={ingress.token}"
+    url = f"quiesce://{ingress.node_address}?ca={os.environ['QUIESCE_CA']}&token={ingress.token}"
     with run_haproxy(config, tmp_path / "haproxy"):
         with Client(f"{url}&verify_host=true") as client:
             write_item(client, "routed")
@@ -219,8 +201,8 @@ backend quiesce
 
 
 def test_write_above_the_default_limit_of_nginx_is_refused(ingress: Ingress) -> None:
-    with ingress.run(), Client(ingress.address, timeout=ENDLESS_S, **ingress.credentials) as client:
-        with pytest.raises(ProxyLimitExceeded, match=f"proxy at {ingress.address},.* 413.*client_max_body_size"):
+    with ingress.run(), Client(ingress.node_address, timeout=ENDLESS_S, **ingress.credentials) as client:
+        with pytest.raises(ProxyLimitExceeded, match=f"proxy at {ingress.node_address},.* 413.*client_max_body_size"):
             write_item(client, "large", size=2 << 20)
         write_item(client, "small")
     assert count_items(ingress.cluster, "large") == 0
@@ -231,18 +213,16 @@ def test_imports_above_the_default_limit_of_nginx_name_it(ingress: Ingress, tmp_
     with ingress.cluster.client() as client:
         database = client.create_database("large")
         database.create_class("Item")
-        database.write([create({"text": secrets.token_hex(3 << 19)}, class_name="Item")])
+        # Even when compressed, 1.5 MB of random bytes exceed the limit of 1 MiB.
+        database.write([create({"text": secrets.token_hex(1_500_000)}, class_name="Item")])
     assert quiesce("export", "large", str(export), "--cluster", ingress.cluster.addresses).code == 0
 
-    environment = build_environment_without_certificate()
-    environment["QUIESCE_CA"] = str(ingress.certificate.root.certificate)
-    environment["QUIESCE_TOKEN"] = ingress.token
-    environment["QUIESCE_VERIFY_HOST"] = "true"
     with ingress.run():
-        options = ["--database", "copy", "--cluster", ingress.address]
-        assert "status 413" in quiesce("import", str(export), *options, environment=environment).error
+        answer = quiesce("import", str(export), "--database", "copy", environment=ingress.environment)
+        assert answer.code != 0
+        assert "status 413" in answer.error
         with (
-            Coordinator(ingress.coordinator, **ingress.credentials) as coordinator,
+            Coordinator(ingress.coordinator_address, **ingress.credentials) as coordinator,
             pytest.raises(QuiesceError, match=r"proxy.*client_max_body_size"),
         ):
             coordinator.orientdb_files.import_file(export, database="uploaded")
@@ -268,17 +248,21 @@ def test_imports_above_the_default_limit_of_nginx_name_it(ingress: Ingress, tmp_
 def test_answer_of_the_proxy_is_explained(
     ingress: Ingress, answer: str, error: type[QuiesceError], message: str
 ) -> None:
-    with ingress.run(f"{answer};"):
-        with Client(ingress.address, timeout=1, **ingress.credentials) as client, pytest.raises(error, match=message):
+    with (
+        ingress.run(f"{answer};"),
+        Client(ingress.node_address, timeout=1, **ingress.credentials) as client,
+        Coordinator(ingress.coordinator_address, **ingress.credentials) as coordinator,
+    ):
+        with pytest.raises(error, match=message):
             client.admin.members()
-        with Coordinator(ingress.coordinator, **ingress.credentials) as other, pytest.raises(error, match=message):
-            other.backups.list()
+        with pytest.raises(error, match=message):
+            coordinator.backups.list()
 
 
 def test_proxy_without_http2_is_named(ingress: Ingress) -> None:
     with (
         ingress.run(protocol=""),
-        Coordinator(ingress.coordinator, **ingress.credentials) as coordinator,
+        Coordinator(ingress.coordinator_address, **ingress.credentials) as coordinator,
         pytest.raises(Unavailable, match=r"only with HTTP/1.*enable HTTP/2"),
     ):
         coordinator.backups.list()
@@ -298,7 +282,7 @@ def test_write_that_gets_502_has_an_unknown_outcome(ingress: Ingress) -> None:
         }}"""
     with (
         ingress.run(rules),
-        Client(ingress.address, timeout=3, **ingress.credentials) as client,
+        Client(ingress.node_address, timeout=3, **ingress.credentials) as client,
         pytest.raises(OutcomeUnknown, match="proxy returned HTTP status 502"),
     ):
         write_item(client, "unconfirmed")

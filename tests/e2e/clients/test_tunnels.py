@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from dev.harness.cli import user_environment
+from dev.harness.cli import token_environment, user_environment
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.daemon import Daemon
 from dev.harness.paths import ROOT, program
@@ -125,13 +125,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def environment(cluster: Cluster) -> dict[str, str]:
     """The settings of an administrator who has a token, but no daemon's certificate."""
-    inherited = {name: value for name, value in user_environment().items() if name != "QUIESCE_CERTIFICATES"}
-    return inherited | {
-        "QUIESCE_CA": os.environ["QUIESCE_CA"],
-        "QUIESCE_TOKEN": create_token(cluster, "ada", "admin"),
-        "QUIESCE_CLUSTER": NODE,
-        "QUIESCE_COORDINATOR": COORDINATOR,
-    }
+    environment = token_environment(os.environ["QUIESCE_CA"], create_token(cluster, "ada", "admin"))
+    return environment | {"QUIESCE_CLUSTER": NODE, "QUIESCE_COORDINATOR": COORDINATOR}
 
 
 @pytest.fixture

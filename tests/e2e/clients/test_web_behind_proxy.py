@@ -35,9 +35,9 @@ server {{
 AT_ROOT = "location / { proxy_pass http://quiesce_web; }"
 KEEPS_PREFIX = "location /quiesce { proxy_pass http://quiesce_web; }"
 REMOVES_PREFIX = "location /quiesce/ { proxy_pass http://quiesce_web/; }"
-# Passes both /quiesce and /quiesce/ on as the root, the latter with two slashes.
+# nginx turns /quiesce into /, and /quiesce/ into //.
 REMOVES_PREFIX_WITHOUT_SLASH = "location /quiesce { proxy_pass http://quiesce_web/; }"
-# Chromium resolves this name to the loopback address. Unlike for `localhost`, it makes no exceptions for it.
+# Chromium resolves this name to the loopback address, but does not treat it as secure, as it would `localhost`.
 HOST = "db.corp.test"
 
 
@@ -62,7 +62,6 @@ class ProxiedSite:
 
     def expect_text(self, text: str) -> None:
         expect(self.page.get_by_text(text).first).to_be_visible(timeout=WAIT_MS)
-        self.page.screenshot(path=self.web_log.with_name("last.png"))
 
 
 @pytest.fixture(scope="module")
@@ -136,7 +135,6 @@ def test_page_and_interface_work(sites: SiteFactory, locations: str, scheme: str
     assert (cookie["path"], cookie["secure"]) == (f"{path}/status", scheme == "https")
     assert "refused" not in site.web_log.read_text()
 
-    # The second request has no password, so it depends on the session cookie.
     context = ssl.create_default_context(cafile=sites.directory / "ca.crt")
     opener = urllib.request.build_opener(
         urllib.request.ProxyHandler({}),
@@ -144,8 +142,10 @@ def test_page_and_interface_work(sites: SiteFactory, locations: str, scheme: str
         urllib.request.HTTPCookieProcessor(),
     )
     url = f"{scheme}://127.0.0.1:{site.port}{path}"
-    opener.addheaders = [("Authorization", f"Basic {base64.b64encode(f'ada:{PASSWORD}'.encode()).decode()}")]
+    login = base64.b64encode(f"ada:{PASSWORD}".encode()).decode()
+    opener.addheaders = [("Authorization", f"Basic {login}")]
     opener.open(f"{url}/connect/shop", timeout=60).close()
+    # This request has no password, so it depends on the session cookie.
     opener.addheaders = []
     with opener.open(f"{url}/query/shop/sql/SELECT+7+AS+n", timeout=60) as response:
         assert json.load(response)["result"] == [{"n": 7}]
@@ -190,7 +190,6 @@ def test_answers_of_the_proxy_are_shown_as_such(sites: SiteFactory) -> None:
     site.page.get_by_role("link", name="Nodes").click()
     site.web.close()
     expect(site.page.locator(".headline .first")).to_contain_text("answered with HTTP status 502", timeout=WAIT_MS)
-    site.page.screenshot(path=site.web_log.with_name("502.png"))
 
 
 def test_other_name_of_the_proxy_cannot_log_in(sites: SiteFactory) -> None:

@@ -12,25 +12,28 @@ import json
 import re
 import secrets
 import shutil
+import ssl
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 import grpc
 import pytest
 import yaml
+from cryptography import x509
 from playwright.sync_api import expect
 
 from dev.harness import archiving
-from dev.harness.cli import Answer, quiesce, user_environment
+from dev.harness.cli import Answer, quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports, set_variables
 from dev.harness.paths import ROOT
 from dev.harness.waiting import until
-from quiesce import Client, Coordinator, Database, create
-from quiesce.errors import NoAnswer, TransactionAborted, ViewMisrouted, ViewUnreachable
+from quiesce import Client, Coordinator, Database, Transaction, create
+from quiesce.addresses import split_address
+from quiesce.client.coordinator.snapshot_records import ServedDatabase
+from quiesce.errors import CertificateRejected, NoAnswer, TransactionAborted, ViewMisrouted, ViewUnreachable
 from quiesce.v1.node_pb2 import GetStatusRequest
 from quiesce.v1.node_pb2_grpc import NodeStub
 from quiesce_core.server.access import generate_token
@@ -39,10 +42,9 @@ from tests.support.company_certificates import CompanyCertificate, Profile, crea
 from tests.support.e2e.backup import Backup, find_leading_coordinator, wait_until_drainable
 from tests.support.e2e.grpcurl import GrpcurlCall, create_token
 from tests.support.e2e.people import DATABASE, contents, make_database
-from tests.support.e2e.production import wait_for_certificate_reload
 from tests.support.e2e.web import PASSWORD, log_in, open_browser, running_web
 from tests.support.kubernetes import render_chart
-from tests.support.proxies import Nginx, run_haproxy, run_nginx
+from tests.support.proxies import Nginx, ProxyAccess, run_haproxy, run_nginx
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 GUIDE = (ROOT / "docs/guide/proxies.md").read_text()
@@ -77,28 +79,13 @@ class Company:
 
 
 @dataclass(frozen=True)
-class Entrance:
-    """The ports of a proxy, and the token of the administrator who uses it."""
+class CompanyAccess(ProxyAccess):
+    """An administrator's access to a proxy that has the guide's configuration."""
 
     company: Company
-    token: str
-    node_port: int
-    coordinator_port: int
     page_port: int
     # The port of `quiesce web` behind the proxy.
     web_port: int
-
-    @property
-    def node_address(self) -> str:
-        return f"localhost:{self.node_port}"
-
-    @property
-    def coordinator_address(self) -> str:
-        return f"localhost:{self.coordinator_port}"
-
-    @property
-    def credentials(self) -> dict[str, Any]:
-        return {"ca": self.company.root.certificate, "token": self.token, "verify_host": True}
 
     def connect(self) -> Client:
         return Client(self.node_address, timeout=30, **self.credentials)
@@ -113,15 +100,7 @@ class Entrance:
         return answer.output
 
     def try_run(self, *arguments: str, **variables: str) -> Answer:
-        environment = {name: value for name, value in user_environment().items() if name != "QUIESCE_CERTIFICATES"}
-        environment |= {
-            "QUIESCE_CA": str(self.company.root.certificate),
-            "QUIESCE_TOKEN": self.token,
-            "QUIESCE_VERIFY_HOST": "true",
-            "QUIESCE_CLUSTER": self.node_address,
-            "QUIESCE_COORDINATOR": self.coordinator_address,
-        }
-        return quiesce(*arguments, environment=environment | variables)
+        return quiesce(*arguments, environment=self.environment | variables)
 
     def build_config(self, proxy: str, cluster: Cluster) -> str:
         """Return the guide's configuration of `nginx` or `haproxy`. Only addresses and paths differ."""
@@ -135,9 +114,15 @@ class Entrance:
         return re.sub(pattern, lambda match: replacements[match[0]], read_guide_block(proxy))
 
 
+def allocate_access(company: Company, token: str) -> CompanyAccess:
+    """Choose the ports for a proxy that is not running yet."""
+    node_port, coordinator_port, page_port, web_port = free_ports(4)
+    return CompanyAccess(company.root.certificate, token, node_port, coordinator_port, company, page_port, web_port)
+
+
 @pytest.fixture(scope="module")
 def company(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Company]:
-    """Replaces the certificate of the tests."""
+    """Give the daemons and the tests a company's certificate in place of the usual one."""
     directory = tmp_path_factory.mktemp("company")
     company = Company(create_root(directory / "pki"), directory / "daemons", directory / "proxy")
     company.issue_certificates("Issuing CA 1")
@@ -162,23 +147,23 @@ def cluster(company: Company, tmp_path_factory: pytest.TempPathFactory) -> Itera
 
 
 @pytest.fixture
-def entrance(company: Company, cluster: Cluster) -> Entrance:
+def access(company: Company, cluster: Cluster) -> CompanyAccess:
     """Ports on which no proxy listens yet. All daemons are running."""
     cluster.start()
     with cluster.client() as client:
-        return Entrance(company, client.users.create_token("ada").token, *free_ports(4))
+        return allocate_access(company, client.users.create_token("ada").token)
 
 
 @pytest.fixture
-def nginx(entrance: Entrance, cluster: Cluster, tmp_path: Path) -> Iterator[Nginx]:
-    with run_nginx(entrance.build_config("nginx", cluster), tmp_path / "nginx") as running:
+def nginx(access: CompanyAccess, cluster: Cluster, tmp_path: Path) -> Iterator[Nginx]:
+    with run_nginx(access.build_config("nginx", cluster), tmp_path / "nginx") as running:
         yield running
 
 
 @pytest.fixture(params=["nginx", "haproxy"])
-def proxy(request: pytest.FixtureRequest, entrance: Entrance, cluster: Cluster, tmp_path: Path) -> Iterator[str]:
-    """Runs each proxy in turn at the entrance, and returns its name."""
-    with run_proxy(request.param, entrance.build_config(request.param, cluster), tmp_path):
+def proxy(request: pytest.FixtureRequest, access: CompanyAccess, cluster: Cluster, tmp_path: Path) -> Iterator[str]:
+    """Runs each proxy in turn on the ports of `access`, and returns its name."""
+    with run_proxy(request.param, access.build_config(request.param, cluster), tmp_path):
         yield request.param
 
 
@@ -186,20 +171,19 @@ def run_proxy(name: str, config: str, directory: Path) -> contextlib.AbstractCon
     return run_nginx(config, directory / name) if name == "nginx" else run_haproxy(config, directory / name)
 
 
-def count_people(database: Any) -> int:
+def count_people(database: Database | ServedDatabase | Transaction) -> int:
     [row] = database.query(COUNT)
     return int(row["people"])
 
 
-def record_visit(transaction: Any) -> None:
+def record_visit(transaction: Transaction) -> None:
     transaction.command("INSERT INTO Visit SET people = ?", [count_people(transaction)])
     transaction.command("UPDATE Person SET seen = true WHERE number = 1")
 
 
 def create_large_database(client: Client, name: str) -> Database:
-    """Its records exceed nginx's default limit for a request, and the window of an upload, even when compressed."""
-    client.create_database(name)
-    database = client.database(name)
+    """Create a database that exceeds nginx's default request size and an upload's window, even when compressed."""
+    database = client.create_database(name)
     database.create_class("Text")
     database.write([create({"text": secrets.token_hex(300_000)}, class_name="Text") for _ in range(TEXTS)])
     return database
@@ -212,56 +196,64 @@ def list_view_holders(cluster: Cluster) -> list[int]:
         return [node for node in running if client.admin.status(node).long_reads]
 
 
+def fetch_issuers(cluster: Cluster) -> set[str]:
+    """Return the issuers of the certificates that the nodes and the coordinators present."""
+    addresses = [*cluster.members.values(), *cluster.coordinator_address.split(",")]
+    certificates = [ssl.get_server_certificate(split_address(address), timeout=30) for address in addresses]
+    return {x509.load_pem_x509_certificate(pem.encode()).issuer.rfc4514_string() for pem in certificates}
+
+
 @pytest.mark.promise("P28")
 def test_company_runs_backs_up_and_restores_a_cluster(
-    company: Company, cluster: Cluster, entrance: Entrance, nginx: Nginx, tmp_path: Path
+    company: Company, cluster: Cluster, access: CompanyAccess, nginx: Nginx, tmp_path: Path
 ) -> None:
-    behind_haproxy = Entrance(company, entrance.token, *free_ports(4))
+    behind_haproxy = allocate_access(company, access.token)
     with (
         run_haproxy(behind_haproxy.build_config("haproxy", cluster), tmp_path / "haproxy"),
-        entrance.connect() as nginx_client,
+        access.connect() as nginx_client,
         behind_haproxy.connect() as haproxy_client,
-        entrance.connect_coordinator() as coordinator,
+        access.connect_coordinator() as coordinator,
     ):
-        entrance.run("policies", "create", "often", "--every", "1m", "--keep-last", "9")
+        access.run("policies", "create", "often", "--every", "1m", "--keep-last", "9")
         databases = [nginx_client.database(DATABASE), haproxy_client.database(DATABASE)]
         watches = [database.watch(after=next(database.watch(progress=True)).token) for database in databases]
 
         def work_through_both_proxies() -> str:
-            """Return the id of the last snapshot."""
-            for database, address in zip(databases, (entrance, behind_haproxy), strict=True):
+            """Run a transaction, watch it, and request a backup through each proxy. Return the last snapshot's id."""
+            for database, route in zip(databases, (access, behind_haproxy), strict=True):
                 database.run_transaction(record_visit)
                 for watch in watches:
                     assert "Visit" in {changed.class_name for changed in next(watch).records}
-                call = GrpcurlCall(cluster, address.coordinator_address, address.token, "quiesce.v1.Backups/Create", {})
+                call = GrpcurlCall(cluster, route.coordinator_address, route.token, "quiesce.v1.Backups/Create", {})
                 job = call.wait_for_success()
             return str(job["snapshot_id"])
 
         work_through_both_proxies()
         company.issue_certificates("Issuing CA 2")
         nginx.reload()
-        wait_for_certificate_reload()
+        until(lambda: fetch_issuers(cluster) == {"CN=Issuing CA 2"}, 20, "all daemons use the new intermediate")
         jobs_before = {job.id for job in coordinator.backups.list()}
+        access.run("backup")
         snapshot_id = work_through_both_proxies()
         expected_records = contents(nginx_client)
-        check_page(entrance, cluster, tmp_path)
+        check_page(access, cluster, tmp_path)
 
         def has_scheduled_backup() -> bool:
             new_jobs = [job for job in coordinator.backups.list() if job.id not in jobs_before]
             return any(job.policy == "often" and job.state == "succeeded" for job in new_jobs)
 
         until(has_scheduled_backup, 60, "the schedule takes a backup with the new certificates")
-        entrance.run("policies", "update", "often", "--every", "7d", "--yes")
+        access.run("policies", "update", "often", "--every", "7d", "--yes")
         assert [job.error for job in coordinator.backups.list() if job.state == "failed"] == []
 
     cluster.stop()
     check_restore(company, cluster.repository, snapshot_id, expected_records, tmp_path)
 
 
-def check_page(entrance: Entrance, cluster: Cluster, directory: Path) -> None:
-    url = f"https://localhost:{entrance.page_port}/quiesce/"
+def check_page(access: CompanyAccess, cluster: Cluster, directory: Path) -> None:
+    url = f"https://localhost:{access.page_port}/quiesce/"
     options = ["--public-url", url, "--cluster", cluster.addresses, "--coordinator", cluster.coordinator_address]
-    with running_web(f"127.0.0.1:{entrance.web_port}", directory / "web.log", *options), open_browser() as browser:
+    with running_web(f"127.0.0.1:{access.web_port}", directory / "web.log", *options), open_browser() as browser:
         # The browser does not know the company's root.
         page = browser.new_page(ignore_https_errors=True)
         page.goto(url)
@@ -281,69 +273,84 @@ def check_restore(
         daemon.arguments += ["--members", members]
     with new:
         new.wait_until_awaiting_restore()
-        entrance = Entrance(company, "", *free_ports(4))
-        with run_nginx(entrance.build_config("nginx", new), directory / "new-nginx"):
+        access = allocate_access(company, token="")
+        with run_nginx(access.build_config("nginx", new), directory / "new-nginx"):
             # Waiting nodes have no users.
-            refusal = entrance.try_run("restore", snapshot_id, QUIESCE_TOKEN=generate_token())
+            refusal = access.try_run("restore", snapshot_id, QUIESCE_TOKEN=generate_token())
             assert "set QUIESCE_CERTIFICATES" in refusal.error
-            entrance.run("restore", snapshot_id, QUIESCE_CERTIFICATES=str(company.daemon_directory))
+            access.run("restore", snapshot_id, QUIESCE_CERTIFICATES=str(company.daemon_directory))
         new.wait_until_serving()
-        entrance = replace(entrance, token=create_token(new, "grace", "admin"))
+        access = replace(access, token=create_token(new, "grace", "admin"))
         with (
-            run_haproxy(entrance.build_config("haproxy", new), directory / "new-haproxy"),
-            entrance.connect() as client,
+            run_haproxy(access.build_config("haproxy", new), directory / "new-haproxy"),
+            access.connect() as client,
         ):
             assert contents(client) == expected_records
 
 
+def test_certificate_of_the_proxy_grants_no_rights(company: Company, cluster: Cluster) -> None:
+    """It comes from the same intermediate as the daemons' certificate, but lacks the name `quiesce`."""
+    cluster.start()
+    token = sign_token(company.proxy_directory / "tls.crt", company.proxy_directory / "tls.key")
+    ca = company.root.certificate
+    cause = "does not contain the DNS name `quiesce`"
+    with Client(cluster.addresses, ca=ca, token=token) as client, pytest.raises(CertificateRejected, match=cause):
+        client.list_databases()
+    with (
+        Coordinator(cluster.coordinator_address, ca=ca, token=token) as coordinator,
+        pytest.raises(CertificateRejected, match=cause),
+    ):
+        coordinator.backups.list()
+
+
 @pytest.mark.promise("P28")
-def test_commands_work_through_a_proxy(proxy: str, entrance: Entrance, tmp_path: Path) -> None:
-    nodes = json.loads(entrance.run("nodes", "--output", "json"))["nodes"]
+def test_commands_work_through_a_proxy(proxy: str, access: CompanyAccess, tmp_path: Path) -> None:
+    nodes = json.loads(access.run("nodes", "--output", "json"))["nodes"]
     assert [node["serving"] for node in nodes] == ["serving"] * 3
 
-    with entrance.connect() as client:
+    with access.connect() as client:
         assert client.users.log_in("ada", PASSWORD).token
         create_large_database(client, proxy)
     export = str(tmp_path / "export.json.gz")
-    with entrance.connect_coordinator() as coordinator:
+    with access.connect_coordinator() as coordinator:
         coordinator.orientdb_files.export_file(proxy, export)
-    entrance.run("import", export, "--database", f"{proxy}_copy", "--via-coordinator")
-    with entrance.connect() as client:
+    access.run("import", export, "--database", f"{proxy}_copy", "--via-coordinator")
+    with access.connect() as client:
         assert len(list(client.database(f"{proxy}_copy").scan(class_name="Text"))) == TEXTS
 
-    entrance.run("backup")
-    with entrance.connect_coordinator() as coordinator:
+    access.run("backup")
+    with access.connect_coordinator() as coordinator:
         assert count_people(coordinator.snapshot_records.open("latest", DATABASE)) == PEOPLE
-    entrance.run("recover", "latest", "--database", proxy, "--as", f"{proxy}_recovered", "--yes")
+    access.run("recover", "latest", "--database", proxy, "--as", f"{proxy}_recovered", "--yes")
     for command in ("status", "doctor"):
-        entrance.run(command)
+        access.run(command)
 
 
 @pytest.mark.usefixtures("proxy")
-def test_calls_are_spread_with_and_without_a_routing_key(entrance: Entrance, cluster: Cluster) -> None:
-    with entrance.connect() as client:
+def test_calls_are_spread_with_and_without_a_routing_key(access: CompanyAccess, cluster: Cluster) -> None:
+    with access.connect() as client:
         seen_nodes = set()
 
         def has_reached_all_nodes() -> bool:
             count_people(client.database(DATABASE))
             # A call to an address uses the key of the latest query.
-            seen_nodes.add(client.admin.status(entrance.node_address).node_id)
+            seen_nodes.add(client.admin.status(access.node_address).node_id)
             return seen_nodes == set(cluster.members)
 
         until(has_reached_all_nodes, 10, "the client has used every node")
 
-    credentials = grpc.ssl_channel_credentials(entrance.company.root.certificate.read_bytes())
-    with grpc.secure_channel(entrance.node_address, credentials) as channel:
-        metadata = (("authorization", f"Bearer {entrance.token}"),)
+    credentials = grpc.ssl_channel_credentials(access.ca.read_bytes())
+    with grpc.secure_channel(access.node_address, credentials) as channel:
+        metadata = (("authorization", f"Bearer {access.token}"),)
         statuses = [NodeStub(channel).GetStatus(GetStatusRequest(), metadata=metadata, timeout=30) for _ in range(12)]
     assert {status.node_id for status in statuses} == set(cluster.members)
 
 
 @pytest.mark.usefixtures("proxy")
-def test_concurrent_transactions_do_not_block_their_own_reads(entrance: Entrance) -> None:
-    # More than a proxy's default limit for one connection, and than one node has views.
+def test_concurrent_transactions_do_not_block_their_own_reads(access: CompanyAccess) -> None:
+    # This exceeds both a proxy's default limit of calls on one connection, and the number of views on one node.
     transaction_count = 130
-    with entrance.connect() as client, contextlib.ExitStack() as stack:
+    with access.connect() as client, contextlib.ExitStack() as stack:
         for _ in range(transaction_count):
             transaction = stack.enter_context(client.database(DATABASE).transaction())
             assert len(list(transaction.query("SELECT FROM Person WHERE number = 1"))) == 1
@@ -351,8 +358,8 @@ def test_concurrent_transactions_do_not_block_their_own_reads(entrance: Entrance
 
 @pytest.mark.promise("P2", "P28")
 @pytest.mark.usefixtures("proxy")
-def test_transaction_continues_while_its_node_is_backed_up(entrance: Entrance, cluster: Cluster) -> None:
-    with entrance.connect() as client, client.database(DATABASE).transaction() as transaction:
+def test_transaction_continues_while_its_node_is_backed_up(access: CompanyAccess, cluster: Cluster) -> None:
+    with access.connect() as client, client.database(DATABASE).transaction() as transaction:
         count_people(transaction)
         [node] = until(lambda: list_view_holders(cluster), 20, "a node has the view")
         wait_until_drainable(cluster)
@@ -364,9 +371,9 @@ def test_transaction_continues_while_its_node_is_backed_up(entrance: Entrance, c
 
 @pytest.mark.promise("P28", fault="the proxy does not hash")
 @pytest.mark.parametrize("name", ["nginx", "haproxy"])
-def test_proxy_that_does_not_hash_is_named(name: str, entrance: Entrance, cluster: Cluster, tmp_path: Path) -> None:
-    config = re.sub(r"(?m)^ *(hash |balance |hash-type ).*$", "", entrance.build_config(name, cluster))
-    with run_proxy(name, config, tmp_path), entrance.connect() as client:
+def test_proxy_that_does_not_hash_is_named(name: str, access: CompanyAccess, cluster: Cluster, tmp_path: Path) -> None:
+    config = re.sub(r"(?m)^ *(hash |balance |hash-type ).*$", "", access.build_config(name, cluster))
+    with run_proxy(name, config, tmp_path), access.connect() as client:
         database = client.database(DATABASE)
         database.write([create({}, class_name="Visit")])
         with pytest.raises(ViewMisrouted, match="hash on the `quiesce-routing-key` header"):
@@ -376,20 +383,20 @@ def test_proxy_that_does_not_hash_is_named(name: str, entrance: Entrance, cluste
 @pytest.mark.promise("P28", fault="a node behind the proxy is killed, and returns")
 @pytest.mark.long
 @pytest.mark.usefixtures("proxy")
-def test_restart_of_a_node_is_not_blamed_on_the_proxy(entrance: Entrance, cluster: Cluster) -> None:
+def test_restart_of_a_node_is_not_blamed_on_the_proxy(access: CompanyAccess, cluster: Cluster) -> None:
     victim = cluster.nodes[cluster.followers()[0]]
 
     @contextlib.contextmanager
-    def open_transactions() -> Iterator[list[Any]]:
-        """Each has a client of its own, so that the views are spread over the nodes."""
+    def open_transactions() -> Iterator[list[Transaction]]:
+        """Open transactions with separate clients, so that the views are spread over the nodes."""
         with contextlib.ExitStack() as stack:
-            clients = [stack.enter_context(entrance.connect()) for _ in range(30)]
+            clients = [stack.enter_context(access.connect()) for _ in range(30)]
             transactions = [client.database(DATABASE).transaction().__enter__() for client in clients]
             # A view can be lost already, because HAProxy moves keys again when its health check notices a dead node.
             collect_abort_causes(transactions)
             yield transactions
 
-    def collect_abort_causes(transactions: list[Any]) -> set[type]:
+    def collect_abort_causes(transactions: list[Transaction]) -> set[type]:
         """Return the classes of the errors that have aborted transactions."""
         causes: set[type] = set()
         for transaction in transactions:
@@ -404,17 +411,16 @@ def test_restart_of_a_node_is_not_blamed_on_the_proxy(entrance: Entrance, cluste
         assert collect_abort_causes(transactions) == {NoAnswer}
     with open_transactions() as transactions:
         cluster.start()
-        assert until(lambda: collect_abort_causes(transactions), 20, "the proxy uses the node again") == {
-            ViewUnreachable
-        }
+        causes = until(lambda: collect_abort_causes(transactions), 20, "the proxy uses the node again")
+        assert causes == {ViewUnreachable}
 
 
 @pytest.mark.promise("P28", fault="a node behind the proxy is killed during writes and watches")
 @pytest.mark.usefixtures("proxy")
-def test_writes_and_watches_continue_on_another_node(entrance: Entrance, cluster: Cluster) -> None:
+def test_writes_and_watches_continue_on_another_node(access: CompanyAccess, cluster: Cluster) -> None:
     with contextlib.ExitStack() as stack:
         # Each watch has a client of its own, so that the watches are spread over the nodes.
-        databases = [stack.enter_context(entrance.connect()).database(DATABASE) for _ in range(12)]
+        databases = [stack.enter_context(access.connect()).database(DATABASE) for _ in range(12)]
         watches = [database.watch(progress=True) for database in databases]
         for watch in watches:
             next(watch)
@@ -428,11 +434,11 @@ def test_writes_and_watches_continue_on_another_node(entrance: Entrance, cluster
 @pytest.mark.promise("P28", fault="a node and a coordinator behind the proxy hang")
 @pytest.mark.long
 @pytest.mark.usefixtures("proxy")
-def test_calls_leave_a_daemon_that_hangs(entrance: Entrance, cluster: Cluster) -> None:
+def test_calls_leave_a_daemon_that_hangs(access: CompanyAccess, cluster: Cluster) -> None:
     node = cluster.nodes[cluster.followers()[0]]
     standby = cluster.coordinators[1 - find_leading_coordinator(cluster)]
-    with entrance.connect() as client, contextlib.ExitStack() as stack:
-        coordinators = [stack.enter_context(entrance.connect_coordinator()) for _ in range(4)]
+    with access.connect() as client, contextlib.ExitStack() as stack:
+        coordinators = [stack.enter_context(access.connect_coordinator()) for _ in range(4)]
 
         def call_all() -> None:
             for _ in range(20):
@@ -448,9 +454,11 @@ def test_calls_leave_a_daemon_that_hangs(entrance: Entrance, cluster: Cluster) -
 
 
 @pytest.mark.promise("P28", fault="the proxy closes its connections after a few calls")
-def test_work_continues_on_new_connections(entrance: Entrance, cluster: Cluster, tmp_path: Path) -> None:
-    config = entrance.build_config("nginx", cluster).replace("keepalive_requests 1000000", "keepalive_requests 20")
-    with run_nginx(config, tmp_path), entrance.connect() as client, ThreadPoolExecutor(4) as pool:
+def test_work_continues_on_new_connections(access: CompanyAccess, cluster: Cluster, tmp_path: Path) -> None:
+    guide_config = access.build_config("nginx", cluster)
+    config = re.sub(r"keepalive_requests \d+", "keepalive_requests 20", guide_config)
+    assert config != guide_config
+    with run_nginx(config, tmp_path), access.connect() as client, ThreadPoolExecutor(4) as pool:
 
         def read_in_transaction(_: int) -> None:
             with client.database(DATABASE).transaction() as transaction:
@@ -464,13 +472,13 @@ def test_work_continues_on_new_connections(entrance: Entrance, cluster: Cluster,
 @pytest.mark.long
 @pytest.mark.usefixtures("fixed_window")
 def test_scan_and_queued_job_continue_after_a_restart_of_the_proxy(
-    entrance: Entrance, cluster: Cluster, tmp_path: Path
+    access: CompanyAccess, cluster: Cluster, tmp_path: Path
 ) -> None:
-    config = entrance.build_config("nginx", cluster)
+    config = access.build_config("nginx", cluster)
     timeout_s = 4
     with (
-        entrance.connect() as client,
-        Coordinator(entrance.coordinator_address, timeout=timeout_s, **entrance.credentials) as coordinator,
+        access.connect() as client,
+        Coordinator(access.coordinator_address, timeout=timeout_s, **access.credentials) as coordinator,
         ThreadPoolExecutor(1) as pool,
     ):
         with run_nginx(config, tmp_path):

@@ -232,7 +232,8 @@ def expire_coordinator_certificates(site: WatchedSite) -> Iterator[None]:
     text = ConditionKind.CLUSTER_UNREACHABLE
     counts = {daemon: daemon.log.read_text().count(text) for daemon in coordinators}
     issue_certificates(5 / DAY_S)
-    # By the coordinators' clock, which is hours ahead, the new certificates have expired. Only a restart loads them.
+    # The coordinators' clock is hours ahead, so the new certificates have already expired for them. A running daemon
+    # refuses such a renewal, and loads it only when it restarts.
     site.restart_coordinators()
     until(lambda: all(daemon.log.read_text().count(text) > counts[daemon] for daemon in coordinators), 30, "expiry")
     yield

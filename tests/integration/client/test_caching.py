@@ -4,12 +4,12 @@ import asyncio
 import multiprocessing
 import sys
 import threading
-import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
+from dev.harness.waiting import until
 from quiesce.caching import cache_once, cached_attribute, load_in_task
 
 CALLERS = 8
@@ -46,19 +46,19 @@ def build_getter(request: pytest.FixtureRequest) -> Callable[[SlowSource], Calla
     return lambda source: lambda: source.value
 
 
-def count_threads_in_cache() -> int:
+def count_waiting_threads() -> int:
+    """Count the threads that have found the running load, and wait for its lock."""
     frames = sys._current_frames().values()  # noqa: SLF001 - documented, despite its name
-    return sum(frame.f_code.co_name == "_load_in_thread" for frame in frames)
+    return sum(frame.f_code.co_name == "_load_in_thread" and "load" in frame.f_locals for frame in frames)
 
 
 def call_during_load(source: SlowSource, get_value: Callable[[], object]) -> Sequence[Future[object]]:
-    """Start a load, and let it finish when all other callers wait for it or have returned."""
+    """Start a load, and let it finish when all other callers wait for it."""
     with ThreadPoolExecutor(CALLERS) as pool:
         calls = [pool.submit(get_value)]
         source.has_started.wait(HANG_S)
         calls += [pool.submit(get_value) for _ in range(CALLERS - 1)]
-        while sum(call.done() for call in calls) + count_threads_in_cache() < CALLERS - 1:
-            time.sleep(0.001)
+        until(lambda: count_waiting_threads() == CALLERS - 1, what="the other callers wait", every_s=0.001)
         source.may_finish.set()
     return calls
 
@@ -88,7 +88,8 @@ def test_waiting_thread_takes_over_an_interrupted_load(build_getter) -> None:
 
 
 def test_slow_load_delays_no_other_key_or_instance() -> None:
-    slow, fast = SlowSource(), SlowSource()
+    slow = SlowSource()
+    fast = SlowSource()
     fast.may_finish.set()
     get_value = cache_once()(lambda source: source.value)
     with ThreadPoolExecutor() as pool:

@@ -41,13 +41,13 @@ def _expect_one_setup() -> Iterator[None]:
     with (
         _count_calls(tables, "load_parser") as count_loads,
         _count_calls(lark.Lark, "parse") as count_parses,
-        _count_calls(grpc.aio, "insecure_channel") as count_channels,
+        _count_calls(grpc.aio, "secure_channel") as count_channels,
     ):
         yield
         assert count_loads() == 1, f"the parser was loaded {count_loads()} times"
         assert count_parses() == 1, f"the statement was parsed {count_parses()} times"
         # A node that responds slowly may get a second connection.
-        assert count_channels() < CALLERS / 4, f"{count_channels()} connections were opened"
+        assert 0 < count_channels() < CALLERS / 4, f"{count_channels()} connections were opened"
 
 
 async def _fetch_numbers(people: quiesce.AsyncDatabase, number: int) -> list[int]:

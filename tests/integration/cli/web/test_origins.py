@@ -35,9 +35,17 @@ def test_public_url_is_written_as_browsers_write_it(text: str, expected: str) ->
 @pytest.mark.parametrize(
     "text",
     [
-        *("db.example", "ftp://db.example", "https://", "https://db.example:x", "https://ada@db.example"),
-        *("https://db.example/?a", "https://db.example/#a", "https://db.example/a;b", "https://db.example/../a"),
-        *("https://db.example/status/", "https://db.example/query"),
+        "db.example",
+        "ftp://db.example",
+        "https://",
+        "https://db.example:x",
+        "https://ada@db.example",
+        "https://db.example/?a",
+        "https://db.example/#a",
+        "https://db.example/a;b",
+        "https://db.example/../a",
+        "https://db.example/status/",
+        "https://db.example/query",
     ],
 )
 def test_unusable_public_url_is_refused(text: str) -> None:
@@ -62,7 +70,7 @@ async def test_requests_are_served_with_any_host_and_path_that_a_proxy_sends(
     [
         {"Origin": "https://evil.example"},
         {"Origin": "https://db.example"},
-        # Without TLS, anyone on the network can be the author of the page.
+        # Without TLS, anyone on the network could have forged the page.
         {"Origin": "http://db.example:8443", "Host": "db.example:8443"},
         {"Origin": "http://printer", "Host": "printer"},
         {"Origin": ORIGIN, "Sec-Fetch-Site": "same-site"},

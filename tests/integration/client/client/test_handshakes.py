@@ -13,6 +13,7 @@ from unittest import mock
 
 import pytest
 
+from dev.harness.waiting import ENDLESS_S
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.connections import ConnectionPool
 from quiesce.client.retries import RetryState
@@ -22,8 +23,6 @@ from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import Idempotency
 from quiesce_core.server.certificates import create_authority
 
-# Longer than the limit for a test, which therefore fails if a client waits for its timeout.
-ENDLESS_S = 3_600
 # From RFC 8446, section 6. Caddy sends `internal error` for a name that it does not serve.
 ALERTS = {"handshake failure": 40, "access denied": 49, "internal error": 80, "unrecognized name": 112}
 PROTOCOL_VERSION_ALERT = 70

@@ -40,11 +40,11 @@ pytestmark = pytest.mark.filterwarnings("ignore:The RSA key is 1024 bits long")
 DAY = timedelta(days=1)
 
 
-def extend(**extensions: str) -> dict[str, Any]:
+def set_extensions(**extensions: str) -> dict[str, Any]:
     return {"extensions": extensions}
 
 
-# The changes to a certificate's Profile. Whether a change makes a chain invalid is for TLS to say.
+# Changes to a certificate's Profile. The tests ask TLS whether a change makes a chain invalid.
 COMMON_TRAITS: dict[str, dict[str, Any]] = {
     "expired": {"begins": -2 * DAY, "ends": -DAY},
     "future": {"begins": DAY},
@@ -57,45 +57,45 @@ COMMON_TRAITS: dict[str, dict[str, Any]] = {
     "p224": {"key": "p224"},
     "secp256k1": {"key": "secp256k1"},
     "rsa-pss": {"key": "rsa-pss"},
-    "policy": extend(certificatePolicies="1.2.3.5"),
-    "any policy": extend(certificatePolicies="2.5.29.32.0"),
-    "requires a policy": extend(policyConstraints="requireExplicitPolicy:0"),
-    "critical revocation list": extend(crlDistributionPoints="critical,URI:http://corp.test/crl"),
+    "policy": set_extensions(certificatePolicies="1.2.3.5"),
+    "any policy": set_extensions(certificatePolicies="2.5.29.32.0"),
+    "requires a policy": set_extensions(policyConstraints="requireExplicitPolicy:0"),
+    "critical revocation list": set_extensions(crlDistributionPoints="critical,URI:http://corp.test/crl"),
     "sha1": {"options": "-md sha1"},
     "sha224": {"options": "-md sha224"},
-    "no key usage": extend(keyUsage=""),
-    "no constraints": extend(basicConstraints=""),
-    "no key ids": extend(subjectKeyIdentifier="none", authorityKeyIdentifier="none"),
-    "server only": extend(extendedKeyUsage="serverAuth"),
-    "client only": extend(extendedKeyUsage="clientAuth"),
-    "any purpose": extend(extendedKeyUsage="anyExtendedKeyUsage"),
-    "critical purposes": extend(extendedKeyUsage="critical,serverAuth,clientAuth"),
-    "unknown critical extension": extend(**{"1.2.3.4": "critical,ASN1:NULL"}),
-    "netscape server": extend(nsCertType="server"),
+    "no key usage": set_extensions(keyUsage=""),
+    "no constraints": set_extensions(basicConstraints=""),
+    "no key ids": set_extensions(subjectKeyIdentifier="none", authorityKeyIdentifier="none"),
+    "server only": set_extensions(extendedKeyUsage="serverAuth"),
+    "client only": set_extensions(extendedKeyUsage="clientAuth"),
+    "any purpose": set_extensions(extendedKeyUsage="anyExtendedKeyUsage"),
+    "critical purposes": set_extensions(extendedKeyUsage="critical,serverAuth,clientAuth"),
+    "unknown critical extension": set_extensions(**{"1.2.3.4": "critical,ASN1:NULL"}),
+    "netscape server": set_extensions(nsCertType="server"),
 }
 AUTHORITY_TRAITS = COMMON_TRAITS | {
-    "no authority": extend(basicConstraints="critical,CA:FALSE"),
-    "uncritical constraints": extend(basicConstraints="CA:TRUE"),
-    "path length 0": extend(basicConstraints="critical,CA:TRUE,pathlen:0"),
-    "may not issue": extend(keyUsage="digitalSignature"),
-    "permits our names": extend(nameConstraints="critical,permitted;DNS:quiesce,permitted;DNS:localhost"),
-    "permits other names": extend(nameConstraints="critical,permitted;DNS:corp.test"),
-    "excludes our name": extend(nameConstraints="critical,excluded;DNS:quiesce"),
-    "excludes addresses": extend(nameConstraints="excluded;IP:10.0.0.0/255.0.0.0"),
-    "requires a policy later": extend(policyConstraints="requireExplicitPolicy:2"),
-    "inhibits any policy": extend(inhibitAnyPolicy="0"),
-    "version 1": extend(basicConstraints="", keyUsage=""),
+    "no authority": set_extensions(basicConstraints="critical,CA:FALSE"),
+    "uncritical constraints": set_extensions(basicConstraints="CA:TRUE"),
+    "path length 0": set_extensions(basicConstraints="critical,CA:TRUE,pathlen:0"),
+    "may not issue": set_extensions(keyUsage="digitalSignature"),
+    "permits our names": set_extensions(nameConstraints="critical,permitted;DNS:quiesce,permitted;DNS:localhost"),
+    "permits other names": set_extensions(nameConstraints="critical,permitted;DNS:corp.test"),
+    "excludes our name": set_extensions(nameConstraints="critical,excluded;DNS:quiesce"),
+    "excludes addresses": set_extensions(nameConstraints="excluded;IP:10.0.0.0/255.0.0.0"),
+    "requires a policy later": set_extensions(policyConstraints="requireExplicitPolicy:2"),
+    "inhibits any policy": set_extensions(inhibitAnyPolicy="0"),
+    "version 1": set_extensions(basicConstraints="", keyUsage=""),
 }
 LEAF_TRAITS = COMMON_TRAITS | {
-    "authority": extend(basicConstraints="CA:TRUE"),
-    "no purposes": extend(extendedKeyUsage=""),
-    "may not sign": extend(keyUsage="keyEncipherment"),
-    "netscape client and server": extend(nsCertType="client,server"),
-    "other name": extend(subjectAltName="DNS:www.corp.test"),
-    "longer name": extend(subjectAltName="DNS:quiesce.corp.test"),
-    "upper case": extend(subjectAltName="DNS:QUIESCE"),
-    "no address": extend(subjectAltName="DNS:quiesce"),
-    "no name": extend(subjectAltName=""),
+    "authority": set_extensions(basicConstraints="CA:TRUE"),
+    "no purposes": set_extensions(extendedKeyUsage=""),
+    "may not sign": set_extensions(keyUsage="keyEncipherment"),
+    "netscape client and server": set_extensions(nsCertType="client,server"),
+    "other name": set_extensions(subjectAltName="DNS:www.corp.test"),
+    "longer name": set_extensions(subjectAltName="DNS:quiesce.corp.test"),
+    "upper case": set_extensions(subjectAltName="DNS:QUIESCE"),
+    "no address": set_extensions(subjectAltName="DNS:quiesce"),
+    "no name": set_extensions(subjectAltName=""),
 }
 LAYOUTS = (
     "usual",
@@ -130,8 +130,11 @@ def build_profile(traits: Sequence[str], known_traits: Mapping[str, dict[str, An
         changes = known_traits[trait]
         extensions = {**(profile.extensions or {}), **changes.get("extensions", {})}
         profile = replace(profile, **{**changes, "extensions": extensions})
-    # These algorithms have a fixed hash function.
-    return replace(profile, options="") if (issuer_key or profile.key) in ("ed25519", "ed448") else profile
+    signing_key = issuer_key or profile.key
+    if signing_key in ("ed25519", "ed448"):
+        # These algorithms have a fixed hash function.
+        return replace(profile, options="")
+    return profile
 
 
 def install(set_up: SetUp, directory: Path) -> Path:
@@ -141,11 +144,11 @@ def install(set_up: SetUp, directory: Path) -> Path:
         profile = build_profile(traits, AUTHORITY_TRAITS, profile.key)
         issuer = issuer.issue_intermediate(f"Intermediate {number}", profile)
     leaf = issuer.issue_leaf("daemon", build_profile(set_up.leaf, LEAF_TRAITS, profile.key))
-    sent, trusted = arrange(leaf, set_up.layout, directory)
+    sent, trusted = arrange_files(leaf, set_up.layout, directory)
     return leaf.install(directory / "daemon", sent=sent, trusted=trusted)
 
 
-def arrange(
+def arrange_files(
     leaf: CompanyCertificate, layout: str, directory: Path
 ) -> tuple[list[CompanyCertificate], list[CompanyCertificate]]:
     """Return the certificates that follow the leaf in tls.crt, and the certificates in ca.crt."""
@@ -153,7 +156,7 @@ def arrange(
     chain = leaf.intermediates
     if layout == "usual":
         return chain, [root]
-    issuer = [*chain, root][0]
+    issuer = leaf.issuer or root
     other_root = create_root(directory, "Other Root")
     issuer_name = f"Intermediate {len(chain) - 1}" if chain else "Root"
     cross_signed = other_root.issue_intermediate(issuer_name, Profile(key=issuer.key))
@@ -451,27 +454,27 @@ async def test_broken_renewal_is_not_used_until_it_is_valid(
         new_leaf.install(directory, trusted=[root, new_root])
         assert await list_names_in_use() == {"new"}
 
-        # There is nothing to keep once the certificate in use has lost its root.
+        # Once the certificate in use is invalid too, because its root was removed, the daemon takes the new files.
         intermediate.issue_leaf("incomplete").install(directory, sent=[])
         assert read_certificate_expiry().certificate_name == "incomplete"
     finally:
         await server.stop(0)
 
 
-def test_token_ends_with_its_intermediate(tmp_path: Path) -> None:
+def test_token_expires_with_its_intermediate(tmp_path: Path) -> None:
     intermediate = create_root(tmp_path).issue_intermediate("Issuing", Profile(ends=timedelta(minutes=5)))
     directory = intermediate.issue_leaf("daemon").install(tmp_path / "daemon")
     _, expires_s = verify_token(sign(directory), (directory / "ca.crt").read_bytes())
     assert expires_s * 1000 == read_daemon_expiry(directory).authority_expires_ms
 
 
-def pad(size: int) -> Profile:
+def build_padded_profile(size: int) -> Profile:
     """Return the profile of a certificate that is larger by `size` bytes."""
     return Profile(extensions={"nsComment": "x" * size})
 
 
 def test_largest_token_passes_the_servers_limit_for_metadata(tmp_path: Path) -> None:
-    intermediate = create_root(tmp_path).issue_intermediate("Issuing", pad(6_500))
+    intermediate = create_root(tmp_path).issue_intermediate("Issuing", build_padded_profile(6_500))
     directory = intermediate.issue_leaf("daemon").install(tmp_path / "daemon")
     assert len(sign(directory)) > 0.9 * DAEMON_TOKEN_BYTES
     # With its default limits, gRPC would reject most of these calls, at random.
@@ -481,7 +484,7 @@ def test_largest_token_passes_the_servers_limit_for_metadata(tmp_path: Path) -> 
 
 def test_chain_that_is_too_large_for_a_token_works_from_the_trusted_file(tmp_path: Path) -> None:
     root = create_root(tmp_path)
-    intermediate = root.issue_intermediate("Issuing", pad(9_000))
+    intermediate = root.issue_intermediate("Issuing", build_padded_profile(9_000))
     leaf = intermediate.issue_leaf("daemon")
     with pytest.raises(FileUnusable, match="Move the intermediates"):
         sign(leaf.install(tmp_path / "daemon"))
