@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import secrets
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -18,7 +19,6 @@ import grpc.aio
 
 from quiesce import clocks
 from quiesce.addresses import split_address
-from quiesce.client.affinity import ServerAffinity
 from quiesce.client.batching import BatchedMethod, Batcher
 from quiesce.client.lifecycle import ProcessLocal, process
 from quiesce.client.loop_thread import ClientLoop
@@ -59,10 +59,26 @@ Response = TypeVar("Response")
 CLUSTER_ID_KEY = "quiesce-cluster-id"
 # Names the node that a call is about. Any other node relays the call to it, and never answers in its place.
 NODE_ID_KEY = "quiesce-node-id"
+# An HTTP/2 proxy chooses a server for each call. It hashes on this key to keep related calls together (decision 0230).
+ROUTING_KEY = "quiesce-routing-key"
 # A healthy server answers a probe within this time, plus a few round trips for connecting or for a lost packet.
 PROBE_TIMEOUT_S = 1.0
 _PROBE_ROUND_TRIPS = 4
 _CONNECTING_STATES = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING)
+
+
+class ServerAffinity:
+    """A routing key, which is random by default, and what is known about the server to which it leads."""
+
+    __slots__ = ("key", "metadata", "responded_s", "running_attempts")
+
+    def __init__(self, key: str = "") -> None:
+        self.key = key or secrets.token_hex(8)
+        self.metadata: Metadata = ((ROUTING_KEY, self.key),)
+        # When the latest response arrived, on the monotonic clock.
+        self.responded_s = -math.inf
+        # The attempts that the watchdog has sent with this key and that have not ended, including open views.
+        self.running_attempts = 0
 
 
 class Connection:

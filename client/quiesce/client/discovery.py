@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
+from typing import Any, TypeVar
 
 from quiesce import clocks
-from quiesce.client.affinity import ServerAffinity
-from quiesce.client.connections import PROBE_TIMEOUT_S, ConnectionPool, build_selector, cancel_tasks
-from quiesce.client.retries import RetryState, describe_failure, is_outcome_ambiguous
+from quiesce.client.connections import PROBE_TIMEOUT_S, ConnectionPool, ServerAffinity, build_selector, cancel_tasks
+from quiesce.client.retries import RetryState, is_outcome_ambiguous
 from quiesce.client.routing import (
     DrainReported,
     MembersReported,
@@ -32,8 +31,8 @@ from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.connect_errors import extract_cause
 from quiesce.v1 import node_pb2
 
-if TYPE_CHECKING:
-    pass
+Answer = TypeVar("Answer")
+
 # Probe intervals start short, so that a recovered node is used again quickly. They then grow, so that a large number of
 # clients does not overload a node that is down.
 MIN_PROBE_INTERVAL_S = 0.2
@@ -48,8 +47,23 @@ IDLE_S = 30.0
 # How long the client waits for the best route before it uses another one. An address that drops packets causes no
 # longer delay than this. It is the "connection attempt delay" of Happy Eyeballs (RFC 8305).
 HEAD_START_S = 0.25
-# With one of three nodes down, this many random routing keys all lead to that node once in 243 times.
-_CANDIDATE_KEYS = 5
+# If a proxy chooses among three nodes at random, this many probes all reach a single node once in 2,187 times (3^7),
+# and all reach the one node that is down once in 6,561 times (3^8).
+_CONCURRENT_PROBES = 8
+
+
+async def probe_concurrently(send_probe: Callable[[], Coroutine[Any, Any, Answer]]) -> AsyncGenerator[Answer, None]:
+    """Send enough probes at once to reach several nodes behind a proxy, and yield the answers as they arrive.
+
+    Probes that fail are skipped. Closing the generator cancels the probes that are still waiting.
+    """
+    probes = [asyncio.create_task(send_probe()) for _ in range(_CONCURRENT_PROBES)]
+    try:
+        for probe in asyncio.as_completed(probes):
+            with contextlib.suppress(QuiesceError):
+                yield await probe
+    finally:
+        await cancel_tasks(*probes)
 
 
 class Discovery:
@@ -125,7 +139,8 @@ class Discovery:
         while self.cluster_id is None:
             self._connections.bind_to_loop()
             attempts.contacted.update(dict.fromkeys(self._seeds))
-            remaining_s = attempts.check_remaining_s(clocks.monotonic())
+            attempts.check_remaining_s(clocks.monotonic())
+            remaining_s = attempts.start_attempt(clocks.monotonic())
             # All callers share one task, because many tasks may make their first call at the same time.
             if self._discover_task is None or self._discover_task.done():
                 self._discover_task = asyncio.create_task(self._discover_cluster(remaining_s))
@@ -137,11 +152,11 @@ class Discovery:
                 continue
             if not (error.retryable or is_outcome_ambiguous(error)):
                 raise error
-            attempts.last_error = _merge_rounds(attempts.last_error, error)
+            attempts.keep_best_error(error)
             # Waiting does not fix a wrong name or CA. But behind a load balancer, the next connection may reach another
             # server, so keep trying for the time of one probe.
-            is_untrusted = isinstance(attempts.last_error, UntrustedCertificate)
-            if is_untrusted and clocks.monotonic() - attempts.started_s >= PROBE_TIMEOUT_S:
+            has_waited = clocks.monotonic() - attempts.started_s >= PROBE_TIMEOUT_S
+            if has_waited and isinstance(attempts.last_error, UntrustedCertificate):
                 raise attempts.last_error
             for address in self._seeds:
                 self._connections.renew_idle_affinity(address)
@@ -235,21 +250,18 @@ class Discovery:
         call = rpc.Node.GetStatus()
         timeout_s = self._connections.compute_probe_timeout_s(address)
 
-        async def probe_with(affinity: ServerAffinity) -> ServerAffinity | None:
+        async def probe_with_new_key() -> ServerAffinity | None:
+            affinity = ServerAffinity()
             status = await self._connections.call_unary(
                 address, build_selector(call), call.request, call.method.operation, timeout_s, affinity=affinity
             )
             return affinity if self.is_usable(status) else None
 
-        probes = [asyncio.create_task(probe_with(ServerAffinity())) for _ in range(_CANDIDATE_KEYS)]
-        try:
-            for probe in asyncio.as_completed(probes):
-                with contextlib.suppress(QuiesceError):
-                    if affinity := await probe:
-                        self._connections.get_connection(address).affinity = affinity
-                        return
-        finally:
-            await cancel_tasks(*probes)
+        async with contextlib.aclosing(probe_concurrently(probe_with_new_key)) as affinities:
+            async for affinity in affinities:
+                if affinity:
+                    self._connections.get_connection(address).affinity = affinity
+                    return
 
     def check_slow_node(self, address: str) -> None:
         """After a slow read, ask its node in the background whether it lags. The read may simply have been large."""
@@ -323,7 +335,8 @@ class Discovery:
         causes = (extract_cause(error.fields.get("detail", "timed out")) for error in errors)
         details = "; ".join(dict.fromkeys(causes))
         merged = Unavailable(addresses=", ".join(self._seeds), seconds=errors[0].fields.get("seconds"), detail=details)
-        merged.failed_handshake = all(isinstance(error, Unavailable) and error.failed_handshake for error in errors)
+        merged.never_sent = all(isinstance(error, Unavailable) and error.never_sent for error in errors)
+        merged.failed_handshake = any(isinstance(error, Unavailable) and error.failed_handshake for error in errors)
         return merged
 
     async def _fetch_members(self, address: str) -> node_pb2.MemberList:
@@ -417,21 +430,3 @@ class Discovery:
         if status.serving == node_pb2.SERVING_STATE_AWAITING_RESTORE:
             return False
         return address in self._seeds or self._router.members.get(status.node_id) == address
-
-
-def _merge_rounds(earlier: QuiesceError | None, latest: QuiesceError) -> QuiesceError:
-    """Return the error of the latest round of discovery, without losing the cause that an earlier round has found.
-
-    If a host has several IP addresses, gRPC reports the failure of only one. In one round that may be a failed
-    handshake, and in the next a refused connection to the host's IPv6 address, which would mislead.
-    """
-    if type(latest) is not Unavailable:
-        return latest
-    if isinstance(earlier, UntrustedCertificate):
-        return earlier
-    if type(earlier) is not Unavailable or latest.failed_handshake:
-        return latest
-    if earlier.failed_handshake:
-        return earlier
-    causes = f"{describe_failure(earlier)}; {describe_failure(latest)}".split("; ")
-    return latest.with_fields(detail="; ".join(dict.fromkeys(causes)))

@@ -74,15 +74,17 @@ def describe_failure(error: QuiesceError | None) -> str:
     return extract_cause(error.fields["detail"]) if "detail" in error.fields else error.message()
 
 
-def _hides_handshake_failure(error: QuiesceError, other: QuiesceError) -> bool:
-    """Whether `error` only says that no server was reached, although `other` tells why a handshake has failed.
+def _hides_handshake_failure(error: QuiesceError, earlier: QuiesceError) -> bool:
+    """Whether `error` is a failure to connect that says less about the handshake than an `earlier` error does.
 
     If a host has several IP addresses, gRPC reports the failure of only one. One attempt may report a wrong
     certificate, and the next a refused connection to the host's IPv6 address.
     """
-    if not (isinstance(error, Unavailable) and isinstance(other, Unavailable)):
+    if not (isinstance(error, Unavailable) and error.never_sent):
         return False
-    return other.failed_handshake and error.never_sent and not error.failed_handshake
+    if isinstance(earlier, UntrustedCertificate):
+        return not isinstance(error, UntrustedCertificate)
+    return isinstance(earlier, Unavailable) and earlier.failed_handshake and not error.failed_handshake
 
 
 def to_routing_event(address: str, error: QuiesceError) -> RoutingEvent:
@@ -181,17 +183,19 @@ class RetryState:
         self.attempt_shortened = remaining_s < self.timeout_s / 5
         return remaining_s
 
-    def record_failure(self, address: str, error: QuiesceError) -> bool:
-        """Record why an attempt failed, and return whether the call can be retried."""
-        self.contacted[address] = None
-
-        # Keep the most informative error for the final message. A redirect does not explain why the leader failed to
-        # respond, and neither does the timeout of a last attempt that only had a few milliseconds.
+    def keep_best_error(self, error: QuiesceError) -> None:
+        """Store `error` in `last_error` for the final message, unless the stored error explains the failure better."""
+        # A redirect does not explain why the leader failed to respond, and neither does the timeout of a last attempt
+        # that only had a few milliseconds.
         timed_out = isinstance(error, DeadlineExceeded | Unavailable) and not error.is_remote
         is_uninformative = isinstance(error, NotLeader) or (self.attempt_shortened and timed_out)
         if self.last_error is None or not (is_uninformative or _hides_handshake_failure(error, self.last_error)):
             self.last_error = error
 
+    def record_failure(self, address: str, error: QuiesceError) -> bool:
+        """Record why an attempt failed, and return whether the call can be retried."""
+        self.contacted[address] = None
+        self.keep_best_error(error)
         if is_outcome_ambiguous(error):
             self.maybe_applied = True
             return self.idempotency is not Idempotency.NOT_IDEMPOTENT

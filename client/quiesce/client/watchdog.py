@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from google.protobuf.message import Message
 
 from quiesce import clocks
-from quiesce.client.affinity import ServerAffinity
-from quiesce.client.connections import Connection, ConnectionPool, Request, Response, cancel_tasks
+from quiesce.client.connections import Connection, ConnectionPool, Request, Response, ServerAffinity, cancel_tasks
 from quiesce.client.retries import RetryState, SharedTimer
 from quiesce.errors import DeadlineExceeded, QuiesceError, Unavailable
 from quiesce.rpc.credentials import Metadata

@@ -86,7 +86,7 @@ def _describe_certificate_failure(detail: str, credentials: Credentials) -> str:
     if "certificate has expired" in detail:
         if credentials["verify_host"]:
             # The server is usually an ingress, whose certificate does not come from `quiesce certs`.
-            return "the server's certificate, or that of one of its authorities, has expired. Renew it on that server"
+            return "the server's certificate or a CA certificate in its chain has expired. Renew it on that server"
         # OpenSSL reports the same message for every certificate in the chain, so check whether it is the CA.
         ca_expiries_s = read_authority_ends(Path(ca)) if ca else []
         if not ca_expiries_s or min(ca_expiries_s) > time.time():

@@ -45,8 +45,6 @@ _log = logging.getLogger(__name__)
 _RETRY_PAUSE_S = 0.3
 _OUTAGE_REPORT_INTERVAL_S = 30.0
 _CHUNK_BYTES = 1 << 20
-# A load balancer chooses a coordinator at random. After this many retries, probably none of them is running.
-_BROKEN_CALL_RETRIES = 5
 # These errors suggest that another coordinator may now be the leader.
 COORDINATOR_LOST = (CoordinatorNotLeader, JobTakenOver, Unavailable, DeadlineExceeded)
 
@@ -108,6 +106,7 @@ class CoordinatorDispatcher:
         # connection failures are worth retrying even if there is only one address.
         awaits_leader = False
         untrusted_addresses: set[str] = set()
+        first_loss_s = math.inf
         while True:
             address = self._address
             try:
@@ -122,6 +121,7 @@ class CoordinatorDispatcher:
                 if isinstance(error, COORDINATOR_LOST):
                     self._switch_from(address, attempts.routing_key, error)
                 if is_server_lost(error):
+                    first_loss_s = min(first_loss_s, clocks.monotonic())
                     # The address may be a load balancer.
                     await self.connections.reconnect(address)
                 if has_response:
@@ -141,7 +141,10 @@ class CoordinatorDispatcher:
 
                 awaits_leader = awaits_leader or isinstance(error, CoordinatorNotLeader)
                 abandoned = attempts.abandoned_count > 0
-                may_reach_another = is_server_lost(error) and attempts.backoff_count < _BROKEN_CALL_RETRIES
+                # A load balancer may have another coordinator, which would answer within the time of a probe. Retrying
+                # until the deadline would only delay the proxy's error if none is running.
+                search_end_s = first_loss_s + self.connections.compute_probe_timeout_s(address)
+                may_reach_another = is_server_lost(error) and clocks.monotonic() < search_end_s
                 is_safe = attempts.record_failure(address, error)
                 if not is_safe or not self._may_retry_help(
                     call, error, awaits_leader or abandoned or may_reach_another
@@ -197,7 +200,8 @@ class CoordinatorDispatcher:
         unrelated server, and every coordinator forwards calls anyway.
 
         The routing key changes only here, because a coordinator caches the snapshots that it has read, and resumes a
-        read that has timed out.
+        read that has timed out. The first key that works therefore stays, and the retry itself tests the new key. The
+        node client probes for a key instead, because its member list tells it which addresses may be load balancers.
         """
         self.connections.abandon_routing_key(address, routing_key)
         leader_address = error.fields.get("leader_address")

@@ -10,20 +10,18 @@ from typing import TYPE_CHECKING, Any
 from quiesce import clocks
 from quiesce.client.calls import CallDispatcher
 from quiesce.client.connections import Connection, Request, Response, build_selector, cancel_tasks
+from quiesce.client.discovery import probe_concurrently
 from quiesce.client.retries import RetryState, is_outcome_ambiguous
 from quiesce.client.sql.options import StatementOptions
 from quiesce.errors import QuiesceError, ServerOverloaded, StatementTimeout, ViewClosed, ViewMisrouted, ViewUnreachable
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency
 from quiesce.v1 import records_pb2
-from quiesce.v1.node_pb2 import NodeStatus
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
 
 _OPERATION = "the query"
-# A proxy that chooses among three nodes at random sends this many calls to the same node once in 2,000 times.
-_ROUTING_PROBES = 8
 
 
 class _PinnedRoute:
@@ -219,6 +217,5 @@ class NodeView:
     async def _probe_node_ids(self, timeout_s: float) -> set[int]:
         """Send several probes on the route of the reads, and return the ids of the nodes that answer."""
         call = rpc.Node.GetStatus()
-        probes = [self._send_unary(build_selector(call), call.request, timeout_s) for _ in range(_ROUTING_PROBES)]
-        answers = await asyncio.gather(*probes, return_exceptions=True)
-        return {answer.node_id for answer in answers if isinstance(answer, NodeStatus)}
+        statuses = probe_concurrently(lambda: self._send_unary(build_selector(call), call.request, timeout_s))
+        return {status.node_id async for status in statuses}

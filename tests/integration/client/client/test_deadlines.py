@@ -18,9 +18,8 @@ import pytest
 
 from dev.harness.cluster import free_ports
 from quiesce.client import AsyncClient, AsyncCoordinator, discovery, routing
-from quiesce.client.affinity import ROUTING_KEY
 from quiesce.client.calls import CallDispatcher
-from quiesce.client.connections import ConnectionPool
+from quiesce.client.connections import ROUTING_KEY, ConnectionPool
 from quiesce.client.coordinator.calls import CoordinatorDispatcher
 from quiesce.errors import NoAnswer, OutcomeUnknown, Unavailable
 from quiesce.internal import methods_pb2 as internal_rpc
@@ -183,7 +182,7 @@ class HashingProxy(grpc.GenericRpcHandler):
 
 
 @contextlib.asynccontextmanager
-async def serve_proxy(proxy: HashingProxy) -> AsyncIterator[str]:
+async def serve_proxy(proxy: grpc.GenericRpcHandler) -> AsyncIterator[str]:
     server = grpc.aio.server(handlers=[proxy])
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
@@ -218,6 +217,33 @@ async def test_client_finds_a_working_key_and_keeps_it(monkeypatch: pytest.Monke
     assert first_key in proxy.hanging_keys
     assert len(later_keys) == 10
     assert len(set(later_keys)) == 1
+
+
+class BreakingProxy(grpc.GenericRpcHandler):
+    """Breaks the first calls, as a load balancer does whose chosen server is down."""
+
+    def __init__(self, broken_call_count: float) -> None:
+        self._calls_to_break = broken_call_count
+
+    def service(self, _details: Any) -> grpc.RpcMethodHandler[bytes, bytes]:
+        async def answer_or_break(_request: bytes, context: Any) -> bytes:
+            self._calls_to_break -= 1
+            if self._calls_to_break >= 0:
+                await context.abort(grpc.StatusCode.UNAVAILABLE, "no healthy upstream")
+            return b""
+
+        return grpc.unary_unary_rpc_method_handler(answer_or_break)
+
+
+async def test_broken_call_is_retried_at_the_only_coordinator_address() -> None:
+    async with serve_proxy(BreakingProxy(1)) as address, AsyncCoordinator(address) as coordinator:
+        assert await coordinator.backups.list() == []
+
+
+async def test_proxy_without_a_coordinator_is_reported_before_the_deadline() -> None:
+    async with serve_proxy(BreakingProxy(math.inf)) as address, AsyncCoordinator(address, timeout=3_600) as coordinator:
+        with pytest.raises(NoAnswer, match="no healthy upstream"):
+            await asyncio.wait_for(coordinator.backups.list(), 60)
 
 
 def test_calls_are_spread_again_when_a_failure_has_expired() -> None:
