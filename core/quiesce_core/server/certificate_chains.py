@@ -14,6 +14,7 @@ from typing import TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat import asn1
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
@@ -28,6 +29,7 @@ from quiesce.text import format_time
 from quiesce_core.server.expiry import CertificateExpiry
 
 E = TypeVar("E", bound=x509.ExtensionType)
+_Policies = set[x509.ObjectIdentifier]
 
 # The common name of every authority that `quiesce certs` creates.
 OWN_AUTHORITY_NAME = "Quiesce certificate authority"
@@ -40,6 +42,7 @@ _AUTHORITY_KEY_TYPES = (*_DAEMON_KEY_TYPES, "P-224", "P-521", "Ed25519")
 _CURVE_NAMES = {"secp224r1": "P-224", "secp256r1": "P-256", "secp384r1": "P-384", "secp521r1": "P-521"}
 _PSS_HASHES = (hashes.SHA256, hashes.SHA384, hashes.SHA512)
 _SIGNATURE_HASHES = (hashes.SHA224, *_PSS_HASHES)
+_ANY_POLICY = CertificatePoliciesOID.ANY_POLICY
 # OpenSSL allows these extensions to be critical, but gRPC does not.
 _NEVER_CRITICAL = {
     ExtensionOID.CRL_DISTRIBUTION_POINTS: "crlDistributionPoints",
@@ -241,12 +244,13 @@ def _check_policies(links: Sequence[x509.Certificate]) -> None:
     requiring_links = [link for depth, link in enumerate(links) if _requires_policy(link, depth)]
     if not requiring_links:
         return
-    if any(extension.oid == ExtensionOID.POLICY_MAPPINGS for link in links for extension in link.extensions):
-        # A mapping renames policies, and `cryptography` cannot parse it. The trial call of `doctor` covers this case.
-        return
-    policy_sets = [_list_policies(link, links[depth + 1 :]) for depth, link in enumerate(links)]
-    specific_sets = [policies for policies in policy_sets if CertificatePoliciesOID.ANY_POLICY not in policies]
-    if specific_sets and not set.intersection(*specific_sets):
+    shared_policies = {_ANY_POLICY}
+    for depth, link in reversed(list(enumerate(links))):
+        issuers = links[depth + 1 :]
+        shared_policies = _intersect_policies(shared_policies, _list_policies(link, issuers))
+        if depth > 0:
+            shared_policies = _map_policies(shared_policies, link, issuers)
+    if not shared_policies:
         raise CertificateRejected(
             detail=f"the policy constraints of {_describe(requiring_links[0])} require a certificate policy that the "
             "daemon's certificate and all of its intermediates share, but there is none"
@@ -259,14 +263,45 @@ def _requires_policy(certificate: x509.Certificate, depth: int) -> bool:
     return skipped_links is not None and skipped_links <= depth
 
 
-def _list_policies(certificate: x509.Certificate, issuers: Sequence[x509.Certificate]) -> set[x509.ObjectIdentifier]:
+def _list_policies(certificate: x509.Certificate, issuers: Sequence[x509.Certificate]) -> _Policies:
     """Return a certificate's policies, without `anyPolicy` if one of its issuers (the direct one first) inhibits it."""
     policies = {policy.policy_identifier for policy in _find_extension(certificate, x509.CertificatePolicies) or ()}
     for distance, issuer in enumerate(issuers):
         inhibition = _find_extension(issuer, x509.InhibitAnyPolicy)
         if inhibition is not None and inhibition.skip_certs <= distance:
-            policies.discard(CertificatePoliciesOID.ANY_POLICY)
+            policies.discard(_ANY_POLICY)
     return policies
+
+
+def _intersect_policies(first: _Policies, second: _Policies) -> _Policies:
+    """Return the policies that both sets allow. `anyPolicy` allows all."""
+    return {policy for policy in first | second if {policy, _ANY_POLICY} & first and {policy, _ANY_POLICY} & second}
+
+
+@asn1.sequence
+class _PolicyMapping:
+    """An element of the extension policyMappings (RFC 5280, section 4.2.1.5), which `cryptography` does not parse."""
+
+    issuer_policy: x509.ObjectIdentifier
+    subject_policy: x509.ObjectIdentifier
+
+
+def _map_policies(policies: _Policies, authority: x509.Certificate, issuers: Sequence[x509.Certificate]) -> _Policies:
+    """Return the names that policies have below an authority. A mapped policy is lost if an issuer inhibits mapping."""
+    mappings = [
+        mapping
+        for extension in authority.extensions
+        if extension.oid == ExtensionOID.POLICY_MAPPINGS
+        for mapping in asn1.decode_der(list[_PolicyMapping], extension.value.public_bytes())
+    ]
+    unmapped_policies = policies - {mapping.issuer_policy for mapping in mappings}
+    for distance, issuer in enumerate(issuers):
+        constraints = _find_extension(issuer, x509.PolicyConstraints)
+        skipped_links = constraints.inhibit_policy_mapping if constraints else None
+        if skipped_links is not None and skipped_links <= distance:
+            return unmapped_policies
+    used_mappings = (mapping for mapping in mappings if {mapping.issuer_policy, _ANY_POLICY} & policies)
+    return unmapped_policies | {mapping.subject_policy for mapping in used_mappings}
 
 
 def _describe(certificate: x509.Certificate) -> str:

@@ -58,6 +58,7 @@ COMMON_TRAITS: dict[str, dict[str, Any]] = {
     "secp256k1": {"key": "secp256k1"},
     "rsa-pss": {"key": "rsa-pss"},
     "policy": set_extensions(certificatePolicies="1.2.3.5"),
+    "other policy": set_extensions(certificatePolicies="1.2.3.6"),
     "any policy": set_extensions(certificatePolicies="2.5.29.32.0"),
     "requires a policy": set_extensions(policyConstraints="requireExplicitPolicy:0"),
     "critical revocation list": set_extensions(crlDistributionPoints="critical,URI:http://corp.test/crl"),
@@ -83,6 +84,8 @@ AUTHORITY_TRAITS = COMMON_TRAITS | {
     "excludes our name": set_extensions(nameConstraints="critical,excluded;DNS:quiesce"),
     "excludes addresses": set_extensions(nameConstraints="excluded;IP:10.0.0.0/255.0.0.0"),
     "requires a policy later": set_extensions(policyConstraints="requireExplicitPolicy:2"),
+    "maps the policy": set_extensions(policyMappings="1.2.3.5:1.2.3.6"),
+    "inhibits mapping": set_extensions(policyConstraints="requireExplicitPolicy:0,inhibitPolicyMapping:0"),
     "inhibits any policy": set_extensions(inhibitAnyPolicy="0"),
     "version 1": set_extensions(basicConstraints="", keyUsage=""),
 }
@@ -290,6 +293,21 @@ def test_token_check_agrees_with_tls_about_generated_chains(set_up: SetUp) -> No
         check_set_up(set_up, Path(directory))
 
 
+POLICY_TRAITS = sorted(trait for trait in AUTHORITY_TRAITS if "policy" in trait or "mapping" in trait)
+POLICY_LISTS = st.sampled_from(["policy", "other policy", "any policy"])
+POLICY_AUTHORITIES = st.builds(
+    lambda policy, traits: [policy, *traits], POLICY_LISTS, st.lists(st.sampled_from(POLICY_TRAITS))
+)
+
+
+@pytest.mark.extended
+@given(st.lists(POLICY_AUTHORITIES, min_size=2, max_size=4), POLICY_LISTS)
+def test_token_check_agrees_with_tls_about_generated_policies(authorities: list[list[str]], leaf_policy: str) -> None:
+    """Policies matter only in combinations, which the test of all traits rarely produces."""
+    with tempfile.TemporaryDirectory() as directory:
+        check_set_up(SetUp(authorities=authorities, leaf=[leaf_policy]), Path(directory))
+
+
 @pytest.mark.parametrize(
     "set_up",
     [
@@ -300,6 +318,7 @@ def test_token_check_agrees_with_tls_about_generated_chains(set_up: SetUp) -> No
         SetUp(leaf=["upper case"]),
         SetUp(authorities=[["excludes addresses"]], leaf=["no address"]),
         SetUp(authorities=[[], ["requires a policy", "any policy"]], leaf=["policy"]),
+        SetUp(authorities=[[], ["requires a policy", "policy", "maps the policy"]], leaf=["other policy"]),
         SetUp(authorities=[[], ["critical revocation list"]], layout="intermediates trusted"),
     ],
     ids=[
@@ -309,6 +328,7 @@ def test_token_check_agrees_with_tls_about_generated_chains(set_up: SetUp) -> No
         "upper case",
         "no address to constrain",
         "shared policy",
+        "mapped policy",
         "trusted",
     ],
 )
@@ -345,6 +365,10 @@ def test_self_signed_daemon_certificate_is_accepted(constraints: str, tmp_path: 
         (SetUp(leaf=["critical revocation list"]), "marks crlDistributionPoints as critical"),
         (
             SetUp(authorities=[[], ["requires a policy", "policy", "inhibits any policy"]], leaf=["any policy"]),
+            "the policy constraints of the certificate `Intermediate 0`",
+        ),
+        (
+            SetUp(authorities=[[], ["requires a policy", "policy", "maps the policy"]], leaf=["policy"]),
             "the policy constraints of the certificate `Intermediate 0`",
         ),
     ],
