@@ -58,6 +58,7 @@ from quiesce_coordinator.health.heartbeats import Heartbeats
 from quiesce_coordinator.health.metrics import build_metrics
 from quiesce_coordinator.health.monitor import CONDITIONS_SERVICE, HealthMonitor
 from quiesce_coordinator.health.webhook import Webhook
+from quiesce_coordinator.incidents import IncidentLog
 from quiesce_coordinator.jobs.backup.backup_handler import BackupHandler
 from quiesce_coordinator.jobs.backup.cluster import read_majority_clock_ms
 from quiesce_coordinator.jobs.drill.drill import DrillTimeouts
@@ -143,12 +144,15 @@ async def serve(config: CoordinatorConfig) -> None:
     await _check_repository_users(config.repositories.values())
     heartbeats = Heartbeats(config.heartbeats, config.standby_heartbeat)
     heartbeats_task = asyncio.create_task(heartbeats.run())
-    webhook = Webhook(config.webhook, coordinator=config.own_name, clock=read_clocks) if config.webhook else None
+    incidents = IncidentLog(has_webhook=bool(config.webhook))
+    webhook = None
+    if config.webhook:
+        webhook = Webhook(config.webhook, incidents, coordinator=config.own_name, clock=read_clocks)
     try:
         # `run` also returns when a restored or salvaged cluster takes over the addresses. Start again in that case.
         while not stop.is_set():
             async with DaemonClient(config.cluster, name="coordinator") as client:
-                await RunningCoordinator(config, client, heartbeats).run(stop, webhook)
+                await RunningCoordinator(config, client, heartbeats, incidents).run(stop, webhook)
         if webhook is not None:
             await webhook.report_stop()
     finally:
@@ -166,7 +170,9 @@ async def _check_repository_users(locations: Iterable[str]) -> None:
 class RunningCoordinator:
     """The components of a coordinator, bound to one cluster id. They are built from the bottom layer up."""
 
-    def __init__(self, config: CoordinatorConfig, client: DaemonClient, heartbeats: Heartbeats) -> None:
+    def __init__(
+        self, config: CoordinatorConfig, client: DaemonClient, heartbeats: Heartbeats, incidents: IncidentLog
+    ) -> None:
         """Create the RPC server and the shared state, then the jobs, upkeep, health monitor and gRPC services."""
         self._config = config
         self._client = client
@@ -182,6 +188,7 @@ class RunningCoordinator:
         self._leadership = Leadership(
             client, holder=config.own_name, address=config.own_address, clock_ms=lambda: read_clocks().mono_ms
         )
+        incidents.get_cluster_id = lambda: client.cluster_id
         policies = PolicyStore(client)
         backups = JobStore(client, JOB_KIND_BACKUP)
         repositories = Repositories(
@@ -193,7 +200,7 @@ class RunningCoordinator:
             # Without an authorizer, `list` serves as a function that returns no CA fingerprints.
             list_authority_fingerprints=authorizer.list_authority_fingerprints if authorizer is not None else list,
         )
-        context = UpkeepContext(client, policies, repositories, LineageChecker(client, backups), clock_ms)
+        context = UpkeepContext(client, policies, repositories, LineageChecker(client, backups), clock_ms, incidents)
 
         self._archiver_link = ArchiverLink()
         self._build_jobs(context, backups)

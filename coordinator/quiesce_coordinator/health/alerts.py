@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity
+from quiesce_coordinator.incidents import Incident
 
 # A condition must last this long before it fires, so that a restart or an election does not wake an operator.
 HOLD_MS = 30_000
@@ -80,7 +81,9 @@ class AlertTracker:
     def adopt_alerts(self, alerts: Iterable[Alert]) -> None:
         """Take over the firing alerts of a coordinator that has stopped."""
         for alert in alerts:
-            self._firing.setdefault(alert.condition.key, alert)
+            # No coordinator stores the alert of an incident. A forged one would be resolved, and so end the real alert.
+            if ConditionKind.PROTECTION_WEAKENED not in (alert.condition.kind, alert.labels.get("kind")):
+                self._firing.setdefault(alert.condition.key, alert)
 
     def mark_sent(self, alerts: Iterable[Alert]) -> None:
         """Record that the receiver accepted these alerts, which `find_due_alerts` returned."""
@@ -140,6 +143,13 @@ class AlertTracker:
             elif self._has_severity_changed(alert, condition) or abs(now.unix_ms - alert.sent_ms) >= REPEAT_MS:
                 due_alerts.append(replace(alert, condition=condition, sent_ms=now.unix_ms))
         return due_alerts + self._find_resolved_alerts(now.unix_ms)
+
+    def build_incident_alert(self, incident: Incident, now_ms: int, *, is_resolved: bool) -> Alert:
+        """Return the alert for an incident. It is not tracked here, because `IncidentLog` knows what was sent."""
+        condition = Condition.from_incident(incident)
+        labels = self._build_labels(condition, incident.cluster_id)
+        labels |= {"coordinator": self._coordinator, "incident": incident.id}
+        return Alert(condition, labels, started_ms=incident.seen_ms, sent_ms=now_ms, is_resolved=is_resolved)
 
     def find_alerts_ended_by_stop(self, now_ms: int) -> list[Alert]:
         """Return the alerts that a shutdown resolves. `wrong-cluster` lasts only as long as this process.

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass
 from enum import StrEnum
+from typing import TYPE_CHECKING
 
 from quiesce.v1.conditions_pb2 import CONDITION_SEVERITY_ERROR, CONDITION_SEVERITY_WARNING, HealthCondition
+
+if TYPE_CHECKING:
+    from quiesce_coordinator.incidents import Incident
 
 # Details are truncated, because server errors can be long and a report can contain hundreds of conditions.
 _MAX_DETAIL_CHARACTERS = 1_000
@@ -129,6 +133,11 @@ class ConditionKind(StrEnum):
     # The policy was paused by an operator, or was not resumed after a restore. Severity: warning; error after a
     # restore, except in a staging cluster. Subject: policy. See docs/guide/backups.md.
     POLICY_PAUSED = "policy-paused", Topic.BACKUPS
+    # This coordinator saw an event that weakened the protection of the backups, such as a change of a policy. It is
+    # reported whoever caused it, and even if it was confirmed or has been undone. The condition ends after a day.
+    # Severity: warning. Subject: what was weakened, such as `policy/nightly`. See
+    # docs/guide/monitoring.md#weakened-protection.
+    PROTECTION_WEAKENED = "protection-weakened", Topic.BACKUPS
     # No policy backs up this database. If that is intended, add the database to the coordinators'
     # `databases_without_backup` setting. Severity: warning. Subject: database. See docs/guide/backups.md.
     DATABASE_WITHOUT_POLICY = "database-without-policy", Topic.BACKUPS
@@ -253,6 +262,20 @@ class Condition:
         """Return the protocol message."""
         severity = CONDITION_SEVERITY_WARNING if self.severity is Severity.WARNING else CONDITION_SEVERITY_ERROR
         return HealthCondition(**asdict(self) | {"severity": severity, "detail": self.detail[:_MAX_DETAIL_CHARACTERS]})
+
+    @classmethod
+    def from_incident(cls, incident: Incident) -> Condition:
+        """Return the condition that reports an incident. It is a warning, because the event may have been intended."""
+        return cls(
+            kind=ConditionKind.PROTECTION_WEAKENED,
+            subject=incident.subject,
+            severity=Severity.WARNING,
+            summary=incident.summary,
+            remedy=incident.remedy,
+            command=incident.command,
+            detail=incident.detail[:_MAX_DETAIL_CHARACTERS],
+            since_ms=incident.seen_ms,
+        )
 
     @classmethod
     def from_message(cls, message: HealthCondition) -> Condition:

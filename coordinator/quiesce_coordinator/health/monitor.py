@@ -114,6 +114,7 @@ class HealthMonitor(ConditionsServicer):
         self._addresses = config.cluster
         self._policies = context.policies
         self._repositories = context.repositories
+        self._incidents = context.incidents
         self._leadership = leadership
         self._checks = checks
         # The last status of each member, so that a node's repair is still known while the node is down.
@@ -273,6 +274,7 @@ class HealthMonitor(ConditionsServicer):
             diverged_nodes=find_diverged_nodes(fields.get("backups", self.state.backups), known_statuses.values()),
             coordinators=self.registry.list_coordinators(),
             leadership_error=self._find_leadership_error(),
+            incidents=self._incidents.list_shown(),
             read_error=read_error,
             unreadable_policies=self._policies.unreadable,
             **fields,

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from quiesce.errors import (
@@ -1087,6 +1088,14 @@ def _build_kit_authority_condition(state: HealthState, kit_file: str) -> Conditi
     )
 
 
+def _check_incidents(state: HealthState) -> Iterator[Condition]:
+    """Yield one condition for each subject, with the time and the details of each of its incidents."""
+    for subject in dict.fromkeys(incident.subject for incident in state.incidents):
+        incidents = [incident for incident in state.incidents if incident.subject == subject]
+        details = [f"{format_time(incident.seen_ms)}: {incident.detail or incident.summary}" for incident in incidents]
+        yield Condition.from_incident(replace(incidents[-1], detail=" ".join(details)))
+
+
 # These rules are skipped on a standby, because only the primary makes backups.
 _BACKUP_RULES = (_check_policies, _check_paused_policies, _check_database_coverage, check_windows)
 _RULES = (
@@ -1095,6 +1104,7 @@ _RULES = (
     check_standby,
     check_expected_standbys,
     check_demotion,
+    _check_incidents,
     *_BACKUP_RULES,
     _check_members,
     check_fault_tolerance,

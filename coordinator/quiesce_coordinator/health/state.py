@@ -37,6 +37,7 @@ from quiesce_coordinator.upkeep.results import UpkeepResults
 # These import most of the coordinator, which `quiesce status` does not need.
 if TYPE_CHECKING:
     from quiesce_coordinator.cluster_state.standbys import StandbyRoster
+    from quiesce_coordinator.incidents import Incident
     from quiesce_coordinator.upkeep.archive_state import ArchiveState
     from quiesce_coordinator.upkeep.repository_monitor import RepositoryInventory
     from quiesce_coordinator.upkeep.window import WindowState
@@ -92,6 +93,8 @@ class HealthState:
     coordinators: Sequence[CoordinatorStatus] = ()
     # Why there is no leading coordinator to run backups. None if there is one.
     leadership_error: QuiesceError | None = None
+    # The events that this coordinator saw, oldest first.
+    incidents: Sequence[Incident] = ()
 
     # Set if any of the following fields could not be read. Such a field keeps its last known value.
     read_error: QuiesceError | None = None

@@ -2,6 +2,8 @@
 
 Every coordinator sends alerts from its in-memory state, even if it is not the leader or cannot reach the cluster. The
 cluster is only used to avoid duplicates: each coordinator stores its firing alerts there, in an "alert log".
+Incidents never pass through the alert logs, because an intruder on a node can forge those. Each coordinator sends the
+incidents that it saw, in requests of their own.
 """
 
 from __future__ import annotations
@@ -21,9 +23,10 @@ from quiesce.errors import QuiesceError
 from quiesce.text import format_rfc3339
 from quiesce_coordinator.cluster_state.documents import DocumentStore, StoredDocument, define_json_class
 from quiesce_coordinator.health.alerts import Alert, AlertTracker, ClockReading, ConditionKey
-from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition
+from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind
 from quiesce_coordinator.health.monitor import HealthMonitor
 from quiesce_coordinator.health.receiver import AlarmReceiver
+from quiesce_coordinator.incidents import IncidentLog
 
 log = structlog.get_logger("webhook")
 
@@ -53,17 +56,36 @@ class AlertLog:
 ALERT_LOGS = define_json_class("AlertLog", AlertLog, get_key=lambda alert_log: alert_log.coordinator)
 
 
+class _Backoff:
+    """Delays the next request after a failure. Times are monotonic milliseconds."""
+
+    def __init__(self) -> None:
+        self.retry_at_ms = 0
+        self._pause_ms = _PAUSE_MS
+
+    def record_failure(self, now_ms: int) -> None:
+        self.retry_at_ms = now_ms + self._pause_ms
+        self._pause_ms = min(2 * self._pause_ms, _MAX_PAUSE_MS)
+
+    def record_success(self) -> None:
+        self._pause_ms = _PAUSE_MS
+
+
 class Webhook:
     """Sends one coordinator's alerts. It survives a replacement of the cluster, so it can resolve the outage alerts.
 
     Args:
         url: the webhook URL, which may contain a secret.
+        incidents: the events that this coordinator saw.
         coordinator: this coordinator's unique name, which is stable across restarts.
         clock: returns the current time.
     """
 
-    def __init__(self, url: str, *, coordinator: str, clock: Callable[[], ClockReading]) -> None:
+    def __init__(
+        self, url: str, incidents: IncidentLog, *, coordinator: str, clock: Callable[[], ClockReading]
+    ) -> None:
         self._receiver = AlarmReceiver(url)
+        self._incidents = incidents
         self._coordinator = coordinator
         self._clock = clock
         self._tracker = AlertTracker(coordinator)
@@ -71,8 +93,9 @@ class Webhook:
         self._peer_alerts: list[Alert] = []
         # When each version of a peer's log was first seen, in monotonic milliseconds.
         self._peer_writes_ms: dict[tuple[str, int], int] = {}
-        self._pause_ms = _PAUSE_MS
-        self._retry_at_ms = 0
+        self._backoff = _Backoff()
+        # A forged alert that the receiver rejects must not delay the incidents.
+        self._incident_backoff = _Backoff()
 
     async def run(self, monitor: HealthMonitor, client: AsyncClient, is_leader: Callable[[], bool]) -> None:
         """Send alerts until cancelled. On cancellation, a report in progress gets a few seconds to finish."""
@@ -90,11 +113,15 @@ class Webhook:
             await asyncio.sleep(_CHECK_INTERVAL_S)
 
     async def report_conditions(self, conditions: Sequence[Condition], client: AsyncClient, *, is_leader: bool) -> None:
-        """Send the alerts that are due for the current conditions, in one request.
+        """Send the new incidents, and then the alerts that are due for the current conditions.
 
         Firing alerts are shared with the other coordinators through alert logs in the cluster, to avoid duplicates.
         Cluster and webhook errors are not raised. A later call retries a failed request, with exponential backoff.
         """
+        if self._clock().mono_ms >= self._incident_backoff.retry_at_ms:
+            await self._report_incidents()
+        conditions = [condition for condition in conditions if condition.kind != ConditionKind.PROTECTION_WEAKENED]
+
         is_synced = await self._try_sync_logs(client)
         # A follower delays new alerts so that the leader sends them first, which only helps if it can read the logs.
         # The tracker is updated even during a backoff, because it measures how long each condition has lasted.
@@ -106,7 +133,7 @@ class Webhook:
             peer_alerts=self._peer_alerts,
             delay_ms=FOLLOWER_DELAY_MS if is_synced and not is_leader else 0,
         )[:_MAX_ALERTS]
-        if now.mono_ms < self._retry_at_ms:
+        if now.mono_ms < self._backoff.retry_at_ms:
             return
 
         # Remove resolved alerts from the log before sending them. Otherwise, after a crash in between, the next
@@ -120,22 +147,44 @@ class Webhook:
         # If this coordinator cannot read the cluster, the message warns that it is based on the last known state.
         is_blind = any(condition.kind in BLINDING_KINDS for condition in conditions)
         body = build_request_body(alerts, client.cluster_id or "", self._coordinator, is_blind=is_blind)
+        if await self._try_send(body, self._backoff):
+            self._tracker.mark_sent(alerts)
+            # Publish the sent alerts, so that the other coordinators do not repeat them.
+            await self._try_sync_logs(client)
+
+    async def _report_incidents(self, *, is_stopping: bool = False) -> None:
+        """Send the new incidents without delay, and resolve the incidents that have left the status."""
+        unsent = self._incidents.list_unsent()[:_MAX_ALERTS]
+        ended = self._incidents.list_ended(is_stopping=is_stopping)[: _MAX_ALERTS - len(unsent)]
+        if not unsent and not ended:
+            return
+        now_ms = self._clock().unix_ms
+        alerts = [
+            self._tracker.build_incident_alert(incident, now_ms, is_resolved=incident in ended)
+            for incident in (*unsent, *ended)
+        ]
+        body = build_request_body(alerts, alerts[0].labels["cluster"], self._coordinator, is_blind=False)
+        if await self._try_send(body, self._incident_backoff):
+            self._incidents.mark_delivered(unsent, ended)
+
+    async def _try_send(self, body: dict[str, Any], backoff: _Backoff) -> bool:
+        """Post a request, and return whether the receiver accepted it."""
         try:
             await self._receiver.send(msgspec.json.encode(body))
         except OSError as error:
-            log.warning("report to the webhook failed", host=self._receiver.host, alerts=len(alerts), error=str(error))
-            self._retry_at_ms = self._clock().mono_ms + self._pause_ms
-            self._pause_ms = min(2 * self._pause_ms, _MAX_PAUSE_MS)
-            return
-
+            alert_count = len(body["alerts"])
+            log.warning("report to the webhook failed", host=self._receiver.host, alerts=alert_count, error=str(error))
+            backoff.record_failure(self._clock().mono_ms)
+            return False
         log.info("reported to the webhook", host=self._receiver.host, text=body["text"])
-        self._pause_ms = _PAUSE_MS
-        self._tracker.mark_sent(alerts)
-        # Publish the sent alerts, so that the other coordinators do not repeat them.
-        await self._try_sync_logs(client)
+        backoff.record_success()
+        return True
 
     async def report_stop(self) -> None:
-        """Resolve `wrong-cluster` at shutdown. The restarted process cannot, because no cluster stores that alert."""
+        """Report the incidents and resolve `wrong-cluster` at shutdown, because the next process knows neither."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_STOP_TIMEOUT_S):
+                await self._report_incidents(is_stopping=True)
         if alerts := self._tracker.find_alerts_ended_by_stop(self._clock().unix_ms):
             body = build_request_body(alerts, alerts[0].labels["cluster"], self._coordinator, is_blind=False)
             with contextlib.suppress(OSError):
@@ -219,7 +268,9 @@ def build_request_body(alerts: Sequence[Alert], cluster_id: str, coordinator: st
 def _format_alert(alert: Alert) -> str:
     condition = alert.condition
     if alert.is_resolved:
-        return f"Resolved: {condition.summary}"
+        # The end of an incident does not mean that the protection is back.
+        prefix = "No longer shown" if condition.kind == ConditionKind.PROTECTION_WEAKENED else "Resolved"
+        return f"{prefix}: {condition.summary}"
     detail = condition.detail.rstrip(".") + "." if condition.detail else ""
     command = f"`{condition.command}`" if condition.command else ""
     text = " ".join(filter(None, (condition.summary, detail, condition.remedy, command)))

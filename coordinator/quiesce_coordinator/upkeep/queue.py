@@ -25,6 +25,7 @@ from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, ClusterRole
 from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, define_json_class
+from quiesce_coordinator.incidents import IncidentLog
 from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.policies.store import PolicyStore
 from quiesce_coordinator.policies.timetable import RunRetry
@@ -56,6 +57,7 @@ class UpkeepContext(NamedTuple):
     repositories: Repositories
     lineage_checker: LineageChecker
     clock: Callable[[], int]
+    incidents: IncidentLog
 
     def get_repository(self, name: str) -> RepositoryHandle:
         """Return a repository handle that uses the upkeep threads. Raises UnknownRepository."""

@@ -15,6 +15,7 @@ from quiesce.errors import Unavailable
 from quiesce_coordinator import daemon
 from quiesce_coordinator.config import parse_coordinator_config
 from quiesce_coordinator.health.heartbeats import Heartbeats
+from quiesce_coordinator.incidents import IncidentLog
 from quiesce_core.repository import open_repository
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import new_repository
@@ -33,7 +34,7 @@ async def test_backups_of_a_policy_are_copied_and_pruned(tmp_path: Path, monkeyp
         "repositories": f"offsite={there}",
         "spool_directory": str(tmp_path / "spool"),
     }
-    coordinator = daemon.RunningCoordinator(parse_coordinator_config(settings), client, Heartbeats({}))
+    coordinator = daemon.RunningCoordinator(parse_coordinator_config(settings), client, Heartbeats({}), IncidentLog())
     running = asyncio.create_task(coordinator.run(stop, None))
     try:
         async with AsyncCoordinator(settings["listen"]) as coordinator_client:

@@ -15,6 +15,7 @@ from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, Job
 from quiesce_coordinator.api.snapshots import SnapshotsService
 from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.cluster_state.leadership import Leadership, run_while_leading
+from quiesce_coordinator.incidents import IncidentLog
 from quiesce_coordinator.jobs.backup.backup_handler import BackupHandler, build_backup_job
 from quiesce_coordinator.jobs.backup.steps import JobTimeouts
 from quiesce_coordinator.jobs.manager import JobHandler, JobManager
@@ -95,7 +96,7 @@ def make_lineage_checker(cluster: InProcessCluster) -> LineageChecker:
 
 def make_context(cluster: InProcessCluster, repositories: Repositories, clock: Callable[[], int]) -> UpkeepContext:
     client = cluster.async_client
-    return UpkeepContext(client, PolicyStore(client), repositories, make_lineage_checker(cluster), clock)
+    return UpkeepContext(client, PolicyStore(client), repositories, make_lineage_checker(cluster), clock, IncidentLog())
 
 
 def make_monitor(cluster: InProcessCluster, repositories: Repositories, clock: Callable[[], int]) -> RepositoryMonitor:

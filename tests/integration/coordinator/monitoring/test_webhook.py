@@ -13,11 +13,13 @@ from structlog.testing import capture_logs
 
 from dev.harness.waiting import async_until
 from quiesce.errors import NoLeader
+from quiesce_coordinator.cluster_state.documents import DocumentStore
 from quiesce_coordinator.health import receiver as receiver_module
 from quiesce_coordinator.health import webhook as webhook_module
-from quiesce_coordinator.health.alerts import HOLD_MS, REPEAT_MS, AlertTracker, ClockReading
+from quiesce_coordinator.health.alerts import HOLD_MS, REPEAT_MS, Alert, AlertTracker, ClockReading
 from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
-from quiesce_coordinator.health.webhook import FOLLOWER_DELAY_MS, Webhook
+from quiesce_coordinator.health.webhook import ALERT_LOGS, FOLLOWER_DELAY_MS, AlertLog, Webhook
+from quiesce_coordinator.incidents import MAX_INCIDENTS, SHOWN_MS, Incident, IncidentLog
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.faults import hang
 from tests.support.http_receiver import HttpReceiver, running_receiver
@@ -38,12 +40,15 @@ class Site:
         self.time_ms = 1_795_046_400_000
         self.cluster = InProcessCluster()
         self.webhooks: dict[str, Webhook] = {}
+        self.incidents: dict[str, IncidentLog] = {}
         self.restart("a")
         self.restart("b")
 
     def restart(self, name: str, url: str = "") -> None:
+        self.incidents[name] = IncidentLog(has_webhook=True, clock_s=lambda: self.time_ms / 1000)
         self.webhooks[name] = Webhook(
             url or f"{self.receiver.url}/T0/secret",
+            self.incidents[name],
             coordinator=name,
             clock=lambda: ClockReading(self.time_ms, self.time_ms),
         )
@@ -216,4 +221,61 @@ async def test_stop_ends_only_the_alerts_about_another_cluster(site: Site) -> No
         ("resolved", "node-down"),
         ("resolved", "no-coordinator"),
         ("resolved", "wrong-cluster"),
+    ]
+
+
+def make_incident(summary: str = "It was weakened.") -> Incident:
+    return Incident("policy/nightly", summary, "Check it.")
+
+
+async def test_each_incident_is_sent_at_once_and_ends_after_a_day(site: Site) -> None:
+    for _ in range(2):
+        site.incidents["b"].report(make_incident())
+        shown = [Condition.from_incident(make_incident())]
+        assert await site.run(STEP_MS, a=[], b=shown) == ["b firing protection-weakened"]
+        assert await site.run(a=[], b=shown) == []
+    site.time_ms += SHOWN_MS
+    assert site.incidents["b"].list_shown() == []
+    assert await site.run(a=[], b=[]) == 2 * ["b resolved protection-weakened"]
+    first, second, *resolved = (alert["fingerprint"] for body in site.receiver.reports for alert in body["alerts"])
+    assert first != second
+    assert resolved == [first, second]
+
+
+@pytest.mark.parametrize("owner", ["a", "b"])
+async def test_forged_alert_log_neither_suppresses_nor_resolves_an_incident(site: Site, owner: str) -> None:
+    incident = make_incident()
+    alert = AlertTracker("a").build_incident_alert(incident, site.time_ms, is_resolved=False)
+    disguised = Alert(DISK_LOW, alert.labels, site.time_ms, site.time_ms)
+    store = DocumentStore(site.cluster.async_client, ALERT_LOGS)
+    await store.put(None, AlertLog(owner, (alert, disguised)))
+    assert await site.run(STEP_MS, a=[]) == []
+    site.incidents["a"].report(incident)
+    assert await site.run(a=[alert.condition]) == ["a firing protection-weakened"]
+
+
+async def test_incident_outlasts_an_outage_of_the_receiver_and_a_flood(site: Site) -> None:
+    site.receiver.status = 500
+    site.incidents["a"].report(make_incident("The first."))
+    for _ in range(2 * MAX_INCIDENTS):
+        site.incidents["a"].report(make_incident())
+    await site.run(STEP_MS, a=[])
+    site.time_ms += 2 * SHOWN_MS
+    assert len(site.incidents["a"].list_shown()) == MAX_INCIDENTS + 1
+
+    site.receiver.status = 200
+    await site.run(a=[])
+    alerts = [alert for body in site.receiver.reports for alert in body["alerts"] if alert["status"] == "firing"]
+    assert alerts[0]["annotations"]["summary"] == "The first."
+    assert "more often" in alerts[-1]["annotations"]["summary"]
+
+
+async def test_stop_sends_new_incidents_and_ends_the_others(site: Site) -> None:
+    site.incidents["a"].report(make_incident("The first."))
+    await site.run(STEP_MS, a=[])
+    site.incidents["a"].report(make_incident("The second."))
+    await site.webhooks["a"].report_stop()
+    assert site.receiver.reports[-1]["text"].splitlines()[1:] == [
+        "Warning: The second. Check it.",
+        "No longer shown: The first.",
     ]
