@@ -30,7 +30,15 @@ _SERVICE_HOSTS = [
 ]
 # A recovery kit omits the values that `quiesce init` generates, because a stale `bootstrap` would restore old data.
 # USER-SUPPLIED VALUES is the heading that `helm get values` prints.
-_DROPPED_VALUES = ("clusterName", "repository", "repositories", "keySecret", "bootstrap", "USER-SUPPLIED VALUES")
+_DROPPED_VALUES = (
+    "clusterName",
+    "repository",
+    "repositories",
+    "minLockDays",
+    "keySecret",
+    "bootstrap",
+    "USER-SUPPLIED VALUES",
+)
 _STAGING_VARIABLE = "QUIESCE_NODE_STAGING"
 
 
@@ -95,6 +103,8 @@ def write_release_files(directory: Path, plan: ClusterPlan, source_repository: s
     values: dict[str, Any] = yaml.safe_load(plan.helm_values) or {}
     values |= {"clusterName": plan.name, "repository": other_repositories.pop(DEFAULT_REPOSITORY)}
     values["repositories"] = other_repositories
+    if plan.min_lock_days:
+        values["minLockDays"] = dict(plan.min_lock_days)
     if plan.keys:
         secrets.append(_build_secret("quiesce-key", {KEY_FILE: "".join(f"{key}\n" for key in plan.keys)}))
     else:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -107,6 +107,7 @@ class ClusterPlan:
         standby_heartbeat: the value of the coordinator setting `standby_heartbeat`.
         helm_values: the operator's own Helm chart values, as YAML.
         first_admin_token_hash: the hash of the first administrator's token. Empty if the cluster is restored.
+        min_lock_days: the lock period of each locked repository, by name.
     """
 
     name: str
@@ -120,6 +121,7 @@ class ClusterPlan:
     standby_heartbeat: str = ""
     helm_values: str = ""
     first_admin_token_hash: str = ""
+    min_lock_days: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def node_addresses(self) -> str:
@@ -213,6 +215,7 @@ def _format_coordinator_config(plan: ClusterPlan, host: Host) -> str:
             *_format_toml_pairs({"cluster": plan.node_addresses, "repository": default_repository}),
             # Use dotted keys, because a TOML table would capture any setting that is later appended to the file.
             *_format_toml_pairs({f"repositories.{name}": address for name, address in other_repositories.items()}),
+            *_format_toml_pairs({f"min_lock_days.{name}": days for name, days in plan.min_lock_days.items()}),
             "",
             "# For the alarms `webhook` and `heartbeats.POLICY`, see docs/guide/monitoring.md. If you change them,",
             "# update all coordinators and the recovery kit: see `quiesce repository kit write --help`.",

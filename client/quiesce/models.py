@@ -731,6 +731,8 @@ class KitReceiptStatus(Model[snapshots_pb2.KitReceiptStatus], message=snapshots_
         has_address: ``bool``. Whether the kit contains the repository address that the coordinator uses.
         has_authority: ``bool``. Whether the kit contains exactly the `quiesce certs` certificate authorities that the
             coordinator trusts.
+        has_protection: ``bool | None``. Whether the kit expects the id, encryption and lock period that the repository
+            has now. Otherwise it refuses the repository. Unset if version 0.6.0 wrote the receipt.
     """
 
     file: str
@@ -738,6 +740,7 @@ class KitReceiptStatus(Model[snapshots_pb2.KitReceiptStatus], message=snapshots_
     has_keys: bool
     has_address: bool
     has_authority: bool
+    has_protection: bool | None
 
 
 class KitReceipts(Model[snapshots_pb2.KitReceipts], message=snapshots_pb2.KitReceipts):

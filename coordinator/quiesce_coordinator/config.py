@@ -21,6 +21,7 @@ from quiesce_core.base.paths import (
     parse_named_repositories,
     parse_optional_repository,
     resolve_local_path,
+    split_named_values,
     strip_profile,
 )
 from quiesce_core.daemon.configuration import (
@@ -40,6 +41,7 @@ from quiesce_core.daemon.configuration import (
     parse_values,
     resolve_certificates_directory,
 )
+from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
 
 _HTTP_SCHEMES = ("http://", "https://")
 _MAX_URL_CHARACTERS = 4_096
@@ -67,6 +69,8 @@ class CoordinatorConfig:
     repositories: Mapping[str, str]
     # Maps each address in `repositories` to the configured address, which includes the profile.
     profiled_addresses: Mapping[str, str]
+    # The shortest acceptable object lock period for each name in `repositories`. 0 if no locks are required.
+    min_lock_days: Mapping[str, int]
     # The directory for all temporary files, including the data of restore drill nodes.
     spool_directory: Path
     # The maximum total size of import and export files, in bytes.
@@ -167,15 +171,21 @@ def parse_secret_url(key: str, value: object) -> str:
     return text
 
 
+def _parse_min_lock_days(key: str, value: object) -> dict[str, int]:
+    """Return the lock periods by repository name, from a table or a string such as `default=14,offsite=30`."""
+    parse_days = make_integer_parser(0, MAX_LOCK_DAYS)
+    days_by_name: dict[str, int] = {}
+    for name, days in split_named_values(value):
+        if days == "" or name in days_by_name:
+            raise InvalidConfiguration(detail=f"{key}: expected NAME=DAYS,… with each repository listed only once")
+        days_by_name[name] = parse_days(f"{key}: {name}", days)
+    return days_by_name
+
+
 def parse_heartbeats(key: str, value: object) -> dict[str, str]:
     """Return the heartbeat URLs by policy name, from a table or a string such as `nightly=URL,hourly=FILE`."""
-    if isinstance(value, Mapping):
-        pairs = [(str(name), url) for name, url in value.items()]
-    else:
-        parts = [part.partition("=") for part in str(value).split(",") if part.strip()]
-        pairs = [(name.strip(), url) for name, _, url in parts]
     urls: dict[str, str] = {}
-    for name, url in pairs:
+    for name, url in split_named_values(value):
         # Keep the name out of the error: if the user forgot `POLICY=`, then `name` holds the secret URL.
         if not is_policy_name(name) or name in urls or not str(url).strip():
             raise InvalidConfiguration(detail=f"{key}: expected POLICY=URL,… with each policy listed only once")
@@ -209,6 +219,8 @@ KEYS = (
     ConfigKey("repository", parse_optional_repository, "",
         "Default repository for snapshots. All nodes need access to it.", "ADDRESS"),
     ConfigKey("repositories", parse_named_repositories, "", "Additional repositories, as NAME=ADDRESS,…", "LIST"),
+    ConfigKey("min_lock_days", _parse_min_lock_days, "",
+        "Refuse a repository that locks snapshots for fewer days, as NAME=DAYS,…", "LIST"),
     ConfigKey(
         "spool_directory", parse_optional_directory, "",
         "Working directory for restore drills, recoveries, imports and exports (default: a temporary directory).",
@@ -250,6 +262,13 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
     parsed = parse_values(KEYS, values)
     default_repository = {DEFAULT_REPOSITORY: parsed["repository"]} if parsed["repository"] else {}
     addresses = default_repository | parsed["repositories"]
+    # A misspelled name would leave the intended repository without a minimum.
+    if unknown_names := parsed["min_lock_days"].keys() - addresses.keys():
+        detail = (
+            f"min_lock_days: no repository is named `{min(unknown_names)}`. "
+            f"Configured repositories: {', '.join(addresses) or 'none'}"
+        )
+        raise InvalidConfiguration(detail=detail)
     return CoordinatorConfig(
         listen=parsed["listen"],
         advertise=parsed["advertise"],
@@ -262,6 +281,7 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
         cluster=parsed["cluster"],
         repositories={name: strip_profile(address) for name, address in addresses.items()},
         profiled_addresses=_index_profiled_addresses(addresses),
+        min_lock_days=dict.fromkeys(addresses, 0) | parsed["min_lock_days"],
         spool_directory=parsed["spool_directory"] or _get_default_spool_directory(parsed["listen"]),
         spool_limit=parsed["spool_limit"],
         max_imports_exports=parsed["max_imports_exports"],

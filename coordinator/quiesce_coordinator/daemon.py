@@ -199,6 +199,7 @@ class RunningCoordinator:
             policies.build_manifest_documents,
             # Without an authorizer, `list` serves as a function that returns no CA fingerprints.
             list_authority_fingerprints=authorizer.list_authority_fingerprints if authorizer is not None else list,
+            min_lock_days=config.min_lock_days,
         )
         context = UpkeepContext(client, policies, repositories, LineageChecker(client, backups), clock_ms, incidents)
 

@@ -59,7 +59,7 @@ pytestmark = pytest.mark.extended
 # `quiesce` commands in the pods read these, and so do the daemons.
 COMMON_VARIABLES = {"QUIESCE_CLUSTER", "QUIESCE_COORDINATOR", "QUIESCE_CERTIFICATES", "QUIESCE_KEY_FILE"}
 OTHER_VALUES = {
-    "image": "here/quiesce:7", "replicas": "5", "storage": "1Ti", "storageClass": "fast",
+    "image": "here/quiesce:7", "replicas": "5", "storage": "1Ti", "storageClass": "fast", "minLockDays.default": "1234",
     "coordinators.temporaryStorage": "77Gi", "jobs.resources.limits.memory": "7Gi", "singleMachine": "true",
     "nodes.resources.limits.memory": "9Gi", "clusterName": "2026", "repository": "s3://near/bank",
     "repositories.offsite": "s3://far/bank?profile=far", "keySecret": "bank-key", "repositorySecret": "bank-variables",
@@ -150,6 +150,7 @@ def test_each_value_of_the_chart_has_an_effect() -> None:
         "bootstrap.recovery.snapshots=x",
         "bootstrap.recovery.repository=x",
         "policies=x",
+        "minLockDays.ofsite=14",
         "externalAccess.type=ClusterIP",
         "externalAccess.sourceRanges={203.0.113.7}",
     ],

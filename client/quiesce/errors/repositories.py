@@ -88,6 +88,16 @@ class RepositoryChanged(RepositoryUnusable):
     )
 
 
+class LockPeriodTooShort(RepositoryChanged):
+    """The repository's lock period is below the coordinator's setting `min_lock_days`."""
+
+    template = (
+        "Repository {repository} is {actual}, but the coordinator's setting `min_lock_days` requires locks of "
+        "{min_lock_days} days. If you did not change either, follow docs/runbooks/ransomware.md. To allow shorter "
+        "locks, lower that setting on every coordinator, restart them, and then accept the repository."
+    )
+
+
 class CopyLessProtected(RepositoryUnusable):
     template = (
         "The destination repository {repository} locks snapshots against deletion for {actual} days, but the source "

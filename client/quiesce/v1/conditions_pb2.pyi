@@ -109,7 +109,7 @@ class HealthReport(_message.Message):
     def coordinators(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoordinatorStatus]: ...
     @_builtins.property
     def repositories(self) -> _containers.RepeatedCompositeFieldContainer[_snapshots_pb2.RepositoryStatus]:
-        """The usable repositories. Only `name` and `actual` are set."""
+        """The usable repositories. Only `name`, `actual` and `kits` are set."""
 
     @_builtins.property
     def archive(self) -> Global___ArchiveStatus:
@@ -397,6 +397,26 @@ Global___HealthCondition: _TypeAlias = HealthCondition  # noqa: Y015
 class CoordinatorStatus(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class MinLockDaysEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     LEADS_FIELD_NUMBER: _builtins.int
@@ -411,6 +431,7 @@ class CoordinatorStatus(_message.Message):
     CLOCK_ERROR_MS_FIELD_NUMBER: _builtins.int
     LACKS_ALARM_FIELD_NUMBER: _builtins.int
     SAS_TOKEN_EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    MIN_LOCK_DAYS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """The address for clients."""
     version: _builtins.str
@@ -432,6 +453,10 @@ class CoordinatorStatus(_message.Message):
     """True if none of the settings `webhook`, `heartbeats` and `external_alarms` is configured."""
     sas_token_expires_ms: _builtins.int
     """As in NodeStatus."""
+    @_builtins.property
+    def min_lock_days(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The setting `min_lock_days` by repository name, with 0 for a repository without a minimum. Empty for version 0.6.0."""
+
     def __init__(
         self,
         *,
@@ -449,10 +474,11 @@ class CoordinatorStatus(_message.Message):
         clock_error_ms: _builtins.float = ...,
         lacks_alarm: _builtins.bool = ...,
         sas_token_expires_ms: _builtins.int = ...,
+        min_lock_days: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "answers", b"answers", "authority_expires_ms", b"authority_expires_ms", "authority_lifetime_ms", b"authority_lifetime_ms", "certificate_expires_ms", b"certificate_expires_ms", "certificate_lifetime_ms", b"certificate_lifetime_ms", "certificate_name", b"certificate_name", "clock_ahead_ms", b"clock_ahead_ms", "clock_error_ms", b"clock_error_ms", "has_external_authority", b"has_external_authority", "lacks_alarm", b"lacks_alarm", "leads", b"leads", "sas_token_expires_ms", b"sas_token_expires_ms", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "answers", b"answers", "authority_expires_ms", b"authority_expires_ms", "authority_lifetime_ms", b"authority_lifetime_ms", "certificate_expires_ms", b"certificate_expires_ms", "certificate_lifetime_ms", b"certificate_lifetime_ms", "certificate_name", b"certificate_name", "clock_ahead_ms", b"clock_ahead_ms", "clock_error_ms", b"clock_error_ms", "has_external_authority", b"has_external_authority", "lacks_alarm", b"lacks_alarm", "leads", b"leads", "min_lock_days", b"min_lock_days", "sas_token_expires_ms", b"sas_token_expires_ms", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -190,6 +190,7 @@ class KitReceiptStatus(_message.Message):
     HAS_KEYS_FIELD_NUMBER: _builtins.int
     HAS_ADDRESS_FIELD_NUMBER: _builtins.int
     HAS_AUTHORITY_FIELD_NUMBER: _builtins.int
+    HAS_PROTECTION_FIELD_NUMBER: _builtins.int
     file: _builtins.str
     """The path of the kit on the machine that wrote it. May be empty."""
     written_ms: _builtins.int
@@ -200,6 +201,10 @@ class KitReceiptStatus(_message.Message):
     """Whether the kit contains the repository address that the coordinator uses."""
     has_authority: _builtins.bool
     """Whether the kit contains exactly the `quiesce certs` certificate authorities that the coordinator trusts."""
+    has_protection: _builtins.bool
+    """Whether the kit expects the id, encryption and lock period that the repository has now. Otherwise it refuses the
+    repository. Unset if version 0.6.0 wrote the receipt.
+    """
     def __init__(
         self,
         *,
@@ -208,12 +213,15 @@ class KitReceiptStatus(_message.Message):
         has_keys: _builtins.bool = ...,
         has_address: _builtins.bool = ...,
         has_authority: _builtins.bool = ...,
+        has_protection: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_has_protection", b"_has_protection", "has_protection", b"has_protection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["file", b"file", "has_address", b"has_address", "has_authority", b"has_authority", "has_keys", b"has_keys", "written_ms", b"written_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_has_protection", b"_has_protection", "file", b"file", "has_address", b"has_address", "has_authority", b"has_authority", "has_keys", b"has_keys", "has_protection", b"has_protection", "written_ms", b"written_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__has_protection: _TypeAlias = _typing.Literal["has_protection"]  # noqa: Y015
+    _WhichOneofArgType__has_protection: _TypeAlias = _typing.Literal["_has_protection", b"_has_protection"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__has_protection) -> _WhichOneofReturnType__has_protection | None: ...
 
 Global___KitReceiptStatus: _TypeAlias = KitReceiptStatus  # noqa: Y015
 

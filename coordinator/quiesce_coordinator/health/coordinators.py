@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -57,6 +57,7 @@ class CoordinatorRecord(msgspec.Struct, frozen=True):
     certificate_lifetime_ms: int = 0
     authority_lifetime_ms: int = 0
     has_external_authority: bool = False
+    min_lock_days: dict[str, int] = {}
 
     @property
     def certificate_expiry(self) -> CertificateExpiry:
@@ -81,7 +82,14 @@ class CoordinatorRegistry:
     """Renews this coordinator's document and watches its peers. See Leadership for `holder` and `address`."""
 
     def __init__(
-        self, client: DaemonClient, *, holder: str, address: str, is_leader: Callable[[], bool], lacks_alarm: bool
+        self,
+        client: DaemonClient,
+        *,
+        holder: str,
+        address: str,
+        is_leader: Callable[[], bool],
+        lacks_alarm: bool,
+        min_lock_days: Mapping[str, int],
     ) -> None:
         self._store = CachedDocumentStore(
             client, define_json_class("Coordinator", CoordinatorRecord, lambda record: record.holder)
@@ -90,6 +98,7 @@ class CoordinatorRegistry:
         self._address = address
         self._is_leader = is_leader
         self._lacks_alarm = lacks_alarm
+        self._min_lock_days = dict(min_lock_days)
         # Updated by HealthMonitor.
         self.clock_skew = _NO_SKEW
         # The other coordinators, by holder name.
@@ -158,6 +167,7 @@ class CoordinatorRegistry:
             clock_ahead_ms=record.clock_skew.offset_ms,
             clock_error_ms=record.clock_skew.error_ms,
             lacks_alarm=record.lacks_alarm,
+            min_lock_days=record.min_lock_days,
             sas_token_expires_ms=record.sas_token_expires_ms,
             **record.certificate_expiry._asdict(),
         )
@@ -174,6 +184,7 @@ class CoordinatorRegistry:
             renewed_ms=clock_ms(),
             clock_skew=self.clock_skew,
             lacks_alarm=self._lacks_alarm,
+            min_lock_days=self._min_lock_days,
             sas_token_expires_ms=read_sas_expiry_ms(),
             certificate_lifetime_ms=expiry.certificate_lifetime_ms,
             authority_lifetime_ms=expiry.authority_lifetime_ms,

@@ -125,6 +125,7 @@ class HealthMonitor(ConditionsServicer):
             address=config.own_address,
             is_leader=lambda: leadership.is_leader,
             lacks_alarm=not (config.webhook or config.heartbeats or config.external_alarms),
+            min_lock_days=config.min_lock_days,
         )
 
         # Each key is the name of the HealthState field that the reader fills.

@@ -35,7 +35,7 @@ def build_report(state: HealthState, conditions: Sequence[Condition], *, leads: 
         leads=leads,
         last_success_ms=max((policy.backups.last_success_ms for policy in state.policies or ()), default=0),
         repositories=[
-            RepositoryStatus(name=repository.name, actual=repository.actual)
+            RepositoryStatus(name=repository.name, actual=repository.actual, kits=repository.kits)
             for repository in state.repositories
             if not repository.error_reason
         ],

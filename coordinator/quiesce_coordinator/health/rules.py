@@ -34,7 +34,7 @@ from quiesce.text import DAY_MS, format_age, format_duration, format_size, forma
 from quiesce.v1.conditions_pb2 import CoordinatorStatus
 from quiesce.v1.jobs_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus, SpaceHolder, StateTransferStatus
-from quiesce.v1.snapshots_pb2 import RepositoryStatus
+from quiesce.v1.snapshots_pb2 import KitReceiptStatus, RepositoryStatus
 from quiesce_coordinator.health.conditions import Condition, Severity
 from quiesce_coordinator.health.conditions import ConditionKind as Kind
 from quiesce_coordinator.health.lag_rules import check_fault_tolerance, find_lag
@@ -1051,6 +1051,7 @@ def _check_recovery_kit(state: HealthState) -> Iterator[Condition]:
     for status in statuses:
         name = status.name
         command = format_write_command(file, [f"{name}={status.address}"])
+        remedy = "Write the kit again."
         if not status.kits.receipts:
             summary = f"Repository {name} is not in any recovery kit."
         elif not any(receipt.has_keys for receipt in status.kits.receipts):
@@ -1058,12 +1059,20 @@ def _check_recovery_kit(state: HealthState) -> Iterator[Condition]:
             command = format_write_command(file)
         elif not any(receipt.has_keys and receipt.has_address for receipt in status.kits.receipts):
             summary = f"The recovery kit lists a different address for repository {name}."
+        elif all(map(_refuses_repository, status.kits.receipts)):
+            summary = f"The recovery kit would refuse repository {name}, because its protection has changed."
+            remedy = "Find out who changed it. If the change was intended, write the kit again."
         else:
             continue
-        yield Condition(Kind.KIT_OUTDATED, name, _WARNING, summary, "Write the kit again.", command)
+        yield Condition(Kind.KIT_OUTDATED, name, _WARNING, summary, remedy, command)
 
     if latest_receipt is not None and not latest_receipt.has_authority:
         yield _build_kit_authority_condition(state, file)
+
+
+def _refuses_repository(receipt: KitReceiptStatus) -> bool:
+    """Return whether a kit is known to expect another id, encryption or lock period than the repository has."""
+    return receipt.HasField("has_protection") and not receipt.has_protection
 
 
 def _build_kit_authority_condition(state: HealthState, kit_file: str) -> Condition:

@@ -26,8 +26,10 @@ from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
     LeaseLost,
+    LockPeriodTooShort,
     QuiesceError,
     RepositoryBusy,
+    RepositoryChanged,
     RepositoryMissing,
     RepositoryStalled,
     RepositoryUnreachable,
@@ -143,6 +145,7 @@ class Repositories:
         stall_s: the timeout for a small operation on a directory. Bucket requests have their own timeouts.
         load_policies: returns the cluster's policies, for the manifests.
         list_authority_fingerprints: returns the certificate authorities that the cluster trusts, for the manifests.
+        min_lock_days: the shortest acceptable lock periods, by repository name.
     """
 
     def __init__(
@@ -154,10 +157,11 @@ class Repositories:
         load_policies: Callable[[], Awaitable[list[PolicyDocument]]] | None = None,
         *,
         list_authority_fingerprints: Callable[[], list[str]],
+        min_lock_days: Mapping[str, int] | None = None,
     ) -> None:
         self.configured = configured
         self.profiled_addresses = profiled_addresses or {}
-        self.known = KnownRepositories(client, configured)
+        self.known = KnownRepositories(client, configured, min_lock_days or {})
         self.stall_s = stall_s
         self.load_policies = load_policies
         self.list_authority_fingerprints = list_authority_fingerprints
@@ -222,7 +226,7 @@ class RepositoryHandle:
 
     @property
     def expected_protection(self) -> Protection:
-        """The protection recorded in the cluster. Its id is empty if the cluster has never used the repository."""
+        """The protection that the repository must have. Its id is empty if the cluster has never used it."""
         return self._known.get_expected_protection(self.location)
 
     def in_lane(self, lane: Lane) -> RepositoryHandle:
@@ -280,9 +284,20 @@ class RepositoryHandle:
     ) -> Repository:
         """Open the repository (blocking). Raises UnsupportedAddress if other machines cannot use the address."""
         address = resolve_shared_repository(self.address_with_profile)
-        return open_repository(
-            address, create=create, expected=expected, retry_limit=self._choose_retry_limit(), on_progress=on_progress
-        )
+        open_address = partial(open_repository, address, retry_limit=self._choose_retry_limit())
+        try:
+            return open_address(create=create, expected=expected, on_progress=on_progress)
+        except RepositoryChanged:
+            # This error recommends `repository accept`, which cannot help if the locks are below the minimum.
+            if self._known.get_min_lock_days(self.location):
+                self._check_min_lock_days(open_address().protection)
+            raise
+
+    def _check_min_lock_days(self, actual: Protection) -> None:
+        """Raise LockPeriodTooShort if the coordinator's configuration requires longer locks."""
+        min_lock_days = self._known.get_min_lock_days(self.location)
+        if actual.lock_days < min_lock_days:
+            raise LockPeriodTooShort(repository=self.location, actual=actual, min_lock_days=min_lock_days)
 
     def _choose_retry_limit(self) -> RetryLimit:
         if not self._outlasts_outages:
@@ -408,6 +423,7 @@ class RepositoryHandle:
                 raise build_missing_repository_error(repository_address, required) from None
             status.actual.CopyFrom(actual.to_message())
             status.kits.CopyFrom(kits)
+            self._check_min_lock_days(actual)
             check_protection(parse_repository_address(self.location), actual, expected)
         except QuiesceError as error:
             status.error_reason = error.reason
@@ -485,8 +501,10 @@ class RepositoryHandle:
 
         Raises:
             RepositoryChanged: the repository's protection differs from `actual`.
+            LockPeriodTooShort: the coordinator's configuration requires longer locks.
             RepositoryUnusable: the coordinator cannot open it.
         """
+        self._check_min_lock_days(actual)
         await self.run_blocking(lambda: self._open(actual))
         await self._known.store_protection(self.location, actual, accept=True)
 

@@ -3,6 +3,9 @@
 The protection is recorded when the leading coordinator first opens the repository. From then on, coordinators and
 nodes reject a different repository at that address until an administrator accepts it. This ensures that replacing a
 repository never turns protection off (P14).
+
+Anyone with a node's key can change or accept what the cluster has recorded. The coordinator's own setting
+`min_lock_days` therefore takes precedence over the recorded lock period (decision 0090).
 """
 
 from __future__ import annotations
@@ -55,10 +58,17 @@ _DOCUMENTS = define_json_class(PROTECTION, KnownRepository, lambda repository: r
 
 
 class KnownRepositories:
-    """Caches and updates the recorded protection of all repositories. `configured` maps names to addresses."""
+    """Caches and updates the recorded protection of all repositories.
 
-    def __init__(self, client: DaemonClient, configured: Mapping[str, str]) -> None:
+    Args:
+        client: a client for the cluster.
+        configured: the repository addresses by name.
+        min_lock_days: the shortest acceptable lock periods by name.
+    """
+
+    def __init__(self, client: DaemonClient, configured: Mapping[str, str], min_lock_days: Mapping[str, int]) -> None:
         self._configured = configured
+        self._min_lock_days = min_lock_days
         self._store = ConfirmedDocumentStore(client, _DOCUMENTS)
         self._entries: dict[str, StoredDocument[KnownRepository]] = {}
         # A slow read must not replace the result of a later write.
@@ -88,8 +98,16 @@ class KnownRepositories:
         """Return the protection that the repository at an address must have.
 
         For a new address, any id is accepted. But if a configured name was moved to it, it must be at least as well
-        protected as the address that the name referred to before.
+        protected as the address that the name referred to before. The lock period is never below `min_lock_days`.
         """
+        recorded = self._get_recorded_protection(location)
+        return recorded._replace(lock_days=max(recorded.lock_days, self.get_min_lock_days(location)))
+
+    def get_min_lock_days(self, location: str) -> int:
+        """Return the lock period that the coordinator's configuration requires at an address, or 0."""
+        return max((self._min_lock_days.get(name, 0) for name in self._find_names(location)), default=0)
+
+    def _get_recorded_protection(self, location: str) -> Protection:
         if location in self._entries:
             return self._entries[location].value.protection
         previous = [entry.value for entry in self._find_predecessors(location)]

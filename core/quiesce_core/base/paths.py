@@ -200,19 +200,22 @@ def parse_optional_repository(key: str, value: object) -> str:
     return parse_configured_repository(key, value) if value != "" else ""
 
 
+def split_named_values(value: object) -> list[tuple[str, object]]:
+    """Return the names and values in a setting that is either a TOML table or a string like `a=1,b=2`."""
+    if isinstance(value, Mapping):
+        return [(str(name), entry) for name, entry in value.items()]
+    parts = [part.partition("=") for part in str(value).split(",") if part.strip()]
+    return [(name.strip(), entry) for name, _, entry in parts]
+
+
 def parse_named_repositories(key: str, value: object) -> dict[str, str]:
     """Parse a TOML table, or a string like `offsite=s3://bucket/shop,tape=/mnt/tape`, into addresses keyed by name.
 
     Raises:
         InvalidConfiguration: a name or an address is invalid. The message starts with `key`.
     """
-    if isinstance(value, Mapping):
-        pairs = [(str(name), address) for name, address in value.items()]
-    else:
-        parts = [part.partition("=") for part in str(value).split(",") if part.strip()]
-        pairs = [(name.strip(), address) for name, _, address in parts]
     addresses: dict[str, str] = {}
-    for name, address in pairs:
+    for name, address in split_named_values(value):
         if not is_repository_name(name) or name in addresses or name == DEFAULT_REPOSITORY:
             raise InvalidConfiguration(
                 detail=f"{key}: the repository name `{name}` is invalid or already in use. Use 1 to 64 letters, "

@@ -16,6 +16,8 @@ clusterName: shop
 repository: s3://backups/shop
 # Buckets for copies, by name. For example, offsite: s3://offsite/shop?profile=offsite
 repositories: {}
+# The coordinators refuse a repository that locks snapshots for fewer days. For example, {default: 14, offsite: 14}
+minLockDays: {}
 
 # Backup policies, in the format of `quiesce policies apply`: see docs/guide/backups.md. Without a policy, no backups
 # are scheduled. Every installation, upgrade and rollback applies this list. Removing a policy from the list does not

@@ -150,7 +150,7 @@ async def test_backup_makes_at_most_thirty_calls(tmp_path: Path, calls: Counter[
 
 
 async def accept_another_repository(cluster: InProcessCluster, repository: str) -> None:
-    await KnownRepositories(cluster.connect(), {}).store_protection(repository, Protection("another"), accept=True)
+    await KnownRepositories(cluster.connect(), {}, {}).store_protection(repository, Protection("another"), accept=True)
 
 
 async def record_divergence(cluster: InProcessCluster, repository: str) -> None:

@@ -37,6 +37,10 @@ from quiesce_core.daemon.configuration import read_toml
         ({"repositories": {"offsite": "ftp://bucket"}}, "offsite: .*ftp:"),
         ({"repositories": "offsite=/a,offsite=/b"}, "`offsite` is invalid or already in use"),
         ({"repositories": "offsite"}, "offsite: .*it is empty"),
+        ({"repository": "/a", "min_lock_days": {"defualt": 14}}, "no repository is named `defualt`"),
+        ({"repository": "/a", "min_lock_days": 14}, "expected NAME=DAYS"),
+        ({"repository": "/a", "min_lock_days": "default=14,default=1"}, "only once"),
+        ({"repository": "/a", "min_lock_days": "default=14d"}, "default: `14d` is not an integer"),
     ],
 )
 def test_invalid_values_are_rejected(values: dict[str, object], said: str) -> None:

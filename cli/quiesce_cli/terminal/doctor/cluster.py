@@ -8,6 +8,7 @@ from quiesce import __version__
 from quiesce.text import format_duration, format_protection
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.conditions_pb2 import HealthReport
+from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_cli.terminal.doctor import Diagnosis
 from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity, Topic
 from quiesce_coordinator.health.rules import find_conditions
@@ -29,7 +30,7 @@ _TOPICS = {kind.value: kind.topic for kind in ConditionKind}
 
 
 def diagnose_cluster(report: HealthReport) -> Iterator[Diagnosis]:
-    """Yield a diagnosis for each condition in the report, grouped by topic, and warn about missing alarms.
+    """Yield a diagnosis for each condition in the report, grouped by topic, and warn about missing settings.
 
     Healthy topics get an OK line, but only if the report is complete. Otherwise a topic may look healthy merely
     because it could not be checked.
@@ -44,6 +45,9 @@ def diagnose_cluster(report: HealthReport) -> Iterator[Diagnosis]:
         yield from (_condition_to_diagnosis(topic, condition) for condition in matching)
         if is_complete:
             yield from (Diagnosis(topic, Severity.OK, text) for text in _list_healthy_texts(topic, matching, report))
+
+    if is_complete:
+        yield from _diagnose_lock_settings(report)
 
     # The health report has no condition for a missing alarm. It would be a false alert for operators who watch the
     # conditions through metrics or scripts, so only `quiesce doctor` warns about it.
@@ -77,9 +81,52 @@ def _list_healthy_texts(topic: Topic, conditions: Sequence[Condition], report: H
         return []
     if topic is Topic.BACKUPS and report.replication.role == CLUSTER_ROLE_STANDBY:
         return ["The standby follows the archive and takes no backups of its own. Check backups on the primary."]
-    if topic is Topic.KIT and not any(status.actual.encrypted for status in report.repositories):
-        return ["No repository is known to be encrypted, so no recovery kit is required."]
+    if topic is Topic.KIT:
+        return _list_healthy_kit_texts(report)
     return [_HEALTHY_TEXTS[topic]]
+
+
+def _list_healthy_kit_texts(report: HealthReport) -> list[str]:
+    """Return the OK line for a recovery kit without conditions. It claims only what the receipts prove."""
+    if not any(status.actual.encrypted for status in report.repositories):
+        return ["No repository is known to be encrypted, so no recovery kit is required."]
+    if any(condition.kind == ConditionKind.REPOSITORY_UNUSABLE for condition in report.conditions):
+        # The kit may refuse that repository too.
+        return []
+    if all(any(receipt.has_protection for receipt in status.kits.receipts) for status in report.repositories):
+        return [_HEALTHY_TEXTS[Topic.KIT]]
+    text = (
+        "The recovery kit has the current keys, but version 0.6.0 did not record which locks it expects. "
+        "To check them from now on, write the kit again: see `quiesce repository kit write --help`."
+    )
+    return [text]
+
+
+def _diagnose_lock_settings(report: HealthReport) -> Iterator[Diagnosis]:
+    """Yield a warning for each coordinator whose `min_lock_days` would allow shorter locks than a repository has."""
+    # Version 0.6.0 does not start with this setting, so it must not be added while a rollback is possible.
+    if any(condition.kind == ConditionKind.UPGRADE_UNFINISHED for condition in report.conditions):
+        return
+    lock_days = {status.name: status.actual.lock_days for status in report.repositories if not _is_foreign(status)}
+    for coordinator in report.coordinators:
+        settings = [
+            f"`min_lock_days.{name} = {lock_days[name]}`"
+            for name, min_days in sorted(coordinator.min_lock_days.items())
+            if min_days < lock_days.get(name, 0)
+        ]
+        if coordinator.answers and settings:
+            yield Diagnosis(
+                "locks",
+                Severity.WARNING,
+                f"Coordinator {coordinator.address} would let an intruder on a node shorten or remove the locks",
+                f"Set {' and '.join(settings)} in its configuration file, and restart it. With Helm, set the value "
+                "`minLockDays`. See docs/guide/repositories.md",
+            )
+
+
+def _is_foreign(status: RepositoryStatus) -> bool:
+    """Return whether only other clusters have a repository in their kits, as with the source of a staging cluster."""
+    return bool(status.kits.receipts) and not any(receipt.has_authority for receipt in status.kits.receipts)
 
 
 def _condition_to_diagnosis(topic: Topic, condition: Condition) -> Diagnosis:

@@ -716,6 +716,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
 
         Raises:
             RepositoryChanged: the repository has changed again.
+            LockPeriodTooShort: the coordinator's setting ``min_lock_days`` requires longer locks.
 
         Example:
             >>> [status] = coordinator.snapshots.list_repositories("default")

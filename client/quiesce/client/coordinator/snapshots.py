@@ -445,6 +445,7 @@ class AsyncSnapshots(ServiceClient):
 
         Raises:
             RepositoryChanged: the repository has changed again.
+            LockPeriodTooShort: the coordinator's setting ``min_lock_days`` requires longer locks.
 
         Example:
             >>> [status] = coordinator.snapshots.list_repositories("default")

@@ -21,7 +21,7 @@ import msgspec
 from quiesce.errors import DamagedObject, FileUnusable, QuiesceError, RepositoryUnusable, UnsupportedAddress
 from quiesce.v1.snapshots_pb2 import KitReceipts
 from quiesce_core.base.durable_files import write_user_file
-from quiesce_core.base.paths import Bucket, parse_repository_address
+from quiesce_core.base.paths import Bucket, parse_repository_address, supports_versions
 from quiesce_core.repository.keys.encrypted import EncryptedStore, Keyring, MasterKey
 from quiesce_core.repository.keys.key_files import KeyFile, read_kit
 from quiesce_core.repository.keys.keys import (
@@ -70,6 +70,7 @@ class KitReceipt(msgspec.Struct, frozen=True, kw_only=True):
 
     `slots` are the key slots that the kit's keys open. `authorities` and `external_authorities` are the
     fingerprints of its certificate authorities. They are separate, because version 0.6.0 compares only the first.
+    `protection` is None in the receipts of that version.
     """
 
     file: Annotated[str, msgspec.Meta(max_length=4_096)]
@@ -79,6 +80,7 @@ class KitReceipt(msgspec.Struct, frozen=True, kw_only=True):
     slots: list[str]
     authorities: list[str]
     external_authorities: list[str] = []
+    protection: Protection | None = None
 
 
 class KitWriteReport(NamedTuple):
@@ -270,6 +272,7 @@ def _write_receipt(kit: RecoveryKit, repository: KitRepository, address: str, fi
         slots=slots,
         authorities=fingerprints.own,
         external_authorities=fingerprints.external,
+        protection=repository.protection,
     )
     # Clusters may share a repository, so each has its own receipt. Hashing turns any cluster name into a valid name.
     subject = compute_digest(kit.cluster_name.encode()).hex()[:16]
@@ -287,7 +290,7 @@ def _has_trusted_authorities(receipt: KitReceipt, trusted_certificates: bytes) -
 
 
 def check_receipts(repository: Repository, address: str, trusted_certificates: bytes) -> KitReceipts:
-    """Report for each kit receipt whether the kit still has the current keys, address and certificate authority.
+    """Report for each kit receipt whether the kit still has the current keys, address, protection and authority.
 
     A receipt is a record, stored in the repository when a recovery kit is written, of what that kit covers.
     `trusted_certificates` is the content of `ca.crt`, or empty if the cluster does not use TLS.
@@ -300,6 +303,12 @@ def check_receipts(repository: Repository, address: str, trusted_certificates: b
         master_key_id = repository.encrypted.keyring.master_keys[-1].id.hex()
         slots = set(read_key_slots(repository.encrypted.inner))
 
+    location = parse_repository_address(address)
+    protection: Protection | None = repository.protection
+    if not supports_versions(location):
+        # A kit compares the lock period in the format file even where the storage cannot lock.
+        protection = _read_format_file(repository.encrypted.inner if repository.encrypted else repository.objects)
+
     for name, _ in receipts.list_names()[:MAX_RECEIPTS]:
         # A damaged receipt proves nothing, and the next kit replaces it.
         with contextlib.suppress(DamagedObject, UnsupportedAddress):
@@ -308,8 +317,9 @@ def check_receipts(repository: Repository, address: str, trusted_certificates: b
                     file=receipt.file,
                     written_ms=receipt.written_ms,
                     has_keys=receipt.master_key_id == master_key_id and slots.issuperset(receipt.slots),
-                    has_address=is_same_location(*map(parse_repository_address, (receipt.address, address))),
+                    has_address=is_same_location(parse_repository_address(receipt.address), location),
                     has_authority=_has_trusted_authorities(receipt, trusted_certificates),
+                    has_protection=receipt.protection == protection if receipt.protection else None,
                 )
     return statuses
 

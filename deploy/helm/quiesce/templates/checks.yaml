@@ -10,6 +10,12 @@ Checks that the values schema cannot express. They run before any object is chan
 {{- end }}
 {{- end }}
 
+{{- range $name, $_ := .Values.minLockDays }}
+{{- if not (or (eq $name "default") (hasKey $.Values.repositories $name)) }}
+{{- fail (printf "minLockDays: `%s` is neither `default` nor a name in `repositories`." $name) }}
+{{- end }}
+{{- end }}
+
 {{- /* Kubernetes takes an empty list to mean that every address is allowed. */}}
 {{- if and .Values.externalAccess.enabled (not .Values.externalAccess.sourceRanges) }}
 {{- fail "externalAccess.sourceRanges: list the networks that may connect, such as 203.0.113.0/24." }}

@@ -20,6 +20,7 @@ import pytest
 
 from quiesce.errors import InvalidConfiguration
 from quiesce.v1.conditions_pb2 import HealthReport
+from quiesce.v1.snapshots_pb2 import KitReceiptStatus
 from quiesce_cli.terminal.doctor import Diagnosis, DoctorCheck, Problem, host, run_checks
 from quiesce_cli.terminal.doctor.cluster import diagnose_cluster
 from quiesce_cli.terminal.doctor.command import format_findings
@@ -60,6 +61,40 @@ def test_condition_is_shown_and_its_topic_is_not_ok(kind: str) -> None:
 @pytest.mark.parametrize("kind", [*sorted(BLINDING_KINDS), ConditionKind.NO_COORDINATOR])
 def test_nothing_is_ok_while_the_state_is_unknown(kind: str) -> None:
     assert len(list(diagnose_cluster(make_report(kind)))) == 1
+
+
+def make_locked_report(receipt: KitReceiptStatus, **min_lock_days: int) -> HealthReport:
+    """Return a report with one coordinator, and one repository that is locked for 14 days."""
+    report = HealthReport()
+    report.coordinators.add(address="a:7100", answers=True, min_lock_days=min_lock_days)
+    report.repositories.add(name="default", actual={"encrypted": True, "lock_days": 14}).kits.receipts.append(receipt)
+    return report
+
+
+def test_missing_lock_setting_is_named_once_the_upgrade_has_finished() -> None:
+    own_receipt = KitReceiptStatus(has_authority=True)
+    report = make_locked_report(own_receipt, default=0)
+    [problem] = filter_problems(diagnose_cluster(report))
+    assert "`min_lock_days.default = 14`" in problem.remedy
+
+    report.MergeFrom(make_report(ConditionKind.UPGRADE_UNFINISHED))
+    has_setting = make_locked_report(own_receipt, default=14)
+    old_coordinator = make_locked_report(own_receipt)
+    staging_source = make_locked_report(KitReceiptStatus(), default=0)
+    for quiet_report in (report, has_setting, old_coordinator, staging_source):
+        assert not any(finding.check == "locks" for finding in diagnose_cluster(quiet_report))
+
+
+def test_kit_is_called_up_to_date_only_if_it_is_known_to_accept_every_repository() -> None:
+    def is_up_to_date(report: HealthReport) -> bool:
+        return any("kit is up to date" in finding.text for finding in diagnose_cluster(report))
+
+    report = make_locked_report(KitReceiptStatus(has_protection=True))
+    assert is_up_to_date(report)
+    report.MergeFrom(make_report(ConditionKind.REPOSITORY_UNUSABLE))
+    assert not is_up_to_date(report)
+    old_receipt = KitReceiptStatus()
+    assert not is_up_to_date(make_locked_report(old_receipt))
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.s3_server import LOCKED_BUCKET, S3Server
-from quiesce.errors import NoLeader, NotAllowed, RepositoryChanged, RepositoryMissing
+from quiesce.errors import LockPeriodTooShort, NoLeader, NotAllowed, RepositoryChanged, RepositoryMissing
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
 from quiesce.v1.snapshots_pb2 import AcceptRepositoryRequest
@@ -124,6 +124,38 @@ async def test_locks_cannot_be_shortened_and_return_after_a_wipe(cluster: InProc
     await start(cluster, address).get(address).check_writable(create=True)
     assert open_repository(address).protection.lock_days == 30
     await start(cluster, address).get(address).check_writable(create=False)
+
+
+@pytest.mark.xdist_group("s3")
+@pytest.mark.parametrize("changed", [{"version": 2, "lock_days": 13}, {"version": 1}])
+async def test_the_cluster_cannot_override_the_configured_lock_period(
+    cluster: InProcessCluster, s3: S3Server, changed: dict[str, int]
+) -> None:
+    address = s3.address(os.urandom(8).hex(), bucket=LOCKED_BUCKET)
+    create_repository(address, {}, 1, 14)
+    repositories = Repositories(
+        cluster.async_client, {"default": address}, list_authority_fingerprints=list, min_lock_days={"default": 14}
+    )
+    handle = repositories.get(address)
+    await handle.check_writable()
+    repository = open_repository(address)
+    original = repository.objects.get(storage.FORMAT)
+    weakened = seal_json({"format": "quiesce-repository", "id": repository.id, **changed})
+    repository.objects.replace(storage.FORMAT, weakened)
+    actual = open_repository(address).protection
+
+    with pytest.raises(LockPeriodTooShort, match="`min_lock_days` requires locks of 14 days"):
+        await handle.accept(actual)
+    # A coordinator without the setting accepts the change, as a node's key could by writing to the cluster.
+    await start(cluster, address).get(address).accept(actual)
+    with pytest.raises(LockPeriodTooShort):
+        await handle.check_writable()
+    assert (await handle.get_status("default")).error_reason == LockPeriodTooShort.reason
+    # Nodes and child processes check the repository against this value.
+    assert handle.expected_protection.lock_days == 14
+
+    repository.objects.replace(storage.FORMAT, original)
+    await handle.check_writable()
 
 
 @pytest.mark.xdist_group("s3")

@@ -8,15 +8,19 @@ import shlex
 import shutil
 from pathlib import Path
 
+import msgspec
 import pytest
+import yaml
 
 from dev.harness.s3_server import LOCKED_BUCKET, S3Server
 from quiesce.errors import DamagedObject, ExitCode, FileUnusable, RepositoryKeyRequired, RepositoryUnusable
 from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_cli.terminal.main import run
+from quiesce_coordinator.config import KEYS
 from quiesce_coordinator.health.conditions import Condition, ConditionKind
 from quiesce_coordinator.health.rules import find_conditions
 from quiesce_coordinator.health.state import HealthState
+from quiesce_core.daemon.configuration import read_toml
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import read_key_file, read_kit
 from quiesce_core.repository.keys.keys import create_repository
@@ -26,6 +30,7 @@ from quiesce_core.repository.maintenance.recovery_kit import (
     restore_key_objects,
     write_authority,
 )
+from quiesce_core.repository.storage.format_file import FormatFile, encode_format_file
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
 from quiesce_core.server.certificates import issue_certificate
 from quiesce_core.server.signed_tokens import sign_token, verify_token
@@ -172,6 +177,30 @@ def test_kit_repairs_a_locked_bucket(s3: S3Server) -> None:
     run_ok(f"repository repair {address}", KIT)
     back_up("s2", address)
     run_ok(f"repository check {address} --snapshot s2 --locks")
+
+
+@pytest.mark.xdist_group("s3")
+def test_init_requires_the_locks_of_its_repositories(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    def read_minimum(directory: str) -> object:
+        return read_toml(Path(directory, "a", "coordinator.toml"), KEYS)["min_lock_days"]
+
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(Path.cwd()))
+    main, copy = (s3.address(name, bucket=LOCKED_BUCKET) for name in ("required", "required-copy"))
+    run_ok(f"init shop --host a --repository {main} --repositories offsite={copy} --lock-days 2")
+    assert read_minimum("shop") == {"default": 2, "offsite": 2}
+
+    kit = Path("shop/recovery-kit.toml")
+    repository = open_repository(main, key=read_key_file(kit))
+    draft, _ = take_snapshot(build_sample_store(pages=1, per_page=3), repository, "s1", publish=False)
+    repository.publish_manifest(msgspec.structs.replace(draft, cluster_name="shop"))
+    # The minimum comes from the kit, even if an intruder has removed the locks from a format file.
+    weakened = FormatFile(open_repository(copy, key=read_key_file(kit)).protection._replace(lock_days=0))
+    s3.client().put_object(Bucket=LOCKED_BUCKET, Key="required-copy/format.json", Body=encode_format_file(weakened))
+    run_ok(f"init --from-kit {kit} --kubernetes --directory release")
+    assert yaml.safe_load(Path("release/values.yaml").read_text())["minLockDays"] == {"default": 2, "offsite": 2}
+    # A directory cannot lock anything.
+    run_ok(f"init --from-kit {kit} --repositories offsite=./tape --directory rebuilt")
+    assert read_minimum("rebuilt") == {"default": 2}
 
 
 def test_kit_does_not_mistake_an_empty_directory_for_its_repository() -> None:
@@ -480,6 +509,19 @@ def test_doctor_asks_for_a_new_kit_and_its_remedy_works(
     assert text in problem.summary
     run_ok(problem.command.removeprefix("quiesce "))
     assert find_kit_problems(**repositories) == []
+
+
+def test_kit_that_would_refuse_a_repository_is_outdated() -> None:
+    format_file = FormatFile(open_repository("copy", key=read_key_file(KIT)).protection._replace(lock_days=7), "lz4")
+    Path("copy/format.json").unlink()
+    Path("copy/format.json").write_bytes(encode_format_file(format_file))
+    with pytest.raises(RepositoryUnusable, match="the recovery kit expects"):
+        verify_with_kit("s1", "copy")
+    [problem] = find_kit_problems()
+    assert "would refuse repository offsite" in problem.summary
+    run_ok(problem.command.removeprefix("quiesce "))
+    assert find_kit_problems() == []
+    verify_with_kit("s1", "copy")
 
 
 def test_doctor_notices_a_removed_recovery_key() -> None:

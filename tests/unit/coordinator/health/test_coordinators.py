@@ -7,7 +7,9 @@ from tests.support.cluster import InProcessCluster
 async def test_stopped_coordinator_is_forgotten_as_soon_as_it_is_replaced() -> None:
     async with InProcessCluster().connect() as client:
         observer, old, new = (
-            CoordinatorRegistry(client, holder=name, address=name, is_leader=lambda: False, lacks_alarm=False)
+            CoordinatorRegistry(
+                client, holder=name, address=name, is_leader=lambda: False, lacks_alarm=False, min_lock_days={}
+            )
             for name in ("observer", "old", "new")
         )
 

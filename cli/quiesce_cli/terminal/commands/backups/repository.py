@@ -286,7 +286,8 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
 
     The cluster stops using a repository whose id, encryption or lock period changes unexpectedly. Run this command to
     confirm that the change was intended. Also run it to let a policy copy snapshots to a repository that has a
-    shorter lock period than the source repository. This command requires the `admin` role.
+    shorter lock period than the source repository. This command requires the `admin` role, and cannot override the
+    coordinator's setting `min_lock_days`.
     """
     snapshots = connect_coordinator(coordinator).snapshots
     status = snapshots.list_repositories(repository)[0].proto

@@ -51,7 +51,12 @@ from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_coordinator.config import parse_secret_url
 from quiesce_coordinator.policies.policies import format_suggested_policy
 from quiesce_core.base.durable_files import fsync, make_directories, remove_partial_user_files, write_durably
-from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_named_repositories, parse_repository_address
+from quiesce_core.base.paths import (
+    DEFAULT_REPOSITORY,
+    parse_named_repositories,
+    parse_repository_address,
+    supports_versions,
+)
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_kit
 from quiesce_core.repository.keys.keys import CLUSTER_LABEL, RECOVERY_LABEL, create_repository, generate_key
@@ -104,6 +109,15 @@ class PreparedRepositories:
     manifests: list[Manifest] = field(default_factory=list)
     report: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+
+    @property
+    def lock_days(self) -> dict[str, int]:
+        """The lock period of each locked repository, by name. A copy in a directory has no locks."""
+        return {
+            entry.name: entry.lock_days
+            for entry in self.kit_entries
+            if entry.lock_days and supports_versions(parse_repository_address(entry.address))
+        }
 
     def choose_source(self, plan: ClusterPlan) -> tuple[str, Manifest | None]:
         """Return the name and newest snapshot of the repository to restore from. The first repository wins a tie."""
@@ -308,6 +322,7 @@ def init_cluster(
             standby_heartbeat=standby_heartbeat,
             helm_values=helm_values,
             first_admin_token_hash=hash_token(admin_token) if admin_token else "",
+            min_lock_days=prepared.lock_days,
         )
         authority = directory / CERTIFICATES_DIRECTORY
         if own_kit is None:
@@ -527,8 +542,10 @@ def _recover_repositories(
             may_create = name in addresses and entry.encrypted
             restore_key_objects(single_kit, address, clock_ms(), name=name if may_create else "")
             keys = [ensure_cluster_key(single_kit, address, clock_ms()), entry.recovery_key] if entry.encrypted else []
-            entry = prepare_kit_entry(name, address, keys, clock_ms())
+            current_entry = prepare_kit_entry(name, address, keys, clock_ms())
             _record_latest_snapshot(prepared, name, address, KeyFile.from_kit(single_kit), kit.cluster_name)
+            # Only now is it certain that the kit accepts the protection which the repository claims.
+            entry = current_entry
         except QuiesceError as error:
             if name in addresses:
                 raise
