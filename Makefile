@@ -290,11 +290,12 @@ record-baseline: build group-lint ## Accept an intended break of the protocol, s
 install-hooks: build group-lint ## Run the quick linters before each commit
 	@$(BIN)/pre-commit install
 
+# Without --strict, pip-audit succeeds even if it could not look up a single package.
 .PHONY: audit
 audit: build ## Look for known vulnerabilities in the dependencies; needs the internet, and cargo-deny
 	@$(UV) pip install --quiet pip-audit
 	@mkdir -p build && $(EXPORT_LOCK) --all-extras --all-groups >build/requirements.txt
-	@$(BIN)/pip-audit --disable-pip --require-hashes --requirement build/requirements.txt
+	@$(BIN)/pip-audit --strict --disable-pip --require-hashes --requirement build/requirements.txt
 	@cd core/native && cargo deny check
 
 ##@ Documentation and benchmarks

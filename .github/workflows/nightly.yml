@@ -1,4 +1,4 @@
-# The suites that take too long for each change.
+# The suites that take too long for each change, and the audit, whose result changes even if the code does not.
 name: Nightly
 
 on:
@@ -38,6 +38,7 @@ jobs:
           - test-chaos MINUTES=15 STANDBY=1
           - test-interop LARGE=1
           - package
+          - audit
     steps:
       - uses: actions/checkout@v5
         with:
@@ -49,6 +50,8 @@ jobs:
           python: "3.11"
       - if: matrix.target == 'kubernetes'
         run: sudo apt-get install --yes mmdebstrap debian-archive-keyring
+      - if: matrix.target == 'audit'
+        run: cargo install --locked cargo-deny@0.22.3
       - name: Prepare for power cuts, which need root
         if: matrix.target == 'test-power-cuts' || matrix.target == 'test-mutants'
         run: |
