@@ -283,6 +283,7 @@ def rotate_keys(objects: EncryptedStore, repository_id: str, keys: Mapping[str, 
     """Add a master key for new objects, and replace all existing user keys with `keys` (by label).
 
     Existing objects are not re-encrypted, so anyone who kept a copy of the old master keys can still read them.
+    Those keys also remain valid for any object, so their holder can still forge snapshots.
     """
     old_slots = read_key_slots(objects.inner)
     master_keys = (*objects.keyring.master_keys, generate_master_key())

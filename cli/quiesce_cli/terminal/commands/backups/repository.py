@@ -358,7 +358,8 @@ def remove_repository_key(output: Output, repository: str, key_id: str) -> None:
 
     $ quiesce repository keys remove s3://backups/shop 3fa9c1d0
 
-    To make sure that the key's owner cannot decrypt future snapshots, also run `keys rotate`.
+    The key's owner may have saved the master key, so also run `keys rotate`. If the key has leaked, that is not
+    enough: see docs/runbooks/key-leaked.md
     """
     _, objects = _open_for_key_change(repository)
     slot = f"{KEYS}/{key_id}.json"
@@ -386,8 +387,11 @@ def rotate_master_key(output: Output, repository: str, recovery_key_file: Path) 
     $ quiesce repository keys rotate s3://backups/shop recovery-kit.toml
 
     Only two keys remain valid: the recovery key, and the cluster's key, which this command reads from --key-file or
-    QUIESCE_KEY_FILE. If the cluster's key has leaked, first add a new key with `keys add` and install it on all
+    QUIESCE_KEY_FILE. To replace the cluster's key, first add a new key with `keys add` and install it on all
     daemons. Then run this command with the new key.
+
+    Rotation is not enough after a leak, because the old master key can still read existing data and forge snapshots.
+    Move to a new repository instead: see docs/runbooks/key-leaked.md
 
     RECOVERY_KEY_FILE is the recovery kit, or a file that contains the recovery key. If the file does not exist, it is
     created with a new recovery key, and the old recovery key is removed.
@@ -424,7 +428,8 @@ def rotate_master_key(output: Output, repository: str, recovery_key_file: Path) 
         f"Repository {repository} has a new master key.",
         f"Keys that stay valid: the cluster's key in {cluster_key_file}, the recovery key in {recovery_key_file}.",
         f"Keys that were removed: {removed_keys}.",
-        "Anyone who has a valid key can read new snapshots. If one has leaked, see docs/runbooks/key-leaked.md",
+        "The old master key can still read existing data and forge snapshots.",
+        "If a key has leaked, move to a new repository: see docs/runbooks/key-leaked.md",
         f"Now update the recovery kit: `{write_command}`",
     ]
     json_form = {
