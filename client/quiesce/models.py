@@ -1193,7 +1193,7 @@ class PolicyChange(Model[policies_pb2.PolicyChange], message=policies_pb2.Policy
         action: ``Literal['unspecified', 'created', 'changed', 'unchanged']``.
         policy: ``Policy | None``. The policy after the change, without `events`.
         previous: ``PolicySpec | None``. The settings before the change. Set only if they were changed.
-        loss: ``str``. A human-readable description of the backups that the change gives up. If it is set, the change
+        loss: ``str``. A human-readable description of the protection that the change gives up. If it is set, the change
             needs `confirm`.
     """
 

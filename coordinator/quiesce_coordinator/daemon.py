@@ -70,6 +70,7 @@ from quiesce_coordinator.jobs.recovery.recovery_handler import RecoveryHandler
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_coordinator.jobs.spool import Spool
 from quiesce_coordinator.policies.store import PolicyStore
+from quiesce_coordinator.policies.watch import PolicyWatch
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.lineage import LineageChecker
@@ -145,6 +146,7 @@ async def serve(config: CoordinatorConfig) -> None:
     heartbeats = Heartbeats(config.heartbeats, config.standby_heartbeat)
     heartbeats_task = asyncio.create_task(heartbeats.run())
     incidents = IncidentLog(has_webhook=bool(config.webhook))
+    policy_watch = PolicyWatch(incidents)
     webhook = None
     if config.webhook:
         webhook = Webhook(config.webhook, incidents, coordinator=config.own_name, clock=read_clocks)
@@ -152,11 +154,12 @@ async def serve(config: CoordinatorConfig) -> None:
         # `run` also returns when a restored or salvaged cluster takes over the addresses. Start again in that case.
         while not stop.is_set():
             async with DaemonClient(config.cluster, name="coordinator") as client:
-                await RunningCoordinator(config, client, heartbeats, incidents).run(stop, webhook)
-        if webhook is not None:
-            await webhook.report_stop()
+                await RunningCoordinator(config, client, heartbeats, incidents, policy_watch).run(stop, webhook)
     finally:
         heartbeats_task.cancel()
+        # Also after an unexpected error, which the event behind an unsent incident may have caused.
+        if webhook is not None:
+            await webhook.report_stop()
 
 
 async def _check_repository_users(locations: Iterable[str]) -> None:
@@ -171,7 +174,12 @@ class RunningCoordinator:
     """The components of a coordinator, bound to one cluster id. They are built from the bottom layer up."""
 
     def __init__(
-        self, config: CoordinatorConfig, client: DaemonClient, heartbeats: Heartbeats, incidents: IncidentLog
+        self,
+        config: CoordinatorConfig,
+        client: DaemonClient,
+        heartbeats: Heartbeats,
+        incidents: IncidentLog,
+        policy_watch: PolicyWatch,
     ) -> None:
         """Create the RPC server and the shared state, then the jobs, upkeep, health monitor and gRPC services."""
         self._config = config
@@ -189,7 +197,7 @@ class RunningCoordinator:
             client, holder=config.own_name, address=config.own_address, clock_ms=lambda: read_clocks().mono_ms
         )
         incidents.get_cluster_id = lambda: client.cluster_id
-        policies = PolicyStore(client)
+        policies = PolicyStore(client, policy_watch)
         backups = JobStore(client, JOB_KIND_BACKUP)
         repositories = Repositories(
             client,

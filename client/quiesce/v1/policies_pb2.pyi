@@ -508,7 +508,7 @@ class UpdatePolicyRequest(_message.Message):
     do not count as missed. If this field is set, `fields` may be empty.
     """
     confirm: _builtins.bool
-    """Accept that the change shortens retention or the recovery window."""
+    """Accept that the change weakens the policy."""
     @_builtins.property
     def spec(self) -> Global___PolicySpec:
         """The new values of the fields in `fields`."""
@@ -549,7 +549,7 @@ class ApplyPoliciesRequest(_message.Message):
     dry_run: _builtins.bool
     """Validate the request and return its changes, without making them. It needs no confirmation."""
     confirm: _builtins.bool
-    """Accept that the changes shorten retention or the recovery window, or delete snapshots that exist."""
+    """Accept that the changes weaken a policy, or delete snapshots that exist."""
     max_response_bytes: _builtins.int
     """The maximum response size in bytes. Defaults to 4 MiB."""
     @_builtins.property
@@ -606,7 +606,7 @@ class PolicyChange(_message.Message):
     LOSS_FIELD_NUMBER: _builtins.int
     action: Global___PolicyAction.ValueType
     loss: _builtins.str
-    """A human-readable description of the backups that the change gives up. If it is set, the change needs `confirm`."""
+    """A human-readable description of the protection that the change gives up. If it is set, the change needs `confirm`."""
     @_builtins.property
     def policy(self) -> Global___Policy:
         """The policy after the change, without `events`."""

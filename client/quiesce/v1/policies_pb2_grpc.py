@@ -30,8 +30,10 @@ class PoliciesStub(object):
     backups. Responses are limited to 4 MiB, unless the request allows more. To take a policy's backup now, call
     Backups.Create.
 
-    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would shorten retention
-    or the recovery window, or delete snapshots that exist. The error lists the snapshots if their repository responds.
+    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would weaken a policy
+    or delete snapshots that exist. The error lists the snapshots if their repository responds. A policy is weaker if it
+    has shorter retention, a shorter recovery window, a slower schedule, or fewer repositories, databases, drills or
+    assertions.
     """
 
     def __init__(self, channel):
@@ -82,8 +84,10 @@ class PoliciesServicer(object):
     backups. Responses are limited to 4 MiB, unless the request allows more. To take a policy's backup now, call
     Backups.Create.
 
-    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would shorten retention
-    or the recovery window, or delete snapshots that exist. The error lists the snapshots if their repository responds.
+    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would weaken a policy
+    or delete snapshots that exist. The error lists the snapshots if their repository responds. A policy is weaker if it
+    has shorter retention, a shorter recovery window, a slower schedule, or fewer repositories, databases, drills or
+    assertions.
     """
 
     def Create(self, request, context):
@@ -190,8 +194,10 @@ class Policies(object):
     backups. Responses are limited to 4 MiB, unless the request allows more. To take a policy's backup now, call
     Backups.Create.
 
-    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would shorten retention
-    or the recovery window, or delete snapshots that exist. The error lists the snapshots if their repository responds.
+    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would weaken a policy
+    or delete snapshots that exist. The error lists the snapshots if their repository responds. A policy is weaker if it
+    has shorter retention, a shorter recovery window, a slower schedule, or fewer repositories, databases, drills or
+    assertions.
     """
 
     @staticmethod

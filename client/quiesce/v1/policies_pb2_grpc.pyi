@@ -31,8 +31,10 @@ class PoliciesStub:
     backups. Responses are limited to 4 MiB, unless the request allows more. To take a policy's backup now, call
     Backups.Create.
 
-    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would shorten retention
-    or the recovery window, or delete snapshots that exist. The error lists the snapshots if their repository responds.
+    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would weaken a policy
+    or delete snapshots that exist. The error lists the snapshots if their repository responds. A policy is weaker if it
+    has shorter retention, a shorter recovery window, a slower schedule, or fewer repositories, databases, drills or
+    assertions.
     """
 
     @_typing.overload
@@ -67,8 +69,10 @@ class PoliciesAsyncStub(PoliciesStub):
     backups. Responses are limited to 4 MiB, unless the request allows more. To take a policy's backup now, call
     Backups.Create.
 
-    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would shorten retention
-    or the recovery window, or delete snapshots that exist. The error lists the snapshots if their repository responds.
+    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would weaken a policy
+    or delete snapshots that exist. The error lists the snapshots if their repository responds. A policy is weaker if it
+    has shorter retention, a shorter recovery window, a slower schedule, or fewer repositories, databases, drills or
+    assertions.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -99,8 +103,10 @@ class PoliciesServicer(metaclass=_abc_1.ABCMeta):
     backups. Responses are limited to 4 MiB, unless the request allows more. To take a policy's backup now, call
     Backups.Create.
 
-    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would shorten retention
-    or the recovery window, or delete snapshots that exist. The error lists the snapshots if their repository responds.
+    Create, Update and Apply fail with RETENTION_NOT_CONFIRMED, unless `confirm` is set, if they would weaken a policy
+    or delete snapshots that exist. The error lists the snapshots if their repository responds. A policy is weaker if it
+    has shorter retention, a shorter recovery window, a slower schedule, or fewer repositories, databases, drills or
+    assertions.
     """
 
     @_abc_1.abstractmethod

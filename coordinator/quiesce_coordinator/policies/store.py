@@ -18,6 +18,7 @@ from quiesce_coordinator.cluster_state.documents import (
 )
 from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.policies.spec import decode_spec
+from quiesce_coordinator.policies.watch import PolicyWatch
 from quiesce_core.schema.system import POLICY, POLICY_KEY
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.manifest import PolicyDocument
@@ -34,11 +35,24 @@ MAX_POLICIES = 1_000
 
 
 class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
-    """Reads and writes policies. `changed` is set after each write, and wakes the work queue."""
+    """Reads and writes policies. `changed` is set after each write, and wakes the work queue.
 
-    def __init__(self, client: DaemonClient) -> None:
+    A coordinator passes its `watch`, which then sees every policy before any other part of the coordinator does.
+    """
+
+    def __init__(self, client: DaemonClient, watch: PolicyWatch | None = None) -> None:
         super().__init__(client, POLICIES)
         self.changed = asyncio.Event()
+        self._watch = watch
+
+    async def load_all(self) -> list[StoredDocument[BackupPolicy]]:
+        """Return all readable policies in no particular order, and report any that have become weaker."""
+        if self._watch is None:
+            return await super().load_all()
+        seen_before_load = self._watch.seen
+        entries = await super().load_all()
+        self._watch.compare((entry.value for entry in entries), seen_before_load)
+        return entries
 
     async def compare_and_set(self, entry: StoredDocument[BackupPolicy], value: BackupPolicy) -> None:
         """Write a policy if it has not changed since it was read."""

@@ -43,7 +43,7 @@ _LOSS_CHECK_SHARE = 0.5
 class SaveOptions:
     """How to save policy settings."""
 
-    # The caller accepts that backups are given up.
+    # The caller accepts that a policy gets weaker.
     confirm: bool = False
     dry_run: bool = False
     # Also pause or resume the policies.
@@ -59,7 +59,7 @@ class PolicyEdit:
     policy: BackupPolicy
     # The settings before the change, or None for a new policy.
     previous: PolicySpec | None
-    # The backups that the change gives up, if any.
+    # The protection that the change gives up, if any.
     loss: str = ""
 
     @property
@@ -116,7 +116,7 @@ class PolicyEditor:
 
         Raises:
             InvalidRequest, UnknownDatabase, UnknownRepository, ContinuousPolicyExists: the settings are refused.
-            RetentionNotConfirmed: the settings give up backups.
+            RetentionNotConfirmed: the settings weaken a policy, or delete snapshots.
         """
         async with self._lock:
             edits = await retry_on_conflict(lambda: self._try_save(edit, options))
@@ -196,7 +196,7 @@ class PolicyEditor:
     async def _describe_losses(
         self, old_specs: Mapping[str, PolicySpec], specs: Sequence[PolicySpec], options: SaveOptions
     ) -> dict[str, str]:
-        """Return which backups each policy gives up, by name. Raises RetentionNotConfirmed."""
+        """Return what protection each policy gives up, by name. Raises RetentionNotConfirmed."""
         if options.confirm and not options.dry_run:
             return {}
         loop = asyncio.get_running_loop()

@@ -1,80 +1,31 @@
-"""Finds out whether new policy settings would give up backups, in which case they need a confirmation.
+"""Finds out whether new policy settings would give up protection, in which case they need a confirmation.
 
-Shorter rules are recognized from the settings alone, so the decision does not depend on a repository being reachable.
-The repositories are read to show which snapshots would go, and to find snapshots that the settings newly apply to.
+`describe_weakening` judges the settings. This module reads the repositories, to show which snapshots would go, and to
+find snapshots that the settings newly apply to.
 """
 
 from __future__ import annotations
 
 import asyncio
+import copy
 import sys
-from collections.abc import Iterator
 
 from quiesce.errors import QuiesceError, RepositoryMissing
-from quiesce.text import format_amount, format_duration, format_exact_duration
+from quiesce.text import format_amount
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.policies.retention import RetentionCandidate, keeps_all
-from quiesce_coordinator.policies.spec import estimate_interval_ms, list_repository_names, list_rule_spans
+from quiesce_coordinator.policies.spec import list_repository_names
+from quiesce_coordinator.policies.weakening import describe_weakening
 from quiesce_coordinator.upkeep.pruner import CopyConstraints, SnapshotOwner, plan_repository_retention
 from quiesce_coordinator.upkeep.queue import UpkeepContext
 from quiesce_core.repository import Repository
 from quiesce_core.repository.storage.waiting import limit_repository_wait
 
-# The estimates for two equivalent schedules differ a little, because months and days vary in length.
-_ESTIMATE_TOLERANCE = 0.9
 _MAX_LISTED_SNAPSHOTS = 5
 
 
-def describe_shorter_retention(old: PolicySpec, new: PolicySpec, now_ms: int) -> Iterator[str]:
-    """Yield a sentence for each way in which the new settings of a policy keep less than the old ones."""
-    policy = f"policy `{new.name}`"
-    if new.continuous_ms < old.continuous_ms:
-        effect = f"shrinks to {format_exact_duration(new.continuous_ms)}" if new.continuous_ms else "is turned off"
-        yield (
-            f"The recovery window of {policy}, which is {format_exact_duration(old.continuous_ms)} long, {effect}, so "
-            "earlier times can no longer be restored."
-        )
-    if keeps_all(new.retention):
-        return
-    if keeps_all(old.retention):
-        yield f"So far {policy} has kept all snapshots, and now it will delete those that its rules do not keep."
-        return
-
-    reductions = []
-    for field, old_value in old.retention.ListFields():
-        new_value = getattr(new.retention, field.name)
-        if new_value < old_value:
-            format_value = format_exact_duration if field.name.endswith("_ms") else str
-            name = field.name.removesuffix("_ms")
-            reductions.append(f"`{name}` from {format_value(old_value)} to {format_value(new_value)}")
-    if reductions:
-        yield f"The retention of {policy} is reduced: {', '.join(reductions)}."
-    else:
-        yield from _describe_displaced_rules(old, new, now_ms)
-
-
-def _describe_displaced_rules(old: PolicySpec, new: PolicySpec, now_ms: int) -> Iterator[str]:
-    """Yield a sentence for each rule that counts snapshots, and so keeps less because backups become more frequent."""
-    old_interval_ms = estimate_interval_ms(old, now_ms)
-    old_spans = list_rule_spans(old.retention, old_interval_ms)
-    new_spans = list_rule_spans(new.retention, estimate_interval_ms(new, now_ms))
-    for old_span, new_span in zip(old_spans, new_spans, strict=True):
-        # Any rule will do that keeps snapshots as closely spaced, and for as long, as the old rule did.
-        spacing_ms = max(old_span.period_ms, old_interval_ms)
-        is_still_kept = any(
-            span.period_ms * _ESTIMATE_TOLERANCE <= spacing_ms
-            and span.length_ms >= old_span.length_ms * _ESTIMATE_TOLERANCE
-            for span in new_spans
-        )
-        if not is_still_kept:
-            yield (
-                f"With the new schedule, the rule `{old_span.name}` of policy `{new.name}` keeps a snapshot for about "
-                f"{format_duration(new_span.length_ms / 1000)} instead of {format_duration(old_span.length_ms / 1000)}."
-            )
-
-
 async def describe_loss(context: UpkeepContext, old: PolicySpec | None, new: PolicySpec, timeout_s: float) -> str:
-    """Return which backups a policy gives up with its new settings, or an empty string if it gives up none.
+    """Return what protection a policy gives up with its new settings, or an empty string if it gives up none.
 
     Args:
         context: the cluster and its repositories.
@@ -83,7 +34,12 @@ async def describe_loss(context: UpkeepContext, old: PolicySpec | None, new: Pol
         timeout_s: how long to wait for a repository. One that does not respond may contain snapshots that would be
             deleted, so that counts as a loss.
     """
-    sentences = list(describe_shorter_retention(old, new, context.clock())) if old else []
+    sentences = []
+    if old is not None:
+        # Another time zone only might cost a snapshot. The repositories show below whether it does.
+        old_in_new_zone = copy.deepcopy(old)
+        old_in_new_zone.schedule.zone = new.schedule.zone
+        sentences = describe_weakening(old_in_new_zone, new)
     if keeps_all(new.retention):
         return " ".join(sentences)
 

@@ -21,7 +21,7 @@ minLockDays: {}
 
 # Backup policies, in the format of `quiesce policies apply`: see docs/guide/backups.md. Without a policy, no backups
 # are scheduled. Every installation, upgrade and rollback applies this list. Removing a policy from the list does not
-# delete it, and a change that shortens retention is refused until you confirm it: see docs/guide/kubernetes.md.
+# delete it, and a change that weakens a policy is refused until you confirm it: see docs/guide/kubernetes.md.
 policies: []
 # - name: nightly
 #   schedule: {cron: "30 2 * * *"}

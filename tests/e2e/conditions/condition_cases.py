@@ -645,10 +645,23 @@ def configure_heartbeat_without_policy(site: Production) -> Case:
 
 @provokes(ConditionKind.DATABASE_WITHOUT_POLICY, "people")
 def select_one_database(site: Production) -> Case:
-    site.run("policies", "update", POLICY, "--database", "orders")
+    site.run("policies", "update", POLICY, "--database", "orders", "--yes")
     condition = yield
     assert condition.remedy.startswith("Add it to a policy")
     site.run("policies", "update", POLICY, "--all-databases")
+
+
+@provokes(ConditionKind.PROTECTION_WEAKENED, f"policy/{POLICY}")
+def remove_copy_briefly(site: Production) -> Case:
+    site.run("policies", "update", POLICY, "--no-copies", "--yes")
+    site.run("policies", "update", POLICY, "--copy-to", "offsite")
+    condition = yield
+    assert "`offsite` gets no more backups" in condition.detail
+    # The warning would last a day, but a restart ends it too.
+    for coordinator in list_daemons(site, "coordinator"):
+        coordinator.stop()
+    site.start(*list_daemons(site, "coordinator"))
+    site.wait_for_coordinator()
 
 
 @provokes(ConditionKind.POLICY_PAUSED, POLICY)

@@ -17,7 +17,7 @@ from dev.harness.cli import quiesce
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
 from quiesce.errors import ExitCode
-from quiesce_coordinator.health.conditions import Condition, Severity
+from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
 from tests.e2e.conditions.condition_cases import (
     CASES,
     LOCAL,
@@ -227,9 +227,14 @@ def test_condition_is_shown_and_its_remedy_ends_it(
         raise
 
 
+def is_healthy(shown: Severities) -> bool:
+    """Many cases pause or delete a policy, and the report of that stays for a day."""
+    return all(kind == ConditionKind.PROTECTION_WEAKENED for kind, _ in shown)
+
+
 def run_case(views: Views, case: ConditionCase) -> None:
     key = str(case.kind), case.subject.format(subnet=views.site.subnet)
-    views.wait_for(VIEWS, lambda shown: not shown, "a healthy site")
+    views.wait_for(VIEWS, is_healthy, "a healthy site")
     with contextlib.closing(case.provoke(views.site)) as steps:
         next(steps)
         views.wait_for(case.views, lambda shown: key in shown, f"the condition {key}")
@@ -241,4 +246,4 @@ def run_case(views: Views, case: ConditionCase) -> None:
             steps.send(condition)
         views.wait_for(VIEWS, lambda shown: key not in shown, f"the end of {key}")
         next(steps, None)
-    views.wait_for(["status"], lambda shown: not shown, "a healthy site after the case")
+    views.wait_for(["status"], is_healthy, "a healthy site after the case")

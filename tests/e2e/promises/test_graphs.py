@@ -51,7 +51,7 @@ def check_failover(production: Production, standby: Production) -> None:
         assert f"quiesce policies update {POLICY} --resume" in standby.run("standby", "promote", "--force", "--yes")
         write_person(client, 101)
     production.s3.kill()
-    standby.run("policies", "update", POLICY, "--repository", "offsite", "--no-copies")
+    standby.run("policies", "update", POLICY, "--repository", "offsite", "--no-copies", "--yes")
     standby.run("policies", "update", POLICY, "--resume")
     wait_for_site_archive(standby)
     until(lambda: "does not need it" in standby.try_run("status").output, 60, "the loss of `default` is noticed")

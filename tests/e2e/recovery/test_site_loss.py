@@ -159,7 +159,7 @@ def test_staging_shares_data_but_no_credentials(production: Production) -> None:
 
     # Its policy cannot reach the repositories of production.
     refused(production.try_run("policies", "update", POLICY, "--resume"), UnknownRepository, "offsite")
-    production.run("policies", "update", POLICY, "--no-copies")
+    production.run("policies", "update", POLICY, "--no-copies", "--yes")
     production.run("policies", "update", POLICY, "--resume")
     production.run("backup", "--policy", POLICY)
     assert len(production.run_json("snapshots", "--context", NAME)["snapshots"]) == 1
@@ -177,7 +177,7 @@ def test_restore_waits_for_daemons_and_gaps_in_protection_are_named(tmp_path: Pa
         site.run("console", "-c", "CREATE DATABASE orders; CREATE DATABASE cache")
         site.run("policies", "create", POLICY, *DAILY, "--copy-to", "offsite")
         site.back_up()
-        site.run("policies", "update", POLICY, "--database", "orders")
+        site.run("policies", "update", POLICY, "--database", "orders", "--yes")
         assert "warning  Database cache is not backed up by any policy" in site.try_run("status").output
         assert "no webhook and no heartbeat" in site.try_run("doctor").output
 
@@ -211,7 +211,7 @@ def test_restore_waits_for_daemons_and_gaps_in_protection_are_named(tmp_path: Pa
             restore.kill()
 
         site.wait_for_coordinator()
-        site.run("policies", "update", POLICY, "--database", "orders", "--every", "12h")
+        site.run("policies", "update", POLICY, "--database", "orders", "--every", "12h", "--yes")
         until(lambda: "paused since the restore" in site.try_run("doctor").output, 60, "the pause is an error")
         findings = site.try_run("doctor").output
         assert "not backed up by any policy" not in findings

@@ -107,7 +107,7 @@ def test_reading_split_brain_writes_requires_source_cluster(tmp_path: Path) -> N
             new.insert("b", wait=False)
             split = old.insert("x", wait=False)
             extend_archive(old, split)
-            new.run("policies", "update", CONTINUOUS_POLICY, "--no-copies")
+            new.run("policies", "update", CONTINUOUS_POLICY, "--no-copies", "--yes")
             resume_backups(new)
             copied = Archive(open_repository(copy), old_id)
             split_ms = parse_target(split).time_ms

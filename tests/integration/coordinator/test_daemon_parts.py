@@ -16,6 +16,7 @@ from quiesce_coordinator import daemon
 from quiesce_coordinator.config import parse_coordinator_config
 from quiesce_coordinator.health.heartbeats import Heartbeats
 from quiesce_coordinator.incidents import IncidentLog
+from quiesce_coordinator.policies.watch import PolicyWatch
 from quiesce_core.repository import open_repository
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import new_repository
@@ -34,7 +35,10 @@ async def test_backups_of_a_policy_are_copied_and_pruned(tmp_path: Path, monkeyp
         "repositories": f"offsite={there}",
         "spool_directory": str(tmp_path / "spool"),
     }
-    coordinator = daemon.RunningCoordinator(parse_coordinator_config(settings), client, Heartbeats({}), IncidentLog())
+    incidents = IncidentLog()
+    coordinator = daemon.RunningCoordinator(
+        parse_coordinator_config(settings), client, Heartbeats({}), incidents, PolicyWatch(incidents)
+    )
     running = asyncio.create_task(coordinator.run(stop, None))
     try:
         async with AsyncCoordinator(settings["listen"]) as coordinator_client:

@@ -21,6 +21,7 @@ from quiesce_coordinator.jobs.backup.steps import JobTimeouts
 from quiesce_coordinator.jobs.manager import JobHandler, JobManager
 from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_coordinator.policies.store import PolicyStore
+from quiesce_coordinator.policies.watch import PolicyWatch
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_coordinator.upkeep.pruner import Pruner
@@ -96,7 +97,9 @@ def make_lineage_checker(cluster: InProcessCluster) -> LineageChecker:
 
 def make_context(cluster: InProcessCluster, repositories: Repositories, clock: Callable[[], int]) -> UpkeepContext:
     client = cluster.async_client
-    return UpkeepContext(client, PolicyStore(client), repositories, make_lineage_checker(cluster), clock, IncidentLog())
+    incidents = IncidentLog()
+    policies = PolicyStore(client, PolicyWatch(incidents))
+    return UpkeepContext(client, policies, repositories, make_lineage_checker(cluster), clock, incidents)
 
 
 def make_monitor(cluster: InProcessCluster, repositories: Repositories, clock: Callable[[], int]) -> RepositoryMonitor:

@@ -59,6 +59,7 @@ class Coordinator:
         context = make_context(cluster, self.repositories, lambda: self.time_ms)
         self.jobs = self.leading.jobs
         self.policies = context.policies
+        self.incidents = context.incidents
         self.published = list[str]()
         self.scheduler = Scheduler(context, self.jobs, lambda policy_name, _: self.published.append(policy_name))
         self.service = PoliciesService(context, WorkQueue(context), self.scheduler, admit=nullcontext)

@@ -78,7 +78,8 @@ class Shop:
 
     def wait_for_conditions(self, *expected: str) -> dict[str, Any]:
         """Wait until the status has exactly these severities and kinds. Those of the test machine do not count."""
-        ignored = {"warning drill-overdue", "warning repository-low"}
+        # The report of a weaker policy stays for a day, whatever the test does afterwards.
+        ignored = {"warning drill-overdue", "warning repository-low", "warning protection-weakened"}
         return self.wait_for_status(
             lambda status: (
                 {f"{entry['severity']} {entry['kind']}" for entry in status["conditions"]} - ignored == {*expected}

@@ -121,7 +121,7 @@ class AsyncPolicies(ServiceClient):
         Args:
             name: the policy name.
             paused: True pauses the schedule, and False resumes it. A running backup is not interrupted.
-            confirm: accept that the change shortens retention or the recovery window.
+            confirm: accept that the change weakens the policy, for example with shorter retention or fewer copies.
             **settings: keyword arguments of `create`. None resets a setting to its default. None for either
                 `drill_cron` or `drill_every` turns the drills off, unless you also set the other one.
 
@@ -130,14 +130,14 @@ class AsyncPolicies(ServiceClient):
 
         Raises:
             InvalidRequest: a setting is invalid.
-            RetentionNotConfirmed: the change gives up backups. The error says which.
+            RetentionNotConfirmed: the change weakens the policy. The error says how.
             UnknownDatabase: a database does not exist.
             UnknownPolicy: there is no such policy.
 
         Example:
-            >>> policy = coordinator.policies.update("nightly", every=timedelta(days=2), keep_daily=30)
+            >>> policy = coordinator.policies.update("nightly", every=timedelta(hours=12), keep_daily=30)
             >>> policy.schedule.every, policy.retention.daily
-            (datetime.timedelta(days=2), 30)
+            (datetime.timedelta(seconds=43200), 30)
             >>> coordinator.policies.update("nightly", paused=True).paused
             True
         """
@@ -160,7 +160,7 @@ class AsyncPolicies(ServiceClient):
             policies: for each policy, a dict with its `name` and the keyword arguments of `create`, or a `PolicySpec`
                 message. A setting that is left out is reset to its default.
             dry_run: return the changes without making them.
-            confirm: accept that the changes shorten retention or the recovery window, or delete existing snapshots.
+            confirm: accept that the changes weaken a policy, or delete existing snapshots.
 
         Returns:
             One change for each policy, with the `action` (`"created"`, `"changed"` or `"unchanged"`), the `policy`, and
@@ -168,7 +168,7 @@ class AsyncPolicies(ServiceClient):
 
         Raises:
             InvalidRequest: a policy is invalid. The error names it.
-            RetentionNotConfirmed: the changes give up backups. The error says which.
+            RetentionNotConfirmed: the changes weaken a policy. The error says how.
 
         Example:
             >>> [change] = coordinator.policies.apply([{"name": "monthly", "cron": "@monthly"}], dry_run=True)

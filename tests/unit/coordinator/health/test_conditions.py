@@ -14,7 +14,7 @@ from tests.e2e.conditions.condition_cases import CASES
 def test_every_kind_is_provoked_on_the_production_fixture() -> None:
     """That fixture is no standby. tests/e2e/standby stops one, and the next test has one that is behind."""
     standby_kinds = {ConditionKind.STANDBY_STOPPED, ConditionKind.STANDBY_BEHIND}
-    assert {case.kind for case in CASES} == set(ConditionKind) - standby_kinds - {ConditionKind.PROTECTION_WEAKENED}
+    assert {case.kind for case in CASES} == set(ConditionKind) - standby_kinds
 
 
 def test_standby_is_behind_only_after_the_pauses_of_an_idle_primary() -> None:

@@ -205,14 +205,18 @@ def create_policy(output: Output, /, name: str, coordinator: str, wait: bool, **
     _print_changed_policy(output, policy, "created", report_protection(output, coordinator, policy, wait=wait))
 
 
-def _call_with_confirmation(output: Output, change: Callable[..., Result]) -> Result:
-    """Make a change of policies. If the coordinator replies that it gives up backups, ask the user and repeat it."""
+def _call_with_confirmation(
+    output: Output, change: Callable[..., Result], print_preview: Callable[[], None] | None = None
+) -> Result:
+    """Make a change of policies. If the coordinator replies that it weakens one, ask the user and repeat it."""
     try:
         return change(confirm=False)
     except RetentionNotConfirmed as error:
         loss = error.fields["loss"]
     if output.confirmed:
         output.print_message(f"Warning: {loss}")
+    elif print_preview is not None:
+        print_preview()
     output.confirm_change(lambda: loss)
     return change(confirm=True)
 
@@ -274,8 +278,8 @@ def update_policy(
     $ quiesce policies update nightly --zone Europe/Berlin
 
     Settings that you do not specify are left unchanged. To remove a retention rule, set it to 0, for example
-    --keep-daily 0. --assert replaces all existing assertions. A change that shortens retention or the recovery window
-    asks for confirmation.
+    --keep-daily 0. --assert replaces all existing assertions. A change that weakens the policy, such as shorter
+    retention or fewer copies, asks for confirmation.
     """
     settings = _collect_settings(option_values)
     # Each of these flags clears a setting, which `policies.update` expresses as None.
@@ -327,15 +331,22 @@ def apply_policies(output: Output, path: Path, dry_run: bool, wait: bool, coordi
 
     The file has the form that `quiesce policies --output yaml` prints. A setting that it leaves out is reset to its
     default. Policies that are not in the file are left alone, and paused policies stay paused. If the file contains a
-    mistake, nothing is changed. A change that shortens retention or the recovery window asks for confirmation.
+    mistake, nothing is changed. The differences are always printed. A change that weakens a policy, such as shorter
+    retention or fewer copies, asks for confirmation.
     """
-    from quiesce_cli.terminal.policy_file import describe_file, read_policy_file
+    from quiesce_cli.terminal.policy_file import describe_file, format_differences, read_policy_file
 
     entries = read_policy_file(path)
     policies = connect_coordinator(coordinator).policies
     apply = partial(policies.apply, [entry.spec for entry in entries], dry_run=dry_run)
+
+    def print_differences() -> None:
+        for change in to_protos(apply(dry_run=True)):
+            if change.action == policies_pb2.POLICY_ACTION_CHANGED:
+                output.print_message("\n".join(format_differences(change.previous, change.policy.spec)))
+
     try:
-        changes = to_protos(_call_with_confirmation(output, apply))
+        changes = to_protos(_call_with_confirmation(output, apply, print_differences))
     except QuiesceError as error:
         if not isinstance(error, InvalidPolicy):
             raise
@@ -359,7 +370,7 @@ def apply_policies(output: Output, path: Path, dry_run: bool, wait: bool, coordi
 
 
 def _format_change(change: policies_pb2.PolicyChange, *, dry_run: bool) -> Iterator[str]:
-    """Yield the lines that report what `apply` did with one policy. A dry run also shows the differences."""
+    """Yield the lines that report what `apply` did with one policy, including the differences."""
     from quiesce_cli.terminal.policy_file import format_differences
 
     policy = change.policy
@@ -367,7 +378,7 @@ def _format_change(change: policies_pb2.PolicyChange, *, dry_run: bool) -> Itera
     yield f'Policy "{policy.spec.name}" {action}. {_describe_outlook(policy)}'
     if change.action == policies_pb2.POLICY_ACTION_CREATED and policy.paused:
         yield "It is paused because this cluster was restored, and the original cluster may use the same repositories."
-    if dry_run and change.action != policies_pb2.POLICY_ACTION_UNCHANGED:
+    if change.action != policies_pb2.POLICY_ACTION_UNCHANGED:
         yield from format_differences(change.previous if change.HasField("previous") else None, policy.spec)
     if change.loss:
         yield f"This change needs confirmation. {change.loss}"
