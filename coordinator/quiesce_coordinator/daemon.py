@@ -196,7 +196,6 @@ class RunningCoordinator:
         self._leadership = Leadership(
             client, holder=config.own_name, address=config.own_address, clock_ms=lambda: read_clocks().mono_ms
         )
-        incidents.get_cluster_id = lambda: client.cluster_id
         policies = PolicyStore(client, policy_watch)
         backups = JobStore(client, JOB_KIND_BACKUP)
         repositories = Repositories(

@@ -13,7 +13,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import structlog
 
@@ -37,7 +37,7 @@ class Incident:
     remedy: str
     command: str = ""
     detail: str = ""
-    # `IncidentLog.report` fills this in. The labels of the alert must not change if the cluster is replaced.
+    # The webhook fills this in, because the labels of a sent alert must not change if the cluster is replaced.
     cluster_id: str = ""
     # Unix milliseconds.
     seen_ms: int = field(default_factory=clock_ms)
@@ -61,13 +61,9 @@ class IncidentLog:
     Args:
         has_webhook: whether incidents must be kept until they are sent.
         clock_s: returns the monotonic time in seconds.
-
-    Attributes:
-        get_cluster_id: returns the id of the cluster that the coordinator serves now, if it is known.
     """
 
     def __init__(self, *, has_webhook: bool = False, clock_s: Callable[[], float] = time.monotonic) -> None:
-        self.get_cluster_id: Callable[[], str | None] = lambda: None
         self._has_webhook = has_webhook
         self._clock_s = clock_s
         # By incident id, oldest first.
@@ -85,7 +81,6 @@ class IncidentLog:
                 "The protection was weakened more often than the coordinator can report.",
                 'Search the log of the coordinator for "protection weakened".',
             )
-        incident = replace(incident, cluster_id=self.get_cluster_id() or "")
         self._entries[incident.id] = _Entry(incident, self._clock_s() + SHOWN_MS / 1000)
 
     def list_shown(self) -> list[Incident]:
@@ -106,7 +101,9 @@ class IncidentLog:
     def mark_delivered(self, sent: Collection[Incident], ended: Collection[Incident]) -> None:
         """Record that the webhook has accepted these results of `list_unsent` and `list_ended`."""
         for incident in sent:
-            self._entries[incident.id].is_sent = True
+            entry = self._entries[incident.id]
+            entry.incident = incident
+            entry.is_sent = True
         for incident in ended:
             self._entries.pop(incident.id, None)
 

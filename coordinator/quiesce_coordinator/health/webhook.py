@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import hashlib
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import msgspec
@@ -96,6 +96,8 @@ class Webhook:
         self._backoff = _Backoff()
         # A forged alert that the receiver rejects must not delay the incidents.
         self._incident_backoff = _Backoff()
+        # The last known cluster id.
+        self._cluster_id = ""
 
     async def run(self, monitor: HealthMonitor, client: AsyncClient, is_leader: Callable[[], bool]) -> None:
         """Send alerts until cancelled. On cancellation, a report in progress gets a few seconds to finish."""
@@ -118,6 +120,7 @@ class Webhook:
         Firing alerts are shared with the other coordinators through alert logs in the cluster, to avoid duplicates.
         Cluster and webhook errors are not raised. A later call retries a failed request, with exponential backoff.
         """
+        self._cluster_id = client.cluster_id or self._cluster_id
         if self._clock().mono_ms >= self._incident_backoff.retry_at_ms:
             await self._report_incidents()
         conditions = [condition for condition in conditions if condition.kind != ConditionKind.PROTECTION_WEAKENED]
@@ -158,12 +161,13 @@ class Webhook:
         ended = self._incidents.list_ended(is_stopping=is_stopping)[: _MAX_ALERTS - len(unsent)]
         if not unsent and not ended:
             return
+        unsent = [replace(incident, cluster_id=self._cluster_id) for incident in unsent]
         now_ms = self._clock().unix_ms
         alerts = [
             self._tracker.build_incident_alert(incident, now_ms, is_resolved=incident in ended)
             for incident in (*unsent, *ended)
         ]
-        body = build_request_body(alerts, alerts[0].labels["cluster"], self._coordinator, is_blind=False)
+        body = build_request_body(alerts, self._cluster_id, self._coordinator, is_blind=False)
         if await self._try_send(body, self._incident_backoff):
             self._incidents.mark_delivered(unsent, ended)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -51,9 +52,10 @@ def test_weaker_policy_needs_confirmation_and_each_coordinator_reports_it(tmp_pa
     ):
         coordinator = ("--coordinator", cluster.coordinator_address)
 
-        def count_reporters(text: str) -> int:
+        def is_reported_by_both(text: str) -> bool:
             alerts = [alert for report in receiver.reports for alert in report["alerts"]]
-            return len({alert["labels"]["coordinator"] for alert in alerts if text in alert["annotations"]["detail"]})
+            senders = {alert["labels"]["coordinator"] for alert in alerts if text in alert["annotations"]["detail"]}
+            return len(senders) == 2
 
         def read_details(address: str) -> str:
             status = quiesce("status", "--cluster", cluster.addresses, "--coordinator", address, "--output", "json")
@@ -72,5 +74,5 @@ def test_weaker_policy_needs_confirmation_and_each_coordinator_reports_it(tmp_pa
         asyncio.run(shorten_retention_directly(cluster))
 
         for text in ("`offsite` gets no more backups", "`daily` from 14 to 1"):
-            until(lambda text=text: count_reporters(text) == 2, 60, f"both coordinators report: {text}")
+            until(partial(is_reported_by_both, text), 60, f"both coordinators report: {text}")
             assert text in read_details(cluster.coordinator_address)
