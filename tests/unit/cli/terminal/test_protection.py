@@ -37,6 +37,9 @@ def answer_with(monkeypatch: pytest.MonkeyPatch, reports: list[HealthReport], **
     monkeypatch.setattr(blocking, "Policies", Mock(return_value=policies))
     monkeypatch.setattr(report, "ask_coordinators", ask := AsyncMock(side_effect=reports))
     monkeypatch.setattr(protection, "STALL_TIMEOUT_S", 0)
+    # The command compares the lag with the time that it has waited, which must not depend on the machine's speed.
+    pauses_s: list[float] = []
+    monkeypatch.setattr(protection, "time", Mock(sleep=pauses_s.append, monotonic=lambda: sum(pauses_s)))
     return ask
 
 
