@@ -187,6 +187,8 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
         requested: ``datetime | None``. When the backup was requested. It precedes the job's `started` if the job was
             queued.
         requested_by: ``str``. As in SnapshotSummary.
+        is_requested_by_account: ``bool``. Whether the job's `user` names a user account rather than a daemon. If so,
+            the job leaves the queue when that account can no longer take backups. Omitted from responses.
     """
 
     request: CreateBackupRequest | None
@@ -209,6 +211,7 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
     retention: str
     requested: datetime | None
     requested_by: str
+    is_requested_by_account: bool
 
 
 class ChangeLogStatus(Model[changes_pb2.ChangeLogStatus], message=changes_pb2.ChangeLogStatus):
@@ -388,7 +391,7 @@ class CreateBackupRequest(Model[backup_job_pb2.CreateBackupRequest], message=bac
         request_id: ``str``. An idempotency key of up to 100 characters, chosen by the caller for each backup. If the
             response is lost, retry with the same id to follow the original job instead of starting another backup.
             Reusing an id for a different request fails with REQUEST_ID_REUSED. Coordinators keep the ids of the last
-            1,000 jobs.
+            1,000 jobs. Different users may use the same id.
     """
 
     policy: str
@@ -631,8 +634,8 @@ class Job(Model[jobs_pb2.Job], message=jobs_pb2.Job):
             whether anything was changed.
         events: ``list[JobEvent]``.
         policy: ``str``. The policy that the job belongs to, if any.
-        user: ``str``. The user who requested the backup or recovery. Empty if the coordinator started it, or the
-            cluster has no users.
+        user: ``str``. The user who requested the job. Empty if the coordinator or a policy started it, or the cluster
+            has no users.
         attempts: ``int``. The number of times that the job was started, including restarts, for example after a
             coordinator takeover.
         cancelling: ``bool``. Whether cancellation was requested.

@@ -192,6 +192,7 @@ class RunningCoordinator:
             callers = CallerCache(client.users)
             authorizer.authenticate_user = callers.find_caller
             authorizer.find_cached_user = callers.find_cached_caller
+            authorizer.reauthenticate_user = callers.refresh_caller
 
         self._leadership = Leadership(
             client, holder=config.own_name, address=config.own_address, clock_ms=lambda: read_clocks().mono_ms
@@ -359,6 +360,7 @@ class RunningCoordinator:
 
         leader_loops = [
             self._jobs.run_as_leader,
+            self._backups.sweep_queue,
             self._recoveries.sweep_hidden_databases,
             self._scheduler.run,
             self._run_upkeep,

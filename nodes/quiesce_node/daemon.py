@@ -694,6 +694,7 @@ class RunningNode:
         if server.authorizer is not None:
             server.authorizer.authenticate_user = tokens.authenticate
             server.authorizer.find_cached_user = tokens.find_cached_caller
+            server.authorizer.get_current_user = tokens.get_current_caller
 
         # These calls use a separate pool, so that a client at its request limit can still discover the members.
         node_intake = server.create_intake(server.intake.calls, wrap_handler=self._forwarder.wrap_handler)

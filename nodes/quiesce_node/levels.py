@@ -23,6 +23,8 @@ LEVEL = 5
 FIRST_LEVEL = 4
 # The command types that require a level above `FIRST_LEVEL`.
 _COMMAND_LEVELS = {"replace_definition": UNDO_LEVEL}
+# The level that `ChangeAccount.keeps_administrator` requires.
+_KEEPS_ADMINISTRATOR_LEVEL = 5
 
 
 def compute_next_level(
@@ -44,7 +46,14 @@ def compute_next_level(
 
 def get_required_level(command: Command) -> int:
     """Return the level that a node needs to apply a command."""
-    return max(command.level, command.raise_level.level, _COMMAND_LEVELS.get(command.WhichOneof("command") or "", 0))
+    type_level = _COMMAND_LEVELS.get(command.WhichOneof("command") or "", 0)
+    field_level = _KEEPS_ADMINISTRATOR_LEVEL if command.change_account.keeps_administrator else 0
+    return max(command.level, command.raise_level.level, type_level, field_level)
+
+
+def can_keep_administrator(cluster_level: ClusterLevel) -> bool:
+    """Return whether all members can apply `ChangeAccount.keeps_administrator`."""
+    return cluster_level.level >= _KEEPS_ADMINISTRATOR_LEVEL
 
 
 def get_write_level(request: WriteRequest) -> int:

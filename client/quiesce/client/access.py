@@ -80,8 +80,8 @@ class AsyncUsers:
 
         Args:
             token: the token to look up (default: the caller's). Only coordinators may look up other tokens.
-            confirmed: when looking up another token, reject results that may be stale. A node that has been cut off
-                from the cluster for ten seconds then refuses the request.
+            confirmed: when looking up another token, reject results that may be stale. A node that is cut off from
+                the cluster then refuses the request.
 
         Returns:
             The user, with `name`, `roles` and `databases`.

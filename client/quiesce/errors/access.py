@@ -68,6 +68,16 @@ class UserExists(NotApplied, status=Status.ALREADY_EXISTS):
     template = "User `{user}` already exists. To change it, see `quiesce users update --help`."
 
 
+class LastAdministrator(NotApplied, status=Status.FAILED_PRECONDITION):
+    """The change would leave the cluster without a user who can manage all other users."""
+
+    template = (
+        "User `{user}` is the last administrator of all databases who can log in, and cannot be deleted, demoted, "
+        "restricted or locked. First create another administrator with `quiesce users create NAME --role admin`. To "
+        "make the change anyway, use the cluster's keys: set QUIESCE_CERTIFICATES to a daemon's certificate directory."
+    )
+
+
 class AuditLogChanged(QuiesceError, status=Status.DATA_LOSS):
     """The audit log failed its integrity check."""
 

@@ -24,7 +24,8 @@ class NotAuthenticated(NotApplied, status=Status.UNAUTHENTICATED):
     """Authentication failed: the token is missing, invalid, expired or revoked."""
 
     template = (
-        "Authentication failed: {detail}. Log in with `quiesce users login`, or set QUIESCE_TOKEN to a valid token."
+        "Authentication failed: {detail}. Log in with `quiesce users login`, or set QUIESCE_TOKEN to a valid token. "
+        "If the cluster has no users, use its keys: set QUIESCE_CERTIFICATES to a daemon's certificate directory."
     )
 
 

@@ -119,6 +119,7 @@ class BackupReport(_message.Message):
     RETENTION_FIELD_NUMBER: _builtins.int
     REQUESTED_MS_FIELD_NUMBER: _builtins.int
     REQUESTED_BY_FIELD_NUMBER: _builtins.int
+    IS_REQUESTED_BY_ACCOUNT_FIELD_NUMBER: _builtins.int
     trigger: Global___Trigger.ValueType
     node_id: _builtins.int
     """The replica being backed up, or 0 if none has been chosen yet."""
@@ -150,6 +151,10 @@ class BackupReport(_message.Message):
     """When the backup was requested, in Unix milliseconds. It precedes the job's `started_ms` if the job was queued."""
     requested_by: _builtins.str
     """As in SnapshotSummary."""
+    is_requested_by_account: _builtins.bool
+    """Whether the job's `user` names a user account rather than a daemon. If so, the job leaves the queue when that
+    account can no longer take backups. Omitted from responses.
+    """
     @_builtins.property
     def request(self) -> Global___CreateBackupRequest:
         """The request, with the policy's settings and the coordinator's defaults filled in. Responses omit `databases`."""
@@ -193,10 +198,11 @@ class BackupReport(_message.Message):
         retention: _builtins.str = ...,
         requested_ms: _builtins.int = ...,
         requested_by: _builtins.str = ...,
+        is_requested_by_account: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "data_bytes", b"data_bytes", "diverged_nodes", b"diverged_nodes", "drain_reason", b"drain_reason", "drained", b"drained", "epoch", b"epoch", "failed_attempts", b"failed_attempts", "failed_nodes", b"failed_nodes", "node_id", b"node_id", "publication", b"publication", "replicas", b"replicas", "request", b"request", "requested_by", b"requested_by", "requested_ms", b"requested_ms", "reread_reason", b"reread_reason", "retention", b"retention", "step_description", b"step_description", "trigger", b"trigger", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "data_bytes", b"data_bytes", "diverged_nodes", b"diverged_nodes", "drain_reason", b"drain_reason", "drained", b"drained", "epoch", b"epoch", "failed_attempts", b"failed_attempts", "failed_nodes", b"failed_nodes", "is_requested_by_account", b"is_requested_by_account", "node_id", b"node_id", "publication", b"publication", "replicas", b"replicas", "request", b"request", "requested_by", b"requested_by", "requested_ms", b"requested_ms", "reread_reason", b"reread_reason", "retention", b"retention", "step_description", b"step_description", "trigger", b"trigger", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -260,7 +266,8 @@ class CreateBackupRequest(_message.Message):
     request_id: _builtins.str
     """An idempotency key of up to 100 characters, chosen by the caller for each backup. If the response is lost, retry
     with the same id to follow the original job instead of starting another backup. Reusing an id for a different
-    request fails with REQUEST_ID_REUSED. Coordinators keep the ids of the last 1,000 jobs.
+    request fails with REQUEST_ID_REUSED. Coordinators keep the ids of the last 1,000 jobs. Different users may use
+    the same id.
     """
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -117,7 +117,7 @@ class Job(_message.Message):
     policy: _builtins.str
     """The policy that the job belongs to, if any."""
     user: _builtins.str
-    """The user who requested the backup or recovery. Empty if the coordinator started it, or the cluster has no users."""
+    """The user who requested the job. Empty if the coordinator or a policy started it, or the cluster has no users."""
     attempts: _builtins.int
     """The number of times that the job was started, including restarts, for example after a coordinator takeover."""
     cancelling: _builtins.bool

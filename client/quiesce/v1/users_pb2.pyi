@@ -147,9 +147,7 @@ class WhoAmIRequest(_message.Message):
     token: _builtins.str
     """The token to look up. Defaults to the caller's token. Looking up any other token requires RIGHT_COORDINATE."""
     confirmed: _builtins.bool
-    """With `token`: fail with NO_LEADER unless a quorum confirmed within the last 10 seconds that this node is up to
-    date.
-    """
+    """With `token`: fail with NO_LEADER unless a quorum confirms that this node is up to date."""
     def __init__(
         self,
         *,

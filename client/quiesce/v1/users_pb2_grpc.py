@@ -130,7 +130,8 @@ class UsersServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Deletes a user and its tokens.
+        """Deletes a user and its tokens. As in `Update`, a user who would remove the last administrator gets
+        LAST_ADMINISTRATOR.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -49,7 +49,9 @@ class UsersStub:
     SetPassword: _grpc.UnaryUnaryMultiCallable[_users_pb2.SetPasswordRequest, _users_pb2.User]
     """Changes a password, and revokes all of the user's tokens. Changing another user's password requires RIGHT_USERS."""
     Delete: _grpc.UnaryUnaryMultiCallable[_users_pb2.DeleteUserRequest, _users_pb2.DeleteUserResponse]
-    """Deletes a user and its tokens."""
+    """Deletes a user and its tokens. As in `Update`, a user who would remove the last administrator gets
+    LAST_ADMINISTRATOR.
+    """
     List: _grpc.UnaryUnaryMultiCallable[_users_pb2.ListUsersRequest, _users_pb2.ListUsersResponse]
     """Returns all users with their tokens."""
     CreateToken: _grpc.UnaryUnaryMultiCallable[_users_pb2.CreateTokenRequest, _users_pb2.Token]
@@ -78,7 +80,9 @@ class UsersAsyncStub(UsersStub):
     SetPassword: _aio.UnaryUnaryMultiCallable[_users_pb2.SetPasswordRequest, _users_pb2.User]  # type: ignore[assignment]
     """Changes a password, and revokes all of the user's tokens. Changing another user's password requires RIGHT_USERS."""
     Delete: _aio.UnaryUnaryMultiCallable[_users_pb2.DeleteUserRequest, _users_pb2.DeleteUserResponse]  # type: ignore[assignment]
-    """Deletes a user and its tokens."""
+    """Deletes a user and its tokens. As in `Update`, a user who would remove the last administrator gets
+    LAST_ADMINISTRATOR.
+    """
     List: _aio.UnaryUnaryMultiCallable[_users_pb2.ListUsersRequest, _users_pb2.ListUsersResponse]  # type: ignore[assignment]
     """Returns all users with their tokens."""
     CreateToken: _aio.UnaryUnaryMultiCallable[_users_pb2.CreateTokenRequest, _users_pb2.Token]  # type: ignore[assignment]
@@ -140,7 +144,9 @@ class UsersServicer(metaclass=_abc_1.ABCMeta):
         request: _users_pb2.DeleteUserRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_users_pb2.DeleteUserResponse, _abc.Awaitable[_users_pb2.DeleteUserResponse]]:
-        """Deletes a user and its tokens."""
+        """Deletes a user and its tokens. As in `Update`, a user who would remove the last administrator gets
+        LAST_ADMINISTRATOR.
+        """
 
     @_abc_1.abstractmethod
     def List(

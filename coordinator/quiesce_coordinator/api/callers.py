@@ -8,7 +8,7 @@ from quiesce.caching import load_in_task
 from quiesce.client.access import AsyncUsers
 from quiesce_core.server.access import Caller
 
-# A revoked token keeps working until its cache entry expires.
+# A revoked token can call the methods that need no confirmed token, such as monitoring, until its cache entry expires.
 _TOKEN_CACHE_TTL_S = 10.0
 _MAX_CACHED_TOKENS = 1_000
 
@@ -37,12 +37,18 @@ class CallerCache:
         """
         return await load_in_task((self, token, confirmed), lambda: self._get_or_fetch_caller(token, confirmed))
 
+    async def refresh_caller(self, token: str, confirmed: bool) -> Caller:
+        """Like `find_caller`, but with `confirmed`, the result reflects every revocation before this call."""
+        # A lookup that is already running cannot be shared, because it may have begun before the revocation.
+        return await (self._fetch_caller if confirmed else self.find_caller)(token, confirmed)
+
     async def _get_or_fetch_caller(self, token: str, confirmed: bool) -> Caller:
-        caller = self.find_cached_caller(token, confirmed)
-        if caller is None:
-            user = await self._users.who_am_i(token, confirmed=confirmed)
-            caller = Caller.from_user(user.proto)
-            if len(self._cache) >= _MAX_CACHED_TOKENS:
-                self._cache.clear()
-            self._cache[token, confirmed] = caller, time.monotonic() + _TOKEN_CACHE_TTL_S
+        return self.find_cached_caller(token, confirmed) or await self._fetch_caller(token, confirmed)
+
+    async def _fetch_caller(self, token: str, confirmed: bool) -> Caller:
+        user = await self._users.who_am_i(token, confirmed=confirmed)
+        caller = Caller.from_user(user.proto)
+        if len(self._cache) >= _MAX_CACHED_TOKENS:
+            self._cache.clear()
+        self._cache[token, confirmed] = caller, time.monotonic() + _TOKEN_CACHE_TTL_S
         return caller

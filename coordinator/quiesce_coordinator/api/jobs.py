@@ -14,7 +14,7 @@ import copy
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
-from quiesce.errors import DeadlineExceeded, InvalidRequest, UnknownJob
+from quiesce.errors import DeadlineExceeded, InvalidRequest, NotAllowed, UnknownJob
 from quiesce.v1 import (
     backup_job_pb2,
     backups_pb2,
@@ -168,7 +168,7 @@ class DrillsService(drills_pb2_grpc.DrillsServicer):
         else:
             # Reject invalid assertions before the job is created.
             assertions_from_messages(request.assertions)
-            job_id = await self._jobs.start(build_drill_job(request))
+            job_id = await self._jobs.start(build_drill_job(request, get_caller_name()))
         async for progress in stream_job(self._jobs, job_id):
             yield progress
 
@@ -202,8 +202,12 @@ def get_caller_name() -> str:
 
 def may_read_records() -> bool:
     """Return whether the caller is allowed to see record values."""
-    caller = CALLER.get()
-    return caller is None or RIGHT_READ in caller.rights
+    try:
+        # This also ends an open stream if its user loses the right later.
+        require_right(RIGHT_READ)
+    except NotAllowed:
+        return False
+    return True
 
 
 def redact_job(job: Job) -> Job:
@@ -214,6 +218,7 @@ def redact_job(job: Job) -> Job:
     if job.kind == JOB_KIND_BACKUP:
         # The caller may not have access to these databases.
         job.backup.request.ClearField("databases")
+        job.backup.ClearField("is_requested_by_account")
         job.backup.step_description = next((step.description for step in BackupStep if step == job.step), "")
     elif job.kind == JOB_KIND_DRILL:
         job.drill.ClearField("assertions")

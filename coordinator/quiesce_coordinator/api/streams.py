@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 from quiesce.errors import DeadlineExceeded, InvalidRequest
 from quiesce.limits import WINDOW_BYTES
 from quiesce_coordinator.jobs.spool import SpoolDirectory, append_to_file
+from quiesce_core.server.access import confirm_caller
 from quiesce_core.server.calls import Context
 
 
@@ -28,6 +29,7 @@ class FileCall:
         request = await self._read_next_request()
         if request is None or request.WhichOneof("part") != "header":
             raise InvalidRequest(detail="the first message of an upload must be its header")
+        await confirm_caller(self._context)
         return request.header
 
     async def receive_file(self, directory: SpoolDirectory, path: Path, response_type: Callable[..., Message]) -> None:
@@ -49,6 +51,7 @@ class FileCall:
                     acknowledged_bytes = received_bytes
                     await self.send(response_type(received=received_bytes))
         directory.reserve_bytes(received_bytes - acknowledged_bytes)
+        await confirm_caller(self._context)
         await self.send(response_type(received=received_bytes))
 
     async def _read_next_request(self) -> Any:

@@ -8,7 +8,7 @@ creates a `JobRunner` for each running job, and the runner calls the `JobHandler
 runner, whose next write fails with a version conflict. A queued job is taken over in the same way, but it has not
 begun an attempt yet.
 
-**Idempotency.** A request that repeats an earlier request id returns the job that the first request started.
+**Idempotency.** A request that repeats an earlier request id of its user returns the job that the first one started.
 """
 
 from __future__ import annotations
@@ -401,7 +401,7 @@ class JobManager:
 def _find_repeated_request(job: Job, jobs: Sequence[Job]) -> str:
     """Return the id of the job that this request already started, or an empty string. Raises RequestIdReused."""
     for earlier in jobs:
-        if job.request_id and earlier.request_id == job.request_id:
+        if job.request_id and (earlier.user, earlier.request_id) == (job.user, job.request_id):
             if earlier.request_digest != job.request_digest:
                 raise RequestIdReused(request_id=job.request_id, job_id=earlier.id)
             return earlier.id

@@ -4,6 +4,8 @@ Callers identify themselves with a bearer token. A user's token is random, and t
 sign their own tokens (see `signed_tokens.py`). `Authorizer` resolves a token to a `Caller`, and `MethodAccess` checks
 that the caller has the right that the method declares in its proto file. A method that declares none is always denied.
 
+A user can lose access while a call is open, so `UserCall` remembers what the call has used, and checks it again.
+
 A server without certificates has no authorizer, because anyone who can read its traffic could steal the tokens anyway.
 """
 
@@ -179,13 +181,19 @@ class Caller:
             raise NotAllowed(user=self.name, right=f"`{format_right(required_right)}` (roles that grant it: {roles})")
         if self.databases and required_right in _CLUSTER_RIGHTS:
             raise NotAllowed(user=self.name, right=f"`{format_right(required_right)}` in all databases")
+        for call in USER_CALLS.get():
+            call.used_rights.add(required_right)
 
     def can_use_database(self, database: str) -> bool:
         """Return whether the caller's rights apply to a database."""
         if database == SYSTEM:
             # The coordinators keep their state there.
             return RIGHT_COORDINATE in self.rights
-        return not self.databases or database in self.databases
+        if self.databases and database not in self.databases:
+            return False
+        for call in USER_CALLS.get():
+            call.used_databases.add(database)
+        return True
 
     def authorize_request(self, request: Message, required_right: Right.ValueType) -> None:
         """Check the rights that depend on a request's content, in addition to its method's `required_right`.
@@ -271,6 +279,9 @@ def format_roles_with_right(required_right: Right.ValueType) -> str:
 
 # Who made the current call. None if the server has no authorizer or the method is public.
 CALLER: contextvars.ContextVar[Caller | None] = contextvars.ContextVar("caller", default=None)
+# The users' calls that the running task works for. Only a batch has several. The calls of daemons are left out, because
+# their certificate grants full access anyway, and their tokens expire within minutes.
+USER_CALLS: contextvars.ContextVar[tuple[UserCall, ...]] = contextvars.ContextVar("user calls", default=())
 
 
 @dataclass(slots=True)
@@ -288,7 +299,8 @@ def authorize_stream_header(header: Message, required_right: Right.ValueType) ->
     """Authorize the header message of a client stream, and add it to the call's audit entry. Raises NotAllowed."""
     if (call := _AUDITED_CALL.get()) is not None:
         call.entry.subject.update(describe_request(header))
-    authorize_current_caller(header, required_right)
+    if (caller := CALLER.get()) is not None:
+        caller.authorize_request(header, required_right)
 
 
 def record_started_job(job_id: str) -> None:
@@ -301,18 +313,38 @@ def record_started_job(job_id: str) -> None:
         call.has_started_job = True
 
 
-def authorize_current_caller(request: Message, required_right: Right.ValueType) -> None:
-    """Raise NotAllowed unless the current caller may make this request."""
-    caller = CALLER.get()
-    if caller is not None:
-        caller.authorize_request(request, required_right)
-
-
 def require_right(required_right: Right.ValueType) -> None:
     """Raise NotAllowed unless the current caller has a right. For rights that depend on what the call ends up doing."""
     caller = CALLER.get()
     if caller is not None:
         caller.require_right(required_right)
+
+
+def check_not_revoked(*, has_started: bool = False) -> None:
+    """Raise NotAuthenticated or NotAllowed if this node has applied a revocation that affects the current call.
+
+    This takes a few microseconds. It does nothing on other servers, because they have no copy of the accounts. Pass
+    `has_started` if the call may already have changed something.
+    """
+    for call in USER_CALLS.get():
+        get_current_user = call.authorizer.get_current_user
+        try:
+            if get_current_user is not None and (user := get_current_user(call.token)) is not call.caller:
+                call.check_still_allowed(user)
+        except QuiesceError:
+            with call.wrap_late_refusal() if has_started else nullcontext():
+                raise
+
+
+async def confirm_caller(context: Context) -> None:
+    """Authenticate the user of the current call again. Call this after waiting for the client.
+
+    Raises:
+        NotAuthenticated, NotAllowed: the user has lost access that the call needs.
+        QuiesceError: this server cannot check tokens right now.
+    """
+    for call in USER_CALLS.get():
+        await call.confirm(context)
 
 
 def read_bearer_token(context: Context) -> str:
@@ -345,6 +377,9 @@ class Authorizer:
         authenticate_user: resolves a user's token, or raises NotAuthenticated. If its second argument is true, a quorum
             must have confirmed the token recently. Until this attribute is set, only daemons can authenticate.
         find_cached_user: like `authenticate_user`, but returns None instead of querying the cluster.
+        reauthenticate_user: replaces `authenticate_user` for open calls, on a server that has a cache to bypass.
+        get_current_user: resolves a token that was valid before, without waiting, or raises NotAuthenticated. Only
+            nodes can do this.
     """
 
     def __init__(self, authorities: Callable[[], bytes]) -> None:
@@ -353,6 +388,8 @@ class Authorizer:
         self.audit = AuditTrail()
         self.authenticate_user: Callable[[str, bool], Awaitable[Caller]] | None = None
         self.find_cached_user: Callable[[str, bool], Caller | None] | None = None
+        self.reauthenticate_user: Callable[[str, bool], Awaitable[Caller]] | None = None
+        self.get_current_user: Callable[[str], Caller] | None = None
         # Builds the error that users get until `authenticate_user` is set.
         self.build_not_ready_error: Callable[[], QuiesceError] = NoLeader
         self._token_cache: dict[str, _VerifiedToken] = {}
@@ -372,17 +409,18 @@ class Authorizer:
             # Check concurrently, because each check may block on an unreachable quorum.
             await asyncio.gather(*(stream.reauthorize() for stream in [*self.streams]))
 
-    async def authenticate_caller(self, context: Context, limit: TokenCheckLimit, *, confirmed: bool) -> Caller:
+    async def authenticate_caller(
+        self, token: str, context: Context, limit: TokenCheckLimit, *, confirmed: bool
+    ) -> Caller:
         """Identify the caller from the call's bearer token.
 
         If `confirmed` is set, a quorum must have confirmed a user's token recently. `limit` bounds the number of
         concurrent lookups for tokens that are not cached.
 
         Raises:
-            NotAuthenticated: the token is missing or invalid.
+            NotAuthenticated: the token is invalid.
             QuiesceError: this server cannot check tokens right now, but another node may be able to.
         """
-        token = read_bearer_token(context)
         if is_daemon_token(token):
             return self._authenticate_daemon(token)
         if self.authenticate_user is None:
@@ -408,14 +446,69 @@ class Authorizer:
         return cached.caller
 
 
-class UserStream:
-    """A context manager around a user's streaming call. If the user loses access, it aborts the block with an error."""
+class UserCall:
+    """A user's open call, with the rights and databases that it has used so far.
 
-    def __init__(self, access: MethodAccess, context: Context, caller: Caller, streams: set[UserStream]) -> None:
-        self._access = access
+    The client decides when its request arrives, and the request may then wait in queues, so the user is checked again:
+
+    * When the request or an uploaded file has arrived (`confirm_caller`).
+    * On a node, just before a command is proposed, and before a read sends a response (`check_not_revoked`). The node
+      has then applied at least the log entries that the read has seen, so a follower that was behind never reveals what
+      was written after a revocation.
+    * Every REAUTHORIZE_INTERVAL_S, for streams and for all calls to other servers than nodes (`UserStream`).
+    """
+
+    # The gRPC context is not stored here, because tasks that outlive the call inherit this object.
+    __slots__ = ("access", "authorizer", "caller", "token", "used_databases", "used_rights")
+
+    def __init__(self, access: MethodAccess, authorizer: Authorizer, token: str, caller: Caller) -> None:
+        self.access = access
+        self.authorizer = authorizer
+        self.token = token
+        # The user at the time when the call was admitted.
+        self.caller = caller
+        self.used_rights = {access.required_right}
+        self.used_databases: set[str] = set()
+
+    async def confirm(self, context: Context) -> None:
+        """Authenticate the user again, and update `CALLER`. Raises the same errors as `confirm_caller`."""
+        authenticate = self.authorizer.reauthenticate_user or self.authorizer.authenticate_user
+        assert authenticate is not None  # noqa: S101 - it has admitted the call
+        try:
+            user = await authenticate(self.token, self.access.needs_confirmed_token)
+            if user is not self.caller:
+                self.check_still_allowed(user)
+                CALLER.set(user)
+        except (NotAuthenticated, NotAllowed) as error:
+            with self.access.record_refusal(context, error) as entry:
+                entry.user = self.caller.name
+            raise
+
+    def check_still_allowed(self, user: Caller) -> None:
+        """Raise NotAllowed unless the user, in its current state, has everything that the call has used."""
+        for used_right in sorted(self.used_rights):
+            user.require_right(used_right)
+        # A call that names no database may use all of its user's databases. An empty set allows all databases.
+        needed_databases = self.used_databases or self.caller.databases
+        if user.databases and not (needed_databases and needed_databases <= user.databases):
+            raise NotAllowed(user=user.name, right="for every database that it could use before")
+
+    def wrap_late_refusal(self) -> AbstractContextManager[None]:
+        """Return a context manager for refusing a running call, whose error must not claim that nothing was changed."""
+        # A `Combine` call may contain only reads.
+        has_changed = self.access.is_mutating and self.used_rights != {RIGHT_READ}
+        return wrap_errors_after_change(
+            "The operation had already started and may still take effect", has_changed=has_changed
+        )
+
+
+class UserStream:
+    """A context manager around a call that may last long. If the user loses access, it aborts the block."""
+
+    def __init__(self, call: UserCall, context: Context) -> None:
+        self._call = call
         self._context = context
-        self._caller = caller
-        self._streams = streams
+        self._streams = call.authorizer.streams
         self._task = cast("asyncio.Task[Any]", asyncio.current_task())
         self._auth_error: QuiesceError | None = None
         self._authorized_at_s = self._task.get_loop().time()
@@ -423,42 +516,28 @@ class UserStream:
     def __enter__(self) -> None:
         self._streams.add(self)
 
-    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         self._streams.discard(self)
-        if self._auth_error is not None and error_type is asyncio.CancelledError:
+        if self._auth_error is not None and isinstance(error, asyncio.CancelledError):
             self._task.uncancel()
-            with wrap_errors_after_change(
-                "The operation had already started and may still take effect", has_changed=self._access.is_mutating
-            ):
+            with self._call.wrap_late_refusal():
                 raise self._auth_error from None
 
     async def reauthorize(self) -> None:
-        """Abort the stream if its user has lost access, or if access could not be verified for STREAM_GRACE_S.
-
-        Losing access to any database counts, even if the user may still call the method.
-        """
+        """Abort the stream if its user has lost access, or if access could not be verified for STREAM_GRACE_S."""
         clock = self._task.get_loop().time
         try:
-            await self._access.authorize_call(self._context)
+            await self._call.confirm(self._context)
         except QuiesceError as error:
             is_denied = isinstance(error, NotAuthenticated | NotAllowed)
             # Any other error means that the cluster is not responding. The token may have been revoked, but usually
             # the cluster is just applying a long schema change, so allow a grace period. Methods that help to repair
             # the cluster do not need a confirmed token, because they must keep working during an outage.
-            is_overdue = self._access.needs_confirmed_token and clock() - self._authorized_at_s > STREAM_GRACE_S
+            is_overdue = self._call.access.needs_confirmed_token and clock() - self._authorized_at_s > STREAM_GRACE_S
             if is_denied or is_overdue:
                 self._abort_stream(error)
         else:
             self._authorized_at_s = clock()
-            # `authorize_call` stored the user's current rights in CALLER. `self._caller` has the original ones.
-            caller = CALLER.get()
-            # An empty set allows all databases.
-            if caller is None or not caller.databases:
-                return
-            was_unrestricted = not self._caller.databases
-            lost_databases = self._caller.databases - caller.databases
-            if was_unrestricted or lost_databases:
-                self._abort_stream(NotAllowed(user=caller.name, right="for every database that it could use before"))
 
     def _abort_stream(self, error: QuiesceError) -> None:
         if self in self._streams:
@@ -480,23 +559,23 @@ class MethodAccess:
         self._log = structlog.get_logger(AUDIT_EVENT)
         self._authorizer = authorizer
         self._method = method
-        self._required_right = required_right or get_required_right(method)
-        self.is_public = self._required_right == RIGHT_PUBLIC
+        self.required_right = required_right or get_required_right(method)
+        self.is_public = self.required_right == RIGHT_PUBLIC
         self.has_no_side_effects = get_method_options(method).idempotency_level == MethodOptions.NO_SIDE_EFFECTS
         options = get_method_options(method).Extensions
-        self.needs_confirmed_token = self._required_right not in _REPAIR_RIGHTS and not options[repairs_cluster]
-        default_rule = AUDIT_RULE_NEVER if self._required_right in _UNAUDITED_RIGHTS else AUDIT_RULE_EACH_CALL
+        self.needs_confirmed_token = self.required_right not in _REPAIR_RIGHTS and not options[repairs_cluster]
+        default_rule = AUDIT_RULE_NEVER if self.required_right in _UNAUDITED_RIGHTS else AUDIT_RULE_EACH_CALL
         self._audit_rule = options[audit_rule] or default_rule
 
     @property
     def exists(self) -> bool:
         """Whether the protocol defines this method."""
-        return self._required_right != RIGHT_UNSPECIFIED
+        return self.required_right != RIGHT_UNSPECIFIED
 
     @property
     def is_mutating(self) -> bool:
         """Whether this method can modify state."""
-        return self._required_right not in (RIGHT_READ, RIGHT_MONITOR) or self._method == _COMBINE_METHOD
+        return self.required_right not in (RIGHT_READ, RIGHT_MONITOR) or self._method == _COMBINE_METHOD
 
     async def authorize_call(
         self, context: Context, limit: TokenCheckLimit = nullcontext, read_denied: DeniedRequestReader | None = None
@@ -514,37 +593,52 @@ class MethodAccess:
             return None
         caller = None
         try:
-            caller = await self._authorizer.authenticate_caller(context, limit, confirmed=self.needs_confirmed_token)
-            caller.require_right(self._required_right)
+            token = read_bearer_token(context)
+            caller = await self._authorizer.authenticate_caller(
+                token, context, limit, confirmed=self.needs_confirmed_token
+            )
+            caller.require_right(self.required_right)
         except (NotAuthenticated, NotAllowed) as error:
-            with self._record_refusal(context, error) as entry:
+            with self.record_refusal(context, error) as entry:
                 is_audited = self._audit_rule == AUDIT_RULE_EACH_CALL
                 if is_audited and caller is not None and read_denied is not None:
                     request = await read_denied(context, caller)
                     entry.subject.update({} if request is None else describe_request(request))
             raise
         CALLER.set(caller)
+        if RIGHT_COORDINATE not in caller.rights:
+            USER_CALLS.set((UserCall(self, self._authorizer, token, caller),))
         return caller
 
     def track_stream(self, context: Context) -> AbstractContextManager[None]:
         """Return a context manager that keeps rechecking the caller's rights while an admitted stream is open."""
-        caller = CALLER.get()
-        # Daemons are exempt: their certificate grants full access anyway, and their tokens expire within minutes.
-        if self._authorizer is None or caller is None or RIGHT_COORDINATE in caller.rights:
-            return nullcontext()
-        return UserStream(self, context, caller, self._authorizer.streams)
+        calls = USER_CALLS.get()
+        return UserStream(calls[0], context) if calls else nullcontext()
+
+    def wrap_with_tracking(self, handler: Callable[[Any, Context], Any]) -> Callable[[Any, Context], Any]:
+        """Wrap a unary handler so that it is tracked like a stream, unless the server can use `check_not_revoked`."""
+        if self._authorizer is None or self._authorizer.get_current_user is not None:
+            return handler
+
+        async def track_unary_call(request: Any, context: Context) -> Any:
+            with self.track_stream(context):
+                return await handler(request, context)
+
+        return track_unary_call
 
     def authorize_request(self, request: Message, context: Context) -> None:
         """Check the rights that depend on the request's content, and log a denial. Raises NotAllowed."""
+        if (caller := CALLER.get()) is None:
+            return
         try:
-            authorize_current_caller(request, self._required_right)
+            caller.authorize_request(request, self.required_right)
         except NotAllowed as error:
-            with self._record_refusal(context, error) as entry:
+            with self.record_refusal(context, error) as entry:
                 entry.subject.update(describe_request(request))
             raise
 
     @contextmanager
-    def _record_refusal(self, context: Context, error: QuiesceError) -> Iterator[AuditEntry]:
+    def record_refusal(self, context: Context, error: QuiesceError) -> Iterator[AuditEntry]:
         """Log a refusal, and yield its audit entry. The entry is recorded even if the caller cancels the block."""
         self._log.warning("call refused", method=self._method, source=context.peer(), reason=error.message())
         entry = self._build_audit_entry(context, error.fields.get("user", ""), None)
@@ -632,7 +726,7 @@ class MethodAccess:
         had_no_effect = failure is not None and denies_change(failure)
         if entry.user and not had_no_effect:
             manages_users = caller is not None and RIGHT_USERS in caller.rights
-            is_administrative = manages_users or self._required_right not in _UNPRIVILEGED_RIGHTS
+            is_administrative = manages_users or self.required_right not in _UNPRIVILEGED_RIGHTS
             self._record_call(audit, entry, AUDIT_CHAIN_CALLS if is_administrative else AUDIT_CHAIN_ACCESS)
             return
         if isinstance(failure, NotLeader | NoLeader | CoordinatorNotLeader):

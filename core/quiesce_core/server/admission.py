@@ -8,6 +8,7 @@ client-streaming, which looks the same on the wire, and runs each check before t
 2. Acquire a call slot from the principal's fair share (`shares.py`).
 3. Acquire a receive slot, and read the request (`receiving.py`).
 4. Check the request's size and element count, and only then parse it.
+5. Authenticate the caller again, because its access may have been revoked since the call began.
 
 The intake also converts a handler's QuiesceError to a gRPC status, and enforces the caller's maximum response size,
 which is 4 MiB by default in gRPC clients. Handlers use `paginate` to fit a list into that limit. It makes the
@@ -50,7 +51,14 @@ from quiesce.limits import (
 )
 from quiesce.rpc.error_status import abort_call, to_grpc_status
 from quiesce_core._native import MessageShape
-from quiesce_core.server.access import Authorizer, Caller, DeniedRequestReader, MethodAccess
+from quiesce_core.server.access import (
+    Authorizer,
+    Caller,
+    DeniedRequestReader,
+    MethodAccess,
+    check_not_revoked,
+    confirm_caller,
+)
 from quiesce_core.server.calls import KEEPALIVE, CallScope, Context, find_origin, get_peer_host, send_keepalives
 from quiesce_core.server.measurements import (
     IS_CLIENT_CALL,
@@ -211,7 +219,8 @@ class Intake:
         metrics = self._requests.get_method_counts(method.rpartition(".")[2]) if access.exists else MethodCounts()
         if handler.unary_unary is not None:
             unary = metrics.wrap_with_metrics(
-                self._wrap_unary_handler(inner_handler, access, admit), self._latencies.get(method)
+                self._wrap_unary_handler(access.wrap_with_tracking(inner_handler), access, admit),
+                self._latencies.get(method),
             )
             return grpc.stream_unary_rpc_method_handler(unary, **serializers)
         if handler.unary_stream is not None:
@@ -246,6 +255,8 @@ class Intake:
                     # Read the limit first, because the handler may modify the request.
                     limit = get_max_response_bytes(request)
                     response = await handler(request, context)
+                    if scope.is_read_only:
+                        check_not_revoked()
                 size_bytes = _check_response_size(response, limit)
                 if size_bytes > _SMALL_MESSAGE_BYTES:
                     # ServerOverloaded would tell the caller that nothing was changed.
@@ -377,6 +388,7 @@ class Intake:
 
         Raises:
             QuiesceError: the caller has used up its share, or `admit` rejected the call.
+            NotAuthenticated: the caller's token has been revoked or has expired since the call was admitted.
             NotAllowed: the caller may call the method, but not with this request.
             InvalidRequest: the client sent no request.
         """
@@ -399,6 +411,8 @@ class Intake:
                 PRINCIPAL.set(OWN_WORK)
         if size_bytes > _SMALL_MESSAGE_BYTES:
             _reserve_message_memory(self._pools.request_bytes, context, size_bytes)
+        # This may wait for the cluster, so it comes after the request's memory has been charged.
+        await confirm_caller(context)
         return request
 
 
@@ -447,6 +461,7 @@ async def _send_responses(context: Context, responses: Any, max_bytes: int) -> N
         async with aclosing(responses):
             async for response in responses:
                 _check_response_size(response, max_bytes)
+                check_not_revoked(has_started=True)
                 try:
                     async with asyncio.timeout(STALL_S):
                         await context.write(response)

@@ -17,16 +17,16 @@ from functools import partial
 from itertools import zip_longest
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from quiesce.errors import QuiesceError
+from quiesce.errors import NotAllowed, NotAuthenticated, QuiesceError
 from quiesce.limits import BATCHED_REQUESTS
-from quiesce_core.server.access import CALLER, Caller
+from quiesce_core.server.access import CALLER, USER_CALLS, UserCall
 from quiesce_core.server.calls import Context, get_remaining_timeout_s
-from quiesce_core.server.shares import PRINCIPAL, Pool
+from quiesce_core.server.shares import PRINCIPAL, Pool, Principal
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
-# The caller, and the remaining seconds of its calls, rounded to a tenth.
-_BatchKey = tuple[Caller | None, float]
+# The caller and the user on whose behalf it acts, and the remaining seconds of its calls, rounded to a tenth.
+_BatchKey = tuple[tuple[Principal, str] | None, float]
 # How long a batch may wait for the previous one. This keeps the deadlines of its calls close together during an outage.
 _MAX_WAIT_S = 0.05
 
@@ -34,6 +34,7 @@ _MAX_WAIT_S = 0.05
 class _Call(NamedTuple):
     request: Any
     context: Context
+    user_calls: tuple[UserCall, ...]
     timeout_s: float
     result: asyncio.Future[Any]
 
@@ -79,8 +80,10 @@ class CallBatcher(Generic[Request, Response]):
             QuiesceError: the request failed, or its whole batch did.
         """
         timeout_s = get_remaining_timeout_s(context)
+        caller = CALLER.get()
+        identity = None if caller is None else (caller.principal, caller.on_behalf_of)
         # A batch has one deadline, so only calls with nearly the same deadline may share it.
-        key = (CALLER.get(), round(timeout_s, 1))
+        key = (identity, round(timeout_s, 1))
         batch = self._collecting.get(key)
         if batch is None or len(batch.calls) == BATCHED_REQUESTS:
             batch = self._open_batch(key)
@@ -90,7 +93,7 @@ class CallBatcher(Generic[Request, Response]):
                 return None
 
         result: asyncio.Future[Response | None] = asyncio.get_running_loop().create_future()
-        batch.calls.append(_Call(request, context, timeout_s, result))
+        batch.calls.append(_Call(request, context, USER_CALLS.get(), timeout_s, result))
         try:
             return await result
         except asyncio.CancelledError:
@@ -133,10 +136,15 @@ class CallBatcher(Generic[Request, Response]):
 
     async def _run_batch(self, calls: list[_Call]) -> None:
         most_patient_call = max(calls, key=lambda call: call.timeout_s)
+        # The calls of one user may have different tokens, and each token can be revoked separately.
+        USER_CALLS.set(tuple([user_call for call in calls for user_call in call.user_calls]))
         outcomes: Sequence[Response | Exception]
         try:
             with self._open_requests.acquire(PRINCIPAL.get(), len(calls)):
                 outcomes = await self._execute([call.request for call in calls], most_patient_call.context)
+        except (NotAuthenticated, NotAllowed):
+            # Nothing was executed. Each call now runs by itself, so that only the revoked ones fail.
+            outcomes = []
         except QuiesceError as error:
             # Each call gets a copy, because raising an error modifies its traceback.
             outcomes = [error.with_fields() for _ in calls]

@@ -46,10 +46,12 @@ from quiesce_core.server.calls import Context, find_origin, get_remaining_timeou
 from quiesce_core.server.log_in_delays import LogInDelays, LogInSource
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, EvictableBlock, Pool, Principal
 from quiesce_node.api.views import ViewProvider
+from quiesce_node.levels import can_keep_administrator
 from quiesce_node.raft.timing import BarrierTimer
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
+from quiesce_node.state.commands import check_administrator_remains
 
 Result = TypeVar("Result")
 
@@ -90,6 +92,8 @@ class UserTokens:
         self._cached_accounts: Mapping[str, Account] = {}
         # Maps a token hash to its caller and its expiry time in milliseconds (0 if it never expires).
         self._tokens: dict[str, tuple[Caller, int]] = {}
+        # The entries of `_tokens` that callers have used, by token. This saves a hash in each of a call's checks.
+        self._presented_tokens: dict[str, tuple[Caller, int]] = {}
 
     async def authenticate(self, token: str, confirmed: bool) -> Caller:
         """Return the user that a token belongs to.
@@ -101,35 +105,46 @@ class UserTokens:
             NoLeader: the token is unknown here or must be confirmed, and the leader is unreachable.
         """
         caller = self.find_cached_caller(token, confirmed)
-        if caller is None:
-            try:
-                view = await self._reads.open_view(records_pb2.READ_CONSISTENCY_LINEARIZABLE, _TOKEN_REFRESH_TIMEOUT_S)
-            except QuiesceError:
-                # Do not reject the token, because another node may accept it.
-                raise NoLeader from None
-            view.close()
-            if hash_token(token) == self._first_admin_token_hash and not self._state.store.state.is_first_admin_closed:
-                # The cluster has just started, and its leader is about to create this user. Let the client retry.
-                raise NoLeader
-            caller = self._look_up_token(token)
+        return await self.authenticate_after_barrier(token) if caller is None else caller
+
+    async def authenticate_after_barrier(self, token: str) -> Caller:
+        """Like `authenticate`, but the result reflects every revocation that was acknowledged before this call."""
+        try:
+            view = await self._reads.open_view(records_pb2.READ_CONSISTENCY_LINEARIZABLE, _TOKEN_REFRESH_TIMEOUT_S)
+        except QuiesceError:
+            # Do not reject the token, because another node may accept it.
+            raise NoLeader from None
+        view.close()
+        if hash_token(token) == self._first_admin_token_hash and not self._state.store.state.is_first_admin_closed:
+            # The cluster has just started, and its leader is about to create this user. Let the client retry.
+            raise NoLeader
+        return self.get_current_caller(token)
+
+    def get_current_caller(self, token: str) -> Caller:
+        """Return the user that a token belongs to, as far as this node has applied the log. Raises NotAuthenticated."""
+        caller = self.find_cached_caller(token, confirmed=False)
         if caller is None:
             raise NotAuthenticated(detail="the token is unknown, revoked or expired, or its user is locked")
         return caller
 
     def find_cached_caller(self, token: str, confirmed: bool) -> Caller | None:
         """Return the user that a token belongs to, or None if this node must first catch up with the leader."""
-        is_outdated = confirmed and time.monotonic() - self._barriers.confirmed_at_s > TOKEN_TRUST_S
-        return None if is_outdated else self._look_up_token(token)
-
-    def _look_up_token(self, token: str) -> Caller | None:
+        if confirmed and time.monotonic() - self._barriers.confirmed_at_s > TOKEN_TRUST_S:
+            return None
         accounts = self._state.store.state.accounts
         if accounts is not self._cached_accounts:
             self._cached_accounts = accounts
             self._tokens = _index_tokens(accounts)
-        caller, expires_ms = self._tokens.get(hash_token(token), (None, 0))
-        if expires_ms and expires_ms <= clock_ms():
-            return None
-        return caller
+            self._presented_tokens.clear()
+
+        entry = self._presented_tokens.get(token)
+        if entry is None:
+            entry = self._tokens.get(hash_token(token))
+            if entry is None:
+                return None
+            self._presented_tokens[token] = entry
+        caller, expires_ms = entry
+        return None if expires_ms and expires_ms <= clock_ms() else caller
 
 
 def _index_tokens(accounts: Mapping[str, Account]) -> dict[str, tuple[Caller, int]]:
@@ -182,7 +197,10 @@ class UsersService(users_pb2_grpc.UsersServicer):
             raise NotAuthenticated(detail="user accounts are disabled because this cluster has no certificates")
         if request.token:
             caller.require_right(RIGHT_COORDINATE)
-            caller = await self._tokens.authenticate(request.token, request.confirmed)
+            if request.confirmed:
+                caller = await self._tokens.authenticate_after_barrier(request.token)
+            else:
+                caller = await self._tokens.authenticate(request.token, confirmed=False)
         account = self._state.store.state.accounts.get(caller.name)
         return _hide_token_hashes(account.user) if account is not None else User(name=caller.name)
 
@@ -268,6 +286,8 @@ class UsersService(users_pb2_grpc.UsersServicer):
         """Return the users that the caller may manage."""
         self._calls.check_cluster_id(context)
         self._proposals.check_accepts_writes()
+        # A coordinator cancels the backups of users who are missing here.
+        await self._proposals.wait_for_earlier_leaders(get_remaining_timeout_s(context))
         accounts = self._state.store.state.accounts
         all_users = (_hide_token_hashes(accounts[name].user) for name in sorted(accounts))
         users, token = paginate(request, filter(_may_manage, all_users), lambda user: user.name)
@@ -384,6 +404,12 @@ class UsersService(users_pb2_grpc.UsersServicer):
             command = ChangeAccount(
                 account=changed, delete=delete, expected_version=current_account.version if current_account else 0
             )
+            # With the cluster's keys, the caller keeps its access without any administrator.
+            caller = CALLER.get()
+            if caller is not None and RIGHT_COORDINATE not in caller.rights:
+                check_administrator_remains(self._state.store.state.accounts, command)
+                # Only the state machine can see concurrent changes of other administrators.
+                command.keeps_administrator = can_keep_administrator(self._state.level)
             try:
                 await self._proposals.propose(timeout_s=get_remaining_timeout_s(context), change_account=command)
             except NotApplied as error:

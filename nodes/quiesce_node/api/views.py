@@ -34,7 +34,7 @@ from quiesce.limits import READ_RESPONSE_BYTES, VIEW_S
 from quiesce.records.changes import WatchToken
 from quiesce.v1 import changes_pb2, databases_pb2, records_pb2
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.access import CALLER
+from quiesce_core.server.access import CALLER, check_not_revoked
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context, get_caller_timeout_s, get_remaining_timeout_s
 from quiesce_core.server.measurements import record_first_answer
@@ -352,7 +352,9 @@ async def send_stream_message(context: Context, message: Any, stall_s: float) ->
 
     Raises:
         ScanStalled: the client read nothing for `stall_s` seconds.
+        NotAuthenticated, NotAllowed: the caller has lost access.
     """
+    check_not_revoked()
     record_first_answer()
     try:
         async with asyncio.timeout(stall_s):

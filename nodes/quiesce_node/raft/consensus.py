@@ -439,6 +439,12 @@ class Consensus:
             if not pool.has_share(PRINCIPAL.get(), self._min_command_bytes):
                 raise pool.refuse(PRINCIPAL.get())
 
+    def is_new_leader(self) -> bool:
+        """Return whether this node leads, but may not have applied everything that earlier leaders acknowledged."""
+        status = self._node.status
+        _, applied_term = self._state.applied
+        return status.role == NODE_ROLE_LEADER and applied_term < status.term
+
     def _build_membership_event(self, proposal: Proposal, command: Command) -> Callable[[], None]:
         """Return a callback that proposes a membership change when it is run on the Raft thread."""
         kind, node = parse_membership_change(command.change_membership)

@@ -23,7 +23,7 @@ from quiesce.text import clock_ms
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.access import CALLER
+from quiesce_core.server.access import CALLER, USER_CALLS, check_not_revoked
 from quiesce_node.levels import set_and_check_level
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.pacing import MAX_OUTCOME_WAIT_S, ProposalPacer, wait_for_proposal
@@ -152,6 +152,21 @@ class Proposer:
             self._consensus.check_can_propose()
             raise
 
+    async def wait_for_earlier_leaders(self, timeout_s: float) -> None:
+        """On a new leader, wait until it has applied everything that earlier leaders have acknowledged.
+
+        Raises:
+            NoLeader, DeadlineExceeded, NodeOverloaded: this node could not catch up.
+        """
+        if self._consensus.is_new_leader():
+            await self._consensus.await_read_barrier(timeout_s=timeout_s)
+
+    async def _check_caller(self, timeout_s: float) -> None:
+        """Raise NotAuthenticated or NotAllowed if the calling user has lost access while its request was waiting."""
+        if USER_CALLS.get():
+            await self.wait_for_earlier_leaders(timeout_s)
+            check_not_revoked()
+
     async def propose(self, *, timeout_s: float, frees_space: bool = False, **command: Any) -> peer_pb2.Outcome:
         """Propose one command, wait until it is applied, and return its outcome.
 
@@ -181,6 +196,7 @@ class Proposer:
         size = proposed.ByteSize()
 
         async def propose_now(remaining_s: float) -> peer_pb2.Outcome:
+            await self._check_caller(remaining_s)
             # Refresh the timestamp, because the pacer may have delayed the command.
             proposed.time_ms = self.clock.now_ms()
             with self._admit_command(size, may_use_reserve) if needs_space else nullcontext():
@@ -227,6 +243,7 @@ class Proposer:
         size = sum(map(len, writes))
 
         async def append_to_log(remaining_s: float) -> Sequence[peer_pb2.Outcome]:
+            await self._check_caller(remaining_s)
             header.time_ms = self.clock.now_ms()
             if not is_control:
                 header.work_limit = self._compute_work_limit(header.user)

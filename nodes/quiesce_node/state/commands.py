@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import gc
 import struct
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -22,6 +22,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from quiesce.errors import (
     FINAL_OUTCOME_FIELD,
     InvalidRequest,
+    LastAdministrator,
     LeaseInUse,
     QuiesceError,
     Scope,
@@ -42,6 +43,7 @@ from quiesce.internal.v1.peer_pb2 import (
 )
 from quiesce.limits import USERS
 from quiesce.records.changes import ChangePosition
+from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel
 from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_core.schema.write_budget import WriteBudget, price_repeated_outcome
@@ -323,6 +325,8 @@ def _change_account(working: WorkingState, request: ChangeAccount, log_index: in
     current_version = 0 if current_account is None else current_account.version
     if request.expected_version != current_version:
         raise UserChanged(user=name)
+    if request.keeps_administrator:
+        check_administrator_remains(working.state.accounts, request)
     if request.is_first_admin:
         # The proposer checks this too, but a new leader may not have applied the earlier creation yet.
         if working.state.is_first_admin_closed:
@@ -339,6 +343,30 @@ def _change_account(working: WorkingState, request: ChangeAccount, log_index: in
     # Two changes in one entry must not get the same version.
     account.version = max(log_index, request.expected_version + 1)
     working.set_account(name, account)
+
+
+def check_administrator_remains(accounts: Mapping[str, Account], request: ChangeAccount) -> None:
+    """Raise LastAdministrator if a change would delete, demote, restrict or lock the last administrator."""
+    name = request.account.user.name
+    account = accounts.get(name)
+    stays_administrator = not request.delete and _is_administrator(request.account)
+    if account is None or not _is_administrator(account) or stays_administrator:
+        return
+    successors = [other for other in accounts.values() if other.user.name != name and _is_administrator(other)]
+    if _has_credentials(account):
+        # An account that has just been created with `--no-password` cannot be used yet.
+        successors = list(filter(_has_credentials, successors))
+    if not successors:
+        raise LastAdministrator(user=name)
+
+
+def _is_administrator(account: Account) -> bool:
+    user = account.user
+    return ROLE_ADMIN in user.roles and not user.databases and not user.locked
+
+
+def _has_credentials(account: Account) -> bool:
+    return bool(account.password_hash or account.user.tokens)
 
 
 def _apply_index_build_step(working: WorkingState, request: BuildIndex, position: CommandPosition) -> None:

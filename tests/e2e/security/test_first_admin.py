@@ -14,7 +14,7 @@ import pytest
 from dev.harness.cli import refused
 from dev.harness.protocol import INTERNAL_PACKAGE, list_methods
 from dev.harness.waiting import until
-from quiesce.errors import NotAuthenticated
+from quiesce.errors import LastAdministrator, NotAuthenticated
 from tests.support.e2e.production import NAME, Production, open_empty_site
 
 pytestmark = [pytest.mark.promise("P14"), pytest.mark.timeout(400)]
@@ -69,7 +69,8 @@ def test_first_admin_is_listed_is_no_daemon_and_stays_deleted(site: Production) 
     assert "authorization: Bearer TOKEN" in str(without_scheme.details())
     assert token not in str(without_scheme.details())
 
-    site.run("users", "delete", "first-admin", "--yes")
+    refused(site.try_run("users", "delete", "first-admin", "--yes"), LastAdministrator)
+    site.run("users", "delete", "first-admin", "--yes", **NODE_CERTIFICATE)
     site.kill()
     site.start(site.nodes[1])
     # This write is applied after anything that the restarted leader proposes by itself.

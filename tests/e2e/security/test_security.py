@@ -24,23 +24,9 @@ from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce_core.server.access import get_required_right
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.support.e2e.people import contents, make_database
-from tests.support.e2e.users import channel_to, refusal
+from tests.support.e2e.users import COORDINATOR_SERVICES, channel_to, refusal
 
 PASSWORD = "correct horse"
-OF_COORDINATOR = (
-    "Jobs",
-    "Backups",
-    "Snapshots",
-    "SnapshotRecords",
-    "Policies",
-    "Retention",
-    "Drills",
-    "Recoveries",
-    "RestorePoints",
-    "OrientDbFiles",
-    "Conditions",
-    "Standby",
-)
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +50,7 @@ def test_every_method_refuses_unauthenticated_and_unauthorized_callers(cluster: 
             # `quiesce web` offers the service Query. It passes the token on to the nodes.
             if get_required_right(method) == RIGHT_PUBLIC or ".Query/" in method:
                 continue
-            channel = coordinator if method.split("/")[1].rpartition(".")[2] in OF_COORDINATOR else leader
+            channel = coordinator if method.split("/")[1].rpartition(".")[2] in COORDINATOR_SERVICES else leader
             for wrong in ("", "made-up"):
                 assert refusal(channel, method, wrong) is grpc.StatusCode.UNAUTHENTICATED, method
             if get_required_right(method) != RIGHT_CONNECT:
@@ -76,7 +62,7 @@ def test_reflection_lists_only_the_services_for_users(cluster: Cluster, nobody: 
     of_node = ("Audit", "Changes", "Databases", "Node", "Records", "Users")
     for address, expected in (
         (cluster.members[cluster.leader()], of_node),
-        (cluster.coordinator_address, OF_COORDINATOR),
+        (cluster.coordinator_address, COORDINATOR_SERVICES),
     ):
         with channel_to(address) as channel:
             # This is the request of `grpcurl list`.

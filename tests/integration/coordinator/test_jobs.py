@@ -88,6 +88,20 @@ def build_job(kind: str, **fields: Any) -> Job:
 
 
 @every_kind
+async def test_users_do_not_share_request_ids(tmp_path: Path, kind: str) -> None:
+    site = Site(tmp_path)
+    site.gate.set()
+    coordinator = await site.start_coordinator()
+    job_ids = []
+    for user in ("ada", "bob", "ada"):
+        job = build_job(kind)
+        job.user = user
+        job_ids.append(await coordinator.jobs.start(job))
+        await coordinator.wait_for_end(job_ids[-1])
+    assert job_ids[0] == job_ids[2] != job_ids[1]
+
+
+@every_kind
 @pytest.mark.parametrize("end", ["die", "stop", "goes on unaware"])
 async def test_next_coordinator_takes_over(tmp_path: Path, kind: str, end: str) -> None:
     site = Site(tmp_path)

@@ -600,6 +600,20 @@ self.store.commit(self.pending.drain_to_batch(), state)
         changes={"is_prompt": "True"},
     ),
     Mutant(
+        "a-late-request-keeps-its-rights",
+        breaks="a deleted user sends the request of a call that is already open",
+        kill="pytest tests/e2e/security/test_revocation.py -k every_method",
+        where="quiesce_core.server.admission:Intake._read_request",
+        changes={"await confirm_caller(context)": "None"},
+    ),
+    Mutant(
+        "a-queued-write-keeps-its-rights",
+        breaks="a write that was waiting for its turn is applied after its token was revoked",
+        kill="pytest tests/integration/nodes/api/test_revoked_calls.py -k writes",
+        where="quiesce_node.serving.proposals:Proposer._check_caller",
+        changes={"check_not_revoked()": "None"},
+    ),
+    Mutant(
         "tokens-are-trusted-for-ever",
         breaks="a node that is cut off accepts a revoked token",
         kill="pytest tests/unit/nodes/api/test_users.py -k cut_off",

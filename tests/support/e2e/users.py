@@ -11,6 +11,21 @@ import grpc
 
 from dev.harness.cli import quiesce
 
+COORDINATOR_SERVICES = (
+    "Jobs",
+    "Backups",
+    "Snapshots",
+    "SnapshotRecords",
+    "Policies",
+    "Retention",
+    "Drills",
+    "Recoveries",
+    "RestorePoints",
+    "OrientDbFiles",
+    "Conditions",
+    "Standby",
+)
+
 
 def run_json(*arguments: str) -> Any:
     answer = quiesce(*arguments, "--output=json")
@@ -41,6 +56,11 @@ def refusal(channel: grpc.Channel, method: str, token: str) -> grpc.StatusCode |
     """Call a method with an empty request, and return the status with which it is refused."""
     metadata = (("authorization", f"Bearer {token}"),) if token else ()
     call: Any = channel.stream_stream(method)(cast("Any", iter([b""])), metadata=metadata, timeout=20)
+    return read_refusal(call)
+
+
+def read_refusal(call: Any) -> grpc.StatusCode | None:
+    """Return the status with which a streaming call is refused, or None if it sends a response."""
     try:
         next(call, None)
     except grpc.RpcError:

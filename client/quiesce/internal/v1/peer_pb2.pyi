@@ -1038,6 +1038,7 @@ class ChangeAccount(_message.Message):
     DELETE_FIELD_NUMBER: _builtins.int
     EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
     IS_FIRST_ADMIN_FIELD_NUMBER: _builtins.int
+    KEEPS_ADMINISTRATOR_FIELD_NUMBER: _builtins.int
     delete: _builtins.bool
     expected_version: _builtins.int
     """The command fails unless the account is still at this version. 0 means that the user must not exist."""
@@ -1045,6 +1046,8 @@ class ChangeAccount(_message.Message):
     """The account is the administrator from the nodes' configuration. The command fails if the cluster has already
     created that administrator once, or was restored.
     """
+    keeps_administrator: _builtins.bool
+    """The command fails if it would leave the cluster without an administrator. Requires cluster level 5."""
     @_builtins.property
     def account(self) -> Global___Account: ...
     def __init__(
@@ -1054,10 +1057,11 @@ class ChangeAccount(_message.Message):
         delete: _builtins.bool = ...,
         expected_version: _builtins.int = ...,
         is_first_admin: _builtins.bool = ...,
+        keeps_administrator: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "delete", b"delete", "expected_version", b"expected_version", "is_first_admin", b"is_first_admin"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "delete", b"delete", "expected_version", b"expected_version", "is_first_admin", b"is_first_admin", "keeps_administrator", b"keeps_administrator"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

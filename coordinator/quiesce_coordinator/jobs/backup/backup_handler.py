@@ -16,6 +16,7 @@ from quiesce.errors import (
     WrongCluster,
 )
 from quiesce.text import clock_ms
+from quiesce.v1.access_pb2 import RIGHT_BACKUP
 from quiesce.v1.backup_job_pb2 import TRIGGER_REQUEST, BackupReport, CreateBackupRequest, Trigger
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY
 from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_STATE_QUEUED, Job
@@ -35,6 +36,7 @@ from quiesce_coordinator.policies.store import PolicyStore
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_core.base.cluster_role import build_read_only_error
+from quiesce_core.server.access import REAUTHORIZE_INTERVAL_S, USER_CALLS, Caller
 from quiesce_core.server.daemon_client import DaemonClient
 
 
@@ -105,6 +107,7 @@ class BackupHandler(JobHandler):
         job.id = job.id or f"job-{generate_id()}"
         job.repository = repositories.get(request.repository).location
         job.backup.requested_by = get_requester(job)
+        job.backup.is_requested_by_account = bool(job.user and USER_CALLS.get())
         job.backup.retention = describe_retention(request, policy)
 
     async def _check_is_primary(self) -> None:
@@ -154,10 +157,11 @@ class BackupHandler(JobHandler):
         await runner.run_step(runner.job.step, wait_for_probe(), 2 * self._context.timeouts.check_ms / 1000)
 
     async def _check_again(self, runner: JobRunner) -> None:
-        """Read the cluster's role and the job's policy again, because they may have changed during the wait."""
+        """Read the cluster's role and the job's user and policy again, because they may have changed since."""
         request = runner.job.backup.request
         while True:
             try:
+                await self._cancel_unauthorized([runner, *self._queue.list_queued()])
                 await self._check_is_primary()
                 policy = None
                 if request.policy:
@@ -169,6 +173,28 @@ class BackupHandler(JobHandler):
                 if not error.retryable:
                     raise
             await asyncio.sleep(self._context.timeouts.poll_ms / 1000)
+
+    async def sweep_queue(self) -> None:
+        """Periodically cancel the queued backups of users who have lost access. Runs until cancelled."""
+        while True:
+            await asyncio.sleep(REAUTHORIZE_INTERVAL_S)
+            # If the cluster is unavailable, each job is still checked when its turn comes.
+            with contextlib.suppress(QuiesceError):
+                await self._cancel_unauthorized(self._queue.list_queued())
+
+    async def _cancel_unauthorized(self, runners: Sequence[JobRunner]) -> None:
+        """Cancel the jobs whose users were deleted or locked, or may no longer take backups.
+
+        A job does not depend on the token that requested it, because logging out must not cancel a backup.
+        """
+        runners = [runner for runner in runners if runner.job.backup.is_requested_by_account]
+        if not runners:
+            return
+        callers = [Caller.from_user(user.proto) for user in await self._client.users.list() if not user.locked]
+        allowed_names = {caller.name for caller in callers if RIGHT_BACKUP in caller.rights and not caller.databases}
+        for runner in runners:
+            if runner.job.user not in allowed_names:
+                runner.cancel(f"user `{runner.job.user}` was deleted or locked, or may no longer take backups")
 
     async def hand_over(self, job: Job) -> None:
         """Release the lease, so that the replica returns to service. The next coordinator acquires its own lease."""

@@ -72,6 +72,10 @@ class BackupQueue:
         self._served_users: list[str] = []
         self._places: dict[JobRunner, StepProgress] = {}
 
+    def list_queued(self) -> list[JobRunner]:
+        """Return the jobs that are waiting for their first turn."""
+        return [runner for runner in self._waiting if runner.job.state == JOB_STATE_QUEUED]
+
     @contextlib.asynccontextmanager
     async def take_turn(self, runner: JobRunner) -> AsyncIterator[bool]:
         """Wait until it is the job's turn, mark the job as running, and keep the turn while the block runs.
@@ -148,7 +152,7 @@ class BackupQueue:
     def _list_in_order(self) -> list[JobRunner]:
         """Return the waiting jobs in the order in which they will run, unless more jobs arrive."""
         taken_over = [runner for runner in self._waiting if runner.job.state != JOB_STATE_QUEUED]
-        queued = [runner for runner in self._waiting if runner.job.state == JOB_STATE_QUEUED]
+        queued = self.list_queued()
         queued.sort(key=lambda runner: runner.job.backup.requested_ms)
         scheduled = [runner for runner in queued if not is_requested(runner.job)]
         requested = self._interleave_users([runner for runner in queued if is_requested(runner.job)])

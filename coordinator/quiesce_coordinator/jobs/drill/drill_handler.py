@@ -29,7 +29,7 @@ log = structlog.get_logger("drill")
 MAX_ATTEMPTS = 5
 
 
-def build_drill_job(request: RunDrillRequest) -> Job:
+def build_drill_job(request: RunDrillRequest, user: str = "") -> Job:
     """Build a new drill job to pass to `JobManager.start`."""
     return Job(
         kind=JOB_KIND_DRILL,
@@ -37,6 +37,7 @@ def build_drill_job(request: RunDrillRequest) -> Job:
         repository=request.repository,
         snapshot_id=request.snapshot_id or LATEST,
         policy=request.policy,
+        user=user,
         request_id=request.request_id,
         drill=DrillReport(assertions=request.assertions),
     )

@@ -8,6 +8,7 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import jwt
 import pytest
@@ -52,6 +53,8 @@ from quiesce_core.server.access import (
     Caller,
     MethodAccess,
     get_required_right,
+    read_bearer_token,
+    require_right,
 )
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.daemon_certificate import ON_BEHALF_OF_VARIABLE, DaemonCertificate
@@ -139,7 +142,7 @@ def test_signed_token_authenticates_daemon(certificates: Path) -> None:
 
 async def authenticate(authorizer: Authorizer, token: str) -> Caller:
     context: Any = SimpleNamespace(invocation_metadata=lambda: ((AUTHORIZATION, BEARER + token),))
-    return await authorizer.authenticate_caller(context, nullcontext, confirmed=True)
+    return await authorizer.authenticate_caller(read_bearer_token(context), context, nullcontext, confirmed=True)
 
 
 async def test_child_process_of_a_coordinator_names_its_user(
@@ -262,16 +265,29 @@ async def test_a_failed_log_in_names_no_user_and_never_a_password() -> None:
     assert await audit_call("Users/LogIn", request, None, NoLeader()) is None
 
 
+def build_context_with_token() -> Any:
+    metadata = ((AUTHORIZATION, f"{BEARER}token"),)
+    return SimpleNamespace(invocation_metadata=lambda: metadata, peer=FakePeerContext().peer)
+
+
 @pytest.mark.parametrize(
-    ("method", "expected"),
-    [("Records/Scan", NotAuthenticated), ("Records/Combine", OutcomeUnknown), ("OrientDbFiles/Import", OutcomeUnknown)],
+    ("method", "used_right", "expected"),
+    [
+        ("Records/Scan", RIGHT_READ, NotAuthenticated),
+        ("Records/Combine", RIGHT_READ, NotAuthenticated),
+        ("Records/Combine", RIGHT_WRITE, OutcomeUnknown),
+        ("OrientDbFiles/Import", RIGHT_WRITE, OutcomeUnknown),
+    ],
 )
 async def test_token_expiry_in_mutating_stream_is_not_reported_as_not_applied(
-    method: str, expected: type[QuiesceError]
+    method: str, used_right: Any, expected: type[QuiesceError]
 ) -> None:
     guard = Authorizer(lambda: b"")
+    expired = NotAuthenticated(detail="the token has expired")
+    guard.authenticate_user = AsyncMock(side_effect=[Caller("ada", ROLE_RIGHTS[ROLE_ADMIN]), expired])
     access = MethodAccess(guard, f"/quiesce.v1.{method}")
-    CALLER.set(Caller("ada", ROLE_RIGHTS[ROLE_ADMIN]))
+    await access.authorize_call(build_context_with_token())
+    require_right(used_right)
 
     async def serve() -> None:
         with access.track_stream(FakePeerContext()):
@@ -290,17 +306,17 @@ async def test_running_export_survives_long_applies_but_not_a_lasting_partition(
     ada = Caller("ada", ROLE_RIGHTS[ROLE_READER])
 
     async def confirm_token(*_: object) -> Caller:
-        # The cluster answers once, shortly before the grace ends.
-        if clock() != STREAM_GRACE_S:
+        # The cluster admits the call, and answers once more shortly before the grace ends.
+        if clock() not in (0, STREAM_GRACE_S):
             raise NoLeader
         return ada
 
     guard = Authorizer(lambda: b"")
     guard.authenticate_user = confirm_token
-    context: Any = SimpleNamespace(invocation_metadata=lambda: ((AUTHORIZATION, f"{BEARER}token"),))
-    CALLER.set(ada)
+    access = MethodAccess(guard, "/quiesce.v1.OrientDbFiles/Export")
+    await access.authorize_call(build_context_with_token())
     checks = asyncio.create_task(guard.reauthorize_streams())
-    with pytest.raises(NoLeader), MethodAccess(guard, "/quiesce.v1.OrientDbFiles/Export").track_stream(context):
+    with pytest.raises(NoLeader), access.track_stream(FakePeerContext()):
         await asyncio.sleep(3 * STREAM_GRACE_S)
     checks.cancel()
     assert 2 * STREAM_GRACE_S < clock() < 2 * STREAM_GRACE_S + 10

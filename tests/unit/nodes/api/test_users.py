@@ -34,6 +34,7 @@ from quiesce.v1 import changes_pb2, jobs_pb2, snapshots_pb2, users_pb2  # noqa: 
 from quiesce.v1.access_pb2 import RIGHT_PUBLIC, ROLE_ADMIN, ROLE_BACKUP, ROLE_PURGER, ROLE_READER
 from quiesce.v1.audit_pb2 import ListAuditEntriesRequest
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, RecordCluster
+from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.records_pb2 import OpenSessionRequest, WriteRequest
 from quiesce.v1.users_pb2 import (
     CreateTokenRequest,
@@ -95,6 +96,24 @@ def test_accounts_survive_a_restart_and_a_deleted_one_does_not_return(tmp_path: 
     assert list(again.state.store.state.accounts) == ["bob"]
 
 
+def test_second_of_two_concurrent_changes_cannot_remove_the_last_administrator(tmp_path: Path) -> None:
+    replica = Replica(tmp_path)
+    deletions = []
+    for name in ("ada", "bob"):
+        account = Account(user=User(name=name, roles=[ROLE_ADMIN]))
+        replica.apply_ok(command(change_account={"account": account}))
+        version = replica.state.store.state.accounts[name].version
+        deletion = ChangeAccount(account=account, expected_version=version, delete=True, keeps_administrator=True)
+        deletions.append(command(change_account=deletion))
+
+    first, second = replica(*deletions)
+    assert (first.HasField("done"), second.failure.reason) == (True, "LAST_ADMINISTRATOR")
+
+    # Below level 5, the command lacks the field, and must have the same effect as in version 0.6.0.
+    deletions[1].change_account.keeps_administrator = False
+    replica.apply_ok(deletions[1])
+
+
 def test_first_admin_is_created_only_once(tmp_path: Path) -> None:
     """A leader with the original configuration may propose the creation again, at any time."""
     creation = command(change_account={"account": Account(user=User(name="first-admin")), "is_first_admin": True})
@@ -119,6 +138,9 @@ class FakeLeader:
         pass
 
     def check_accepts_writes(self) -> None:
+        pass
+
+    async def wait_for_earlier_leaders(self, _timeout_s: float) -> None:
         pass
 
     async def propose(self, *, change_account: ChangeAccount, timeout_s: float) -> None:
@@ -246,6 +268,7 @@ class AccountsInMemory(FakeLeader):
     def __init__(self, *initial_users: User) -> None:
         self.accounts = {user.name: Account(user=user) for user in initial_users}
         self.store = SimpleNamespace(state=self)
+        self.level = ClusterLevel()
         self.admission = AdmissionController("")
 
     async def propose(self, *, change_account: ChangeAccount, timeout_s: float) -> None:
