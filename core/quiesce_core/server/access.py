@@ -323,8 +323,8 @@ def require_right(required_right: Right.ValueType) -> None:
 def check_not_revoked(*, has_started: bool = False) -> None:
     """Raise NotAuthenticated or NotAllowed if this node has applied a revocation that affects the current call.
 
-    This takes a few microseconds. It does nothing on other servers, because they have no copy of the accounts. Pass
-    `has_started` if the call may already have changed something.
+    This never waits. It does nothing on other servers, because they have no copy of the accounts. Pass `has_started`
+    if the call may already have changed something.
     """
     for call in USER_CALLS.get():
         get_current_user = call.authorizer.get_current_user
@@ -455,7 +455,7 @@ class UserCall:
     * On a node, just before a command is proposed, and before a read sends a response (`check_not_revoked`). The node
       has then applied at least the log entries that the read has seen, so a follower that was behind never reveals what
       was written after a revocation.
-    * Every REAUTHORIZE_INTERVAL_S, for streams and for all calls to other servers than nodes (`UserStream`).
+    * Every REAUTHORIZE_INTERVAL_S, for streams and for every call to a server that is not a node (`UserStream`).
     """
 
     # The gRPC context is not stored here, because tasks that outlive the call inherit this object.

@@ -10,16 +10,16 @@ import grpc.aio
 import pytest
 from google.protobuf import descriptor_pool, message_factory
 
-from dev.harness.protocol import list_methods
+from dev.harness.protocol import PUBLIC_PACKAGE, list_methods
 from dev.harness.waiting import async_until
-from quiesce.errors import NotAuthenticated, ServerOverloaded
+from quiesce.errors import FailedAfterChange, NotAllowed, NotAuthenticated, ServerOverloaded
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
-from quiesce.v1.access_pb2 import RIGHT_PUBLIC, ROLE_ADMIN, ROLE_BACKUP, ROLE_DEVELOPER
+from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_PUBLIC, ROLE_ADMIN, ROLE_BACKUP, ROLE_DEVELOPER
 from quiesce.v1.records_pb2 import OpenViewRequest
 from quiesce.v1.users_pb2 import User
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server import admission, receiving, server
+from quiesce_core.server import access, admission, receiving, server
 from quiesce_core.server.access import ALL_RIGHTS, Authorizer, Caller, get_required_right
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, SOLE_USER, CallerClass, Principal
@@ -77,6 +77,8 @@ class EndlessServer(grpc.GenericRpcHandler):
         await asyncio.Event().wait()
 
     async def _ask_cluster(self, token: str, _confirmed: bool) -> Caller:
+        if token in CALLERS:
+            return CALLERS[token]
         if token == "revoked":
             raise NotAuthenticated(detail="the token is revoked")
         await asyncio.Event().wait()
@@ -109,6 +111,20 @@ async def test_every_method_needs_a_slot_of_its_caller(endless: EndlessServer) -
         for pool in pools:
             pool.refusals.clear()
     assert not endless.running
+
+
+async def test_every_running_call_ends_when_its_user_loses_the_right(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(access, "REAUTHORIZE_INTERVAL_S", 0.001)
+    async with EndlessServer() as endless:
+        for method in list_methods(PUBLIC_PACKAGE):
+            if get_required_right(method) == RIGHT_PUBLIC:
+                continue
+            monkeypatch.setitem(CALLERS, "eve", Caller("eve", ALL_RIGHTS - {RIGHT_COORDINATE}))
+            endless.running.clear()
+            call = endless.call(method, "eve")
+            await async_until(lambda: endless.running)
+            monkeypatch.setitem(CALLERS, "eve", Caller("eve", frozenset()))
+            assert isinstance(await read_error(call), NotAllowed | FailedAfterChange), method
 
 
 def test_no_request_looks_compressed() -> None:
