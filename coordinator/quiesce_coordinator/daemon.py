@@ -80,6 +80,7 @@ from quiesce_coordinator.standby.reporting import StandbyReporter, StandbyWatche
 from quiesce_coordinator.standby.supervisor import StandbySupervisor
 from quiesce_coordinator.standby.switchover import STANDBY_SERVICE, StandbyService
 from quiesce_coordinator.upkeep.copier import Copier
+from quiesce_coordinator.upkeep.lock_renewer import LockRenewer
 from quiesce_coordinator.upkeep.pruner import Pruner
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
@@ -280,6 +281,7 @@ class RunningCoordinator:
             config.garbage_grace_ms,
             self._leadership.check_is_leader,
         )
+        self._lock_renewer = LockRenewer(context, self._queue, self._checks)
         self._plan_temp_file_removal = partial(plan_temp_file_removal, context)
         self._copier = Copier(context, throttle, self._checks.add_file)
         settings = ArchiverSettings(config.cluster, config.spool_directory / "archiver", self._stall_s)
@@ -412,6 +414,7 @@ class RunningCoordinator:
             self._copier,
             self._pruner,
             self._checks,
+            self._lock_renewer,
             self._standby,
             self._fencing,
             self._reporter,

@@ -122,8 +122,8 @@ class NodeRefusesRepository(RepositoryUnusable):
 class SnapshotNotLocked(QuiesceError, status=Status.FAILED_PRECONDITION):
     template = (
         "Snapshot {snapshot_id} in repository {repository} is not protected from deletion for long enough: object "
-        "{object} should be locked until {promised}, but is only locked until {until}. Take a new backup with `quiesce "
-        "backup`, then check its locks: see `--locks` in `quiesce repository check --help`."
+        "{object} should be locked until {promised}, but is only locked until {until}. Either the object was "
+        "replaced, or its lock is not being renewed. Run `quiesce status` to see why."
     )
 
 

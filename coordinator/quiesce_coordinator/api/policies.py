@@ -5,21 +5,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import heapq
-import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 
 from quiesce.errors import PolicyExists, UnknownPolicy
-from quiesce.text import DAY_MS, format_amount
 from quiesce.v1 import policies_pb2
 from quiesce.v1.access_pb2 import RIGHT_READ
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce.v1.policies_pb2_grpc import PoliciesServicer
 from quiesce_coordinator.policies.policies import BackupPolicy, RunKind
-from quiesce_coordinator.policies.spec import apply_spec_update, estimate_retention_ms, normalize_spec
+from quiesce_coordinator.policies.spec import apply_spec_update, normalize_spec
 from quiesce_coordinator.upkeep.policy_editor import PolicyEdit, PolicyEditor, SaveOptions, name_policy_in_errors
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.results import UpkeepResults
@@ -155,15 +152,9 @@ class PoliciesService(PoliciesServicer):
         # Load the results first, because an error after the write would make a successful change look like a failure.
         results = await self._queue.load_results()
         edits = await self._editor.save(edit, options)
+        return [self._describe_change(edit, results) for edit in edits]
 
-        names = list({name for edit in edits for name in edit.policy.repositories if edit.changes_settings})
-        # Query the repositories concurrently, so that the timeouts of unresponsive ones do not add up.
-        lock_days = await asyncio.gather(*(self._repositories.get(name).read_lock_days() for name in names))
-        return [self._describe_change(edit, results, dict(zip(names, lock_days, strict=True))) for edit in edits]
-
-    def _describe_change(
-        self, edit: PolicyEdit, results: UpkeepResults, lock_days: Mapping[str, int]
-    ) -> policies_pb2.PolicyChange:
+    def _describe_change(self, edit: PolicyEdit, results: UpkeepResults) -> policies_pb2.PolicyChange:
         change = policies_pb2.PolicyChange(policy=self._to_message(edit.policy, results), loss=edit.loss)
         if not edit.changes_settings:
             change.action = policies_pb2.POLICY_ACTION_UNCHANGED
@@ -174,7 +165,10 @@ class PoliciesService(PoliciesServicer):
             change.action = policies_pb2.POLICY_ACTION_CHANGED
             change.previous.CopyFrom(edit.previous)
             _hide_assertions(change.previous)
-        change.policy.warnings.extend(self._list_warnings(edit.policy, lock_days))
+        if edit.policy.spec.assertions and not edit.policy.spec.HasField("drill"):
+            change.policy.warnings.append(
+                "only restore drills check assertions, but this policy has no drill schedule. Add `drill_every=`"
+            )
         return change
 
     async def _pause_or_resume(self, request: policies_pb2.UpdatePolicyRequest) -> policies_pb2.Policy:
@@ -190,26 +184,6 @@ class PoliciesService(PoliciesServicer):
         )
         self._scheduler.wake()
         return self._to_message(entry.value, results)
-
-    def _list_warnings(self, policy: BackupPolicy, lock_days: Mapping[str, int]) -> Iterator[str]:
-        """Yield warnings about settings that are valid but probably unintended. `lock_days` is by repository name."""
-        if policy.spec.assertions and not policy.spec.HasField("drill"):
-            yield "only restore drills check assertions, but this policy has no drill schedule. Add `drill_every=`"
-
-        retention_ms = estimate_retention_ms(policy.spec, self._clock())
-        for repository in policy.repositories:
-            days = lock_days[repository]
-            if days and retention_ms > days * DAY_MS:
-                if retention_ms == math.inf:
-                    retention_text = "forever"
-                else:
-                    retention_days = math.ceil(retention_ms / DAY_MS)
-                    retention_text = f"for {format_amount(retention_days, 'days')}"
-                lock_text = f"repository `{repository}` locks it for {format_amount(days, 'days')}"
-                yield (
-                    f"this policy can keep a snapshot {retention_text}, but {lock_text}. After that, "
-                    "an attacker could delete it"
-                )
 
     async def List(
         self,

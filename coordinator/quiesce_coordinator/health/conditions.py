@@ -204,6 +204,10 @@ class ConditionKind(StrEnum):
     # A recent snapshot reached 70 % of the maximum snapshot size. Backups fail if they exceed the maximum. Severity:
     # warning; error at 90 %. Subject: repository. See docs/limits.md#the-size-of-a-snapshot.
     SNAPSHOT_LARGE = "snapshot-large", Topic.REPOSITORIES
+    # The object locks were not renewed in time: a snapshot is locked for less than half of the repository's lock
+    # period. Severity: warning; error once the lock has expired. Subject: repository. See
+    # docs/guide/repositories.md#how-long-locks-last.
+    LOCKS_OVERDUE = "locks-overdue", Topic.REPOSITORIES
     # The coordinator cannot check the repository, so damage would go unnoticed. Severity: error. Subject: repository.
     # See docs/runbooks/repository-damaged.md.
     CHECK_FAILED = "check-failed", Topic.REPOSITORIES

@@ -48,7 +48,12 @@ from quiesce_coordinator.health.store_rules import (
     list_diverged_nodes,
 )
 from quiesce_coordinator.health.upkeep_rules import check_upkeep
-from quiesce_coordinator.health.window_rules import check_inventories, check_windows, format_run_command
+from quiesce_coordinator.health.window_rules import (
+    check_inventories,
+    check_lock_renewal,
+    check_windows,
+    format_run_command,
+)
 from quiesce_coordinator.jobs.backup.queue import is_requested
 from quiesce_coordinator.jobs.restore_texts import format_finish_command
 from quiesce_coordinator.jobs.results import build_job_error
@@ -1106,7 +1111,7 @@ def _check_incidents(state: HealthState) -> Iterator[Condition]:
 
 
 # These rules are skipped on a standby, because only the primary makes backups.
-_BACKUP_RULES = (_check_policies, _check_paused_policies, _check_database_coverage, check_windows)
+_BACKUP_RULES = (_check_policies, _check_paused_policies, _check_database_coverage, check_windows, check_lock_renewal)
 _RULES = (
     _check_cluster,
     _check_coordinators,

@@ -62,5 +62,7 @@ def _list_specific_conditions(state: HealthState, key: WorkKey, repository: str)
             yield Kind.CHECK_FAILED, repository
         case WorkKind.FOLLOW | WorkKind.CHECK_SOURCE | WorkKind.REPORT_PROGRESS:
             yield Kind.STANDBY_STOPPED, ""
+        case WorkKind.RENEW_LOCKS:
+            yield Kind.LOCKS_OVERDUE, repository
         case WorkKind.FENCE:
             yield Kind.PROMOTION_UNTRUSTED, repository

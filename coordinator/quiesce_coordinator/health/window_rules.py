@@ -11,6 +11,7 @@ from quiesce_coordinator.health.conditions import ConditionKind as Kind
 from quiesce_coordinator.health.state import HealthState, build_archive_status
 from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
+from quiesce_core.repository.storage.protection import compute_min_lock_ms
 
 _ERROR = Severity.ERROR
 _WARNING = Severity.WARNING
@@ -125,6 +126,31 @@ def _check_window(policy: BackupPolicy, repository: str, subject: str, state: He
             "see docs/runbooks/repository-damaged.md"
         )
     yield Condition(kind, subject, severity, summary, remedy, command, detail=f"Cause: {lost_period.gap}")
+
+
+def check_lock_renewal(state: HealthState) -> Iterator[Condition]:
+    """Yield a condition for each repository whose object locks will expire soon.
+
+    This compares the last measured expiry with the current time, so it also works if all upkeep has stopped.
+    """
+    for name, inventory in state.inventories.items():
+        remaining_ms = inventory.locked_until_ms - state.now_ms
+        if not inventory.locked_until_ms or remaining_ms >= compute_min_lock_ms(inventory.lock_days):
+            continue
+        has_expired = remaining_ms <= 0
+        detail = f"The oldest snapshot {'was' if has_expired else 'is'} locked until "
+        detail += format_time(inventory.locked_until_ms)
+        if error := state.upkeep.get_worst(WorkKey(WorkKind.RENEW_LOCKS, inventory.location)).error:
+            detail += f". {error}"
+        yield Condition(
+            Kind.LOCKS_OVERDUE,
+            name,
+            _ERROR if has_expired else _WARNING,
+            f"The renewal of the object locks in repository {name} is overdue.",
+            "An attacker can delete snapshots whose locks have expired. If a cause is shown, fix it. Otherwise, "
+            "restart the leading coordinator, which starts a renewal. See docs/guide/repositories.md#how-long-locks-last",
+            detail=detail,
+        )
 
 
 def check_inventories(state: HealthState) -> Iterator[Condition]:

@@ -6,7 +6,6 @@ Policies are immutable but protobuf messages are not, so always copy a policy's 
 from __future__ import annotations
 
 import copy
-import math
 import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -191,16 +190,6 @@ def list_rule_spans(rules: policies_pb2.RetentionRules, interval_ms: float) -> l
         count: int = getattr(rules, rule.name)
         spans.append(RuleSpan(rule.name, count * max(rule.max_period_ms, interval_ms), rule.max_period_ms))
     return spans
-
-
-def estimate_retention_ms(spec: PolicySpec, now_ms: int) -> float:
-    """Estimate the longest time for which the policy keeps a snapshot. Without retention rules, it is infinite."""
-    if keeps_all(spec.retention):
-        return math.inf
-    interval_ms = estimate_interval_ms(spec, now_ms)
-    lengths_ms = [span.length_ms for span in list_rule_spans(spec.retention, interval_ms)]
-    # The recovery window needs a base snapshot from before its start.
-    return max(*lengths_ms, spec.continuous_ms + interval_ms)
 
 
 def apply_spec_update(spec: PolicySpec, request: policies_pb2.UpdatePolicyRequest) -> PolicySpec:

@@ -93,8 +93,7 @@ Result = TypeVar("Result")
 _PROBE_TIMEOUT_S = 15.0
 # After this time, a caller gets the result of the previous probe. The health monitor waits six seconds.
 _PROBE_WAIT_S = 3.0
-# The shares of the caller's time for optional steps. The lock period is only needed for a warning.
-_LOCK_DAYS_SHARE = 0.1
+# The shares of the caller's time for optional steps.
 _MEASURE_SHARE = 0.5
 _PROBE_SHARE = 0.5
 
@@ -623,17 +622,6 @@ class RepositoryHandle:
     async def read_protection(self) -> RepositoryProtection:
         """Verify and return the repository's protection. A node that restores from it must find the same values."""
         return await self.run(lambda repository: repository.protection.to_message())
-
-    async def read_lock_days(self) -> int:
-        """Return the repository's object lock period in days, or 0 if it is not locked.
-
-        If the repository does not respond, return the value recorded in the cluster.
-        """
-        try:
-            async with limit_repository_wait(self.location, get_caller_timeout_s(_LOCK_DAYS_SHARE)):
-                return (await self._probe_repository()).protection.lock_days
-        except QuiesceError:
-            return self.expected_protection.lock_days
 
     async def put_drill_record(self, record: DrillRecord) -> None:
         """Store the result of a restore drill next to its snapshot.

@@ -1,7 +1,8 @@
 """Upkeep, the leading coordinator's background work: scheduled jobs, archiving, copies, retention and checks.
 
 `scheduler.py` starts the policies' backups and drills. Everything else runs as an item in the work queue, `queue.py`.
-To see those items, read the `plan` methods in `supervisor.py`, `copier.py`, `pruner.py` and `repository_monitor.py`.
+To see those items, read the `plan` methods in `supervisor.py`, `copier.py`, `pruner.py`, `lock_renewer.py` and
+`repository_monitor.py`.
 
 A position is never reported to the cluster as archived until its change file is durable and locked. Changes are read
 by `archiver.py` in a child process, never by the daemon itself.

@@ -226,7 +226,7 @@ class WorkQueue:
 
     async def load_results(self) -> UpkeepResults:
         """Return the results that the leading coordinator has stored."""
-        return await self._store.load_single() or UpkeepResults()
+        return UpkeepResults.from_stored(await self._store.load_single() or UpkeepResults())
 
     def record_result(self, key: WorkKey, error: str = "", reason: str = "") -> None:
         """Record a failure, or a success if `error` is empty. Endless work calls this while it is running."""
@@ -382,7 +382,7 @@ class WorkQueue:
         async with self._store_lock:
             # Compare with the stored value instead of a cache, to correct a late write from a previous leader.
             if (results := self._build_results()) != await self.load_results():
-                await self._store.store_single(results)
+                await self._store.store_single(results.to_stored())
 
     def _build_results(self) -> UpkeepResults:
         results = dict(self._failed)

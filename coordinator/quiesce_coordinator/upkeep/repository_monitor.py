@@ -64,6 +64,7 @@ from quiesce_core.repository.archive.lineage_rule import LineageRule, TimelineEn
 from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window
 from quiesce_core.repository.maintenance.copying import heal_copy
 from quiesce_core.repository.maintenance.damage import scrub_repository
+from quiesce_core.repository.repository import read_snapshot_lock_end_ms
 from quiesce_core.server.system_cache import share_validation
 from quiesce_core.snapshot.lineage import Lineage
 
@@ -101,6 +102,9 @@ class RepositoryInventory(msgspec.Struct, frozen=True):
     scrubbed_ms: int = 0
     # The size of the cluster's recent snapshots, as a percentage of the maximum snapshot size.
     size_limit_percent: int = 0
+    # When the lock of the oldest snapshot expires, which a renewal extends last. 0 without locks or snapshots.
+    locked_until_ms: int = 0
+    lock_days: int = 0
 
 
 Document = TypeVar("Document", RepositoryInventory, WindowState)
@@ -332,8 +336,12 @@ class RepositoryMonitor:
         window, inventory, requirement = await self._context.get_repository(watch.location).run(scan)
 
         await self._repositories.known.store_protection(watch.location, window.repository.protection)
+        previous_ids = entry.value.present if entry else []
         await self._inventories.put(entry, inventory)
         self._missing_snapshots[watch.location] = inventory.missing
+        if not set(previous_ids).issubset(inventory.present):
+            # The renewal reports a snapshot that was deleted too early.
+            self._queue.request(WorkKind.RENEW_LOCKS, watch.location)
         if requirement is not None:
             watch.timeline = window.timelines[history.timeline_id]
             watch.requirement = requirement
@@ -396,6 +404,8 @@ class RepositoryMonitor:
             strangers=sorted(parallel_cluster_ids),
             scrubbed_ms=watch.scrubbed_ms or previous.scrubbed_ms or self._context.clock(),
             size_limit_percent=_measure_size_limit_percent(window, history.lineage.cluster_id, direct_policies),
+            locked_until_ms=_read_oldest_lock_end_ms(window),
+            lock_days=repository.protection.lock_days,
         )
 
         for snapshot_id in inventory.missing.keys() - previous.missing.keys():
@@ -610,6 +620,13 @@ def _measure_size_limit_percent(window: RecoveryWindow, cluster_id: str, policie
     last_ids = {policy.last_snapshot_id for policy in policies}
     recent = [manifest for manifest in manifests if manifest is manifests[-1] or manifest.snapshot_id in last_ids]
     return int(100 * max((manifest.size_limit_fraction for manifest in recent), default=0))
+
+
+def _read_oldest_lock_end_ms(window: RecoveryWindow) -> int:
+    locking = window.repository.locking
+    if locking is None or not window.manifests:
+        return 0
+    return read_snapshot_lock_end_ms(locking, window.manifests[0])
 
 
 async def _load_document(store: CachedDocumentStore[Document], location: str) -> StoredDocument[Document] | None:

@@ -22,6 +22,7 @@ class WorkKind(StrEnum):
     CHECK = "check"
     EXTEND_WINDOW = "extension of the window"
     SCRUB = "scrub"
+    RENEW_LOCKS = "lock renewal"
     FOLLOW = "archive follower"
     CHECK_SOURCE = "check of the followed archive"
     REPORT_PROGRESS = "report to the primary"
@@ -65,6 +66,18 @@ class UpkeepResults(msgspec.Struct, frozen=True):
     """The document that lists all work that failed since its last success, or that is blocked by an outage."""
 
     failed: tuple[tuple[WorkKey, WorkResult], ...] = ()
+    # Only in the stored document: the entries of `failed` with a kind that would make it unreadable for version 0.6.0.
+    failed_with_new_kinds: tuple[tuple[WorkKey, WorkResult], ...] = ()
+
+    def to_stored(self) -> UpkeepResults:
+        """Return the form that is stored in the cluster."""
+        new_entries = tuple((key, result) for key, result in self.failed if key.kind is WorkKind.RENEW_LOCKS)
+        return UpkeepResults(tuple(entry for entry in self.failed if entry not in new_entries), new_entries)
+
+    @classmethod
+    def from_stored(cls, stored: UpkeepResults) -> UpkeepResults:
+        """Reverse `to_stored`."""
+        return cls(tuple(sorted(stored.failed + stored.failed_with_new_kinds)))
 
     def get_worst(self, *keys: WorkKey) -> WorkResult:
         """Return the result with the most failures among these keys."""

@@ -180,6 +180,9 @@ def pin_snapshot(
             raise SnapshotBeingRemoved(snapshot_id=snapshot_id, repository=repository.location, by=intents[0].value.by)
         if not has_snapshot(repository, snapshot_id):
             raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
+        if until_ms is None:
+            # Otherwise an intruder could remove the pin without a trace, and let retention delete the snapshot.
+            repository.lock_object(name, now_ms)
     except (QuiesceError, ReadAbandoned):
         pins.remove(name)
         raise

@@ -25,12 +25,13 @@ from msgspec.structs import replace
 from quiesce.errors import (
     DamagedObject,
     LeaseLost,
+    RepositoryUnreachable,
     RepositoryUnusable,
     SnapshotExists,
     SnapshotObjectGone,
     UnknownSnapshot,
 )
-from quiesce.text import DAY_MS, clock_ms
+from quiesce.text import clock_ms
 from quiesce_core.base.paths import Bucket, is_bucket_address, parse_repository_address, supports_versions
 from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.repository import markers
@@ -50,6 +51,7 @@ from quiesce_core.repository.storage.protection import (
     build_missing_repository_error,
     check_creatable,
     check_protection,
+    compute_lock_period_ms,
     format_repair_command,
 )
 from quiesce_core.repository.storage.request_pool import RequestPool
@@ -80,6 +82,7 @@ from quiesce_core.snapshot.pages import PageTable, decode_table, encode_table
 
 if TYPE_CHECKING:
     from quiesce_core.repository.keys.encrypted import EncryptedStore
+    from quiesce_core.repository.storage.versions import BucketVersions
 
 # How many manifests are read in parallel, because each request to a bucket takes about 20 ms.
 READ_AHEAD = 8
@@ -98,12 +101,16 @@ class ObjectLockSettings(NamedTuple):
     days: int
     retry_limit: RetryLimit = RetryLimit.COMMAND
 
-    def lock(self, stored_names: Iterable[str], until_ms: int, on_locked: Callable[[], None] = lambda: None) -> None:
-        """Lock objects, given their names in the bucket. Raises RepositoryUnusable if that fails."""
+    def open_versions(self) -> BucketVersions:
+        """Return the interface to the bucket's locks and object versions."""
         # Imported lazily, because the S3 library is slow to load.
         from quiesce_core.repository.storage.versions import BucketVersions
 
-        BucketVersions(self.bucket, self.retry_limit).lock(stored_names, until_ms, on_locked)
+        return BucketVersions(self.bucket, self.retry_limit)
+
+    def lock(self, stored_names: Iterable[str], until_ms: int, on_locked: Callable[[], None] = lambda: None) -> None:
+        """Lock objects, given their names in the bucket. Raises RepositoryUnusable if that fails."""
+        self.open_versions().lock(stored_names, until_ms, on_locked)
 
 
 def open_repository(
@@ -283,8 +290,7 @@ class Repository:
         Raises:
             DamagedObject: a manifest is damaged. With `on_damage`, the error is passed to it and the manifest skipped.
         """
-        manifests = list(self.iter_manifests_newest_first(on_damage))
-        return sorted(manifests, key=lambda m: (m.started_ms, m.log_position.term, m.log_position.index, m.snapshot_id))
+        return sorted(self.iter_manifests_newest_first(on_damage), key=rank_snapshot_by_age)
 
     def list_snapshot_ids(self) -> set[str]:
         """Return the ids of all snapshots, without reading their manifests."""
@@ -436,14 +442,19 @@ class Repository:
         self.lock_manifest(snapshot_id)
         return False
 
-    def lock_manifest(self, snapshot_id: str) -> None:
+    def lock_manifest(self, snapshot_id: str, since_ms: int | None = None) -> None:
         """Lock a published manifest, if the repository uses object lock."""
-        self.lock_object(storage.format_manifest_name(snapshot_id))
+        self.lock_object(storage.format_manifest_name(snapshot_id), since_ms)
 
-    def lock_object(self, name: str) -> None:
-        """Lock an object for the repository's lock period, if any. Raises RepositoryUnusable if that fails."""
+    def lock_object(self, name: str, since_ms: int | None = None) -> None:
+        """Lock an object for the repository's lock period, if any, counted from `since_ms` or from now.
+
+        Raises:
+            RepositoryUnusable: the object could not be locked.
+        """
         if self.locking is not None:
-            self.locking.lock([self.objects.to_stored_name(name)], compute_lock_end_ms(clock_ms(), self.locking.days))
+            until_ms = compute_lock_end_ms(since_ms or clock_ms(), self.locking.days)
+            self.locking.lock([self.objects.to_stored_name(name)], until_ms)
 
     def read_table(self, manifest: SnapshotContent) -> PageTable:
         """Return the page table of a snapshot.
@@ -662,7 +673,8 @@ def publish_snapshot(
             if unusable_name is not None:
                 objects.delete(name)
                 raise build_gone_error(unusable_name)
-        repository.lock_manifest(snapshot_id)
+        # A manifest's lock must not outlast the locks of its objects, because a renewal takes it as proof of them.
+        repository.lock_manifest(snapshot_id, max(now_ms, manifest.ended_ms))
     finally:
         claims.remove(claim_name)
     # The manifest now protects the objects from garbage collection, so the backup's writer markers can go.
@@ -716,8 +728,9 @@ def compute_lock_end_ms(snapshot_ms: int, days: int) -> int:
     Rounding gives successive snapshots the same expiry, so that only the first of them has to extend the locks on
     the objects that they share. With 28 days, for example, those locks are renewed weekly.
     """
-    quarter_ms = days * DAY_MS // 4
-    earliest_end_ms = snapshot_ms + days * DAY_MS
+    period_ms = compute_lock_period_ms(days)
+    quarter_ms = period_ms // 4
+    earliest_end_ms = snapshot_ms + period_ms
     return -(-earliest_end_ms // quarter_ms) * quarter_ms
 
 
@@ -728,10 +741,18 @@ def _lock_snapshot_objects(
 
     Raises:
         RepositoryUnusable: an object could not be locked.
+        SnapshotObjectGone: a reused pack was overwritten with other content.
     """
     until_ms = compute_lock_end_ms(max(now_ms, manifest.ended_ms), locking.days)
     names = {*list_snapshot_objects(manifest), *list_format_and_key_objects(repository)}
-    names -= _find_packs_locked_by_base(repository, locking, manifest, until_ms)
+    base = _read_base(repository, manifest)
+    if base is not None:
+        reused_packs = set(base.packs).intersection(manifest.packs)
+        rewritten_packs = _find_rewritten_packs(repository, base, reused_packs)
+        _verify_rewritten_packs(repository, manifest, rewritten_packs, now_ms)
+        # A rewritten pack may not be locked yet.
+        if read_snapshot_lock_end_ms(locking, base) >= until_ms:
+            names -= {storage.format_pack_name(pack.digest) for pack in reused_packs - rewritten_packs}
     locking.lock(map(repository.objects.to_stored_name, sorted(names)), until_ms, on_locked)
 
 
@@ -741,20 +762,58 @@ def list_format_and_key_objects(repository: Repository) -> Iterable[str]:
     return [storage.FORMAT, *(name for name in keys if name.endswith(".json"))]
 
 
-def _find_packs_locked_by_base(
-    repository: Repository, locking: ObjectLockSettings, manifest: Manifest, until_ms: int
-) -> set[str]:
-    """Return the packs that were locked until at least `until_ms` when the snapshot's base was published."""
+def read_snapshot_lock_end_ms(locking: ObjectLockSettings, manifest: Manifest) -> int:
+    """Return until when a snapshot's publication or its last renewal has locked it, in Unix milliseconds.
+
+    Both lock the manifest last, so its lock stands for all objects of the snapshot. If that lock cannot be read, for
+    example because the snapshot has just been deleted, assume that it was never renewed.
+    """
+    first_end_ms = compute_lock_end_ms(manifest.ended_ms, locking.days)
     try:
-        base = repository.read_manifest(manifest.base or "")
+        renewed_end_ms = locking.open_versions().read_lock_end_ms(storage.format_manifest_name(manifest.snapshot_id))
+    except RepositoryUnreachable:
+        raise
+    except RepositoryUnusable:
+        return first_end_ms
+    return max(first_end_ms, renewed_end_ms)
+
+
+def _read_base(repository: Repository, manifest: Manifest) -> Manifest | None:
+    try:
+        return repository.read_manifest(manifest.base or "")
     except (UnknownSnapshot, DamagedObject):
-        return set()
-    if compute_lock_end_ms(base.ended_ms, locking.days) < until_ms:
-        return set()
-    # A pack modified after the base was taken is a replacement for a damaged pack, and is not locked yet.
-    stored_packs = repository.list_packs()
-    packs = (pack.digest for pack in base.packs if pack.digest in stored_packs)
-    return {storage.format_pack_name(pack) for pack in packs if stored_packs[pack].modified_ms < base.ended_ms}
+        return None
+
+
+def _find_rewritten_packs(repository: Repository, base: Manifest, packs: set[PackSummary]) -> set[PackSummary]:
+    """Return the packs that a repair or an intruder wrote after `base` was published, by the storage's clock."""
+    base_name = storage.format_manifest_name(base.snapshot_id)
+    manifest_infos = repository.objects.list_objects(storage.SNAPSHOTS)
+    published_ms = next((info.modified_ms for info in manifest_infos if info.name == base_name), 0)
+    newer_digests = {digest for digest, info in repository.list_packs().items() if info.modified_ms > published_ms}
+    return {pack for pack in packs if pack.digest in newer_digests}
+
+
+def _verify_rewritten_packs(repository: Repository, manifest: Manifest, packs: set[PackSummary], now_ms: int) -> None:
+    """Raise SnapshotObjectGone if a pack has lost its content, so that an intruder's version is never locked."""
+    damaged_names = set()
+    for pack in packs:
+        name = storage.format_pack_name(pack.digest)
+        try:
+            repository.get_verified(name, pack.digest, pack.size)
+        except DamagedObject:
+            damaged_names.add(name)
+    if damaged_names:
+        # The next attempt then uploads the data again.
+        markers.add_damaged_objects(repository.objects, damaged_names, now_ms)
+        raise SnapshotObjectGone(
+            snapshot_id=manifest.snapshot_id, object=min(damaged_names), repository=repository.location
+        )
+
+
+def rank_snapshot_by_age(manifest: Manifest) -> tuple[int, int, int, str]:
+    """Return the key that sorts snapshots oldest first."""
+    return manifest.started_ms, manifest.log_position.term, manifest.log_position.index, manifest.snapshot_id
 
 
 def _rank_manifest_by_age(info: ObjectInfo) -> tuple[str, int, str]:

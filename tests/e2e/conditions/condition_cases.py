@@ -29,7 +29,7 @@ from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
 from quiesce.limits import SNAPSHOT_PAGES
 from quiesce.records import delete
-from quiesce.text import clock_ms
+from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.records_pb2 import OpenViewRequest, ScanRequest
 from quiesce.v1.records_pb2_grpc import RecordsStub
 from quiesce_coordinator.health.conditions import Condition, ConditionKind
@@ -954,6 +954,23 @@ def overstate_pages_of_snapshot(site: Production) -> Case:
     assert "75 %" in condition.summary
     site.run("snapshots", "delete", large.snapshot_id, "--force", "--yes", "--repository", LOCAL)
     site.run("backup")
+
+
+@provokes(ConditionKind.LOCKS_OVERDUE, "default", runs_last=True)
+def add_old_unlocked_snapshot(site: Production) -> Case:
+    repository = open_repository(site.repository, key=read_key_file(site.kit))
+    real = repository.read_manifest(site.run_json("backup")["snapshot"]["id"])
+    ended_ms = real.ended_ms - 2 * DAY_MS
+    old = replace(real, snapshot_id=f"{real.snapshot_id}-old", started_ms=ended_ms, ended_ms=ended_ms)
+    repository.objects.put_if_absent(storage.format_manifest_name(old.snapshot_id), encode_manifest(old))
+    # The coordinator checks all repositories after each backup.
+    site.run("backup")
+    condition = yield
+    assert "restart the leading coordinator" in condition.remedy
+    for coordinator in list_daemons(site, "coordinator"):
+        coordinator.stop()
+    site.start(*list_daemons(site, "coordinator"))
+    site.wait_for_coordinator()
 
 
 @provokes(ConditionKind.CHECK_FAILED, LOCAL)

@@ -7,7 +7,6 @@ import contextlib
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from typing import Any
-from unittest.mock import AsyncMock
 
 from dev.harness.waiting import async_until
 from quiesce import errors
@@ -30,14 +29,14 @@ START = 1_795_000_000_000 // HOUR * HOUR
 
 
 class TwoSites(Repositories):
-    """The repository `offsite` has locks. With `offsite_timeout`, it hangs until that event is set."""
+    """With `offsite_timeout`, the repository `offsite` hangs until that event is set."""
 
     offsite_timeout: asyncio.Event | None = None
 
     def get(self, name: str, lane: Lane = Lane.REQUESTS) -> RepositoryHandle:
         repository: Any = super().get(name, lane)
         if repository.name == "offsite":
-            repository.find_stall, repository.read_lock_days = self.find_stall, AsyncMock(return_value=30)
+            repository.find_stall = self.find_stall
         return repository
 
     async def find_stall(self) -> errors.RepositoryStalled | None:

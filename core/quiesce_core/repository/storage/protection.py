@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from quiesce.errors import RepositoryChanged, RepositoryMissing, RepositoryNotEncrypted
-from quiesce.text import format_protection
+from quiesce.text import DAY_MS, format_protection
 from quiesce.v1.node_pb2 import RepositoryProtection
 from quiesce_core.base.paths import Bucket, parse_repository_address, strip_profile, supports_versions
 
@@ -54,6 +54,16 @@ class Protection(NamedTuple):
 
 # The expectation that every repository meets.
 ANY_PROTECTION = Protection()
+
+
+def compute_lock_period_ms(days: int) -> int:
+    """Return the length of a lock period of `days` in milliseconds."""
+    return days * DAY_MS
+
+
+def compute_min_lock_ms(days: int) -> int:
+    """Return for how many milliseconds the lock of a kept object must still last. With less, its renewal is overdue."""
+    return compute_lock_period_ms(days) // 2
 
 
 def needs_encryption(location: Path | Bucket) -> bool:

@@ -5,7 +5,8 @@ be removed before its lock expires, not even by an administrator. These requests
 supports neither locks nor version listings.
 
 A repository with `lock_days` locks a snapshot's objects, publishes the manifest, and then locks the manifest too.
-Because snapshots share packs, a later snapshot extends the locks on the packs that it reuses.
+Because snapshots share packs, a later snapshot extends the locks on the packs that it reuses. maintenance/locks.py
+renews the locks for as long as a snapshot is kept.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from quiesce.caching import cache_once
 from quiesce.errors import RepositoryUnreachable, RepositoryUnusable
@@ -33,8 +34,21 @@ from quiesce_core.repository.storage.storage import (
 if TYPE_CHECKING:
     from obstore import GetOptions
 
+Request = TypeVar("Request")
 Result = TypeVar("Result")
 _MAX_CACHED_FOLDERS = 64
+
+
+class ObjectVersion(NamedTuple):
+    """A version of an object, or a delete marker. `name` is the stored name, and `modified` is the bucket's time."""
+
+    name: str
+    id: str
+    modified: datetime
+    is_current: bool
+    is_delete_marker: bool
+    size: int
+    e_tag: str
 
 
 class BucketVersions:
@@ -55,33 +69,42 @@ class BucketVersions:
         Raises:
             RepositoryUnusable: an object could not be locked.
         """
+        for _ in self._run_for_each(lambda name: self._put_lock(name, until_ms), names):
+            on_locked()
+
+    def lock_versions(
+        self, versions: Sequence[ObjectVersion], until_ms: int, on_locked: Callable[[ObjectVersion], None]
+    ) -> None:
+        """Like `lock`, but for exactly these versions, even if a newer version or a delete marker hides them."""
+        requests = self._run_for_each(lambda version: self._put_lock(version.name, until_ms, version.id), versions)
+        with closing(requests):
+            for version, _ in zip(versions, requests, strict=True):
+                on_locked(version)
+
+    def _put_lock(self, name: str, until_ms: int, version_id: str = "") -> None:
         # In compliance mode, not even the bucket owner can remove a lock.
         retention = {"Mode": "COMPLIANCE", "RetainUntilDate": datetime.fromtimestamp(until_ms / 1000, UTC)}
-
-        def put_retention(name: str) -> None:
-            try:
-                self._connection.call_api("put_object_retention", name, Retention=retention)
-            except RepositoryUnreachable:
+        try:
+            self._connection.call_api("put_object_retention", name, Retention=retention, **_select_version(version_id))
+        except RepositoryUnreachable:
+            raise
+        except RepositoryUnusable:
+            # Servers refuse to shorten a lock. That is fine, because the object is then locked for long enough.
+            if self.read_lock_end_ms(name, version_id) < until_ms:
                 raise
-            except RepositoryUnusable:
-                # Servers refuse to shorten a lock. That is fine, because the object is then locked for long enough.
-                if self._read_lock_end_ms(name) < until_ms:
-                    raise
-
-        for _ in self._run_for_each(put_retention, names):
-            on_locked()
 
     def iter_lock_ends(self, names: Sequence[str]) -> Generator[tuple[str, int]]:
         """Yield (name, lock expiry in Unix milliseconds) for each object. The expiry is 0 if it has no lock."""
-        with closing(self._run_for_each(self._read_lock_end_ms, names)) as lock_ends:
+        with closing(self._run_for_each(self.read_lock_end_ms, names)) as lock_ends:
             yield from zip(names, lock_ends, strict=True)
 
-    def _run_for_each(self, request: Callable[[str], Result], names: Iterable[str]) -> Generator[Result]:
-        return run_ahead(request, ((name, 0) for name in names), self._connection.location, parallel=API_THREADS)
+    def _run_for_each(self, send: Callable[[Request], Result], requests: Iterable[Request]) -> Generator[Result]:
+        return run_ahead(send, ((request, 0) for request in requests), self._connection.location, parallel=API_THREADS)
 
-    def _read_lock_end_ms(self, name: str) -> int:
+    def read_lock_end_ms(self, name: str, version_id: str = "") -> int:
+        """Return when the lock of a version (default: the current one) expires, in Unix milliseconds, or 0."""
         try:
-            response = self._connection.call_api("get_object_retention", name)
+            response = self._connection.call_api("get_object_retention", name, **_select_version(version_id))
         except RepositoryUnusable as error:
             if get_error_code(error) == "NoSuchObjectLockConfiguration":
                 return 0
@@ -93,28 +116,54 @@ class BucketVersions:
 
         For each name, the newest version up to that time applies. If that is a delete marker, the name is omitted.
         """
-        key_prefix = self._connection.key_prefix
-        newest_versions: dict[str, tuple[datetime, ObjectInfo | None]] = {}
-        for page in self._iter_version_pages(key_prefix + folder):
-            for version in (*page.get("Versions", ()), *page.get("DeleteMarkers", ())):
-                name = version["Key"].removeprefix(key_prefix)
-                modified = version["LastModified"]
-                is_in_folder = name == folder or name.startswith(f"{folder}/")
-                if not is_in_folder or not is_object_name(name) or modified > bucket_time:
-                    continue
-                # If two versions have the same time, the one that is listed first is newer.
-                if name in newest_versions and modified <= newest_versions[name][0]:
-                    continue
+        newest_versions: dict[str, ObjectVersion] = {}
+        for version in self._iter_versions(folder):
+            newest = newest_versions.get(version.name)
+            # If two versions have the same time, the one that is listed first is newer.
+            if version.modified <= bucket_time and (newest is None or version.modified > newest.modified):
+                newest_versions[version.name] = version
+                self._check_listing_size(folder, len(newest_versions))
+        return {
+            name: ObjectInfo(name, version.size, int(version.modified.timestamp() * 1000), version.id)
+            for name, version in newest_versions.items()
+            if not version.is_delete_marker
+        }
 
-                info = None
-                is_delete_marker = "Size" not in version
-                if not is_delete_marker:
-                    info = ObjectInfo(name, version["Size"], int(modified.timestamp() * 1000), version["VersionId"])
-                newest_versions[name] = modified, info
-                if len(newest_versions) > MAX_LISTED_OBJECTS:
-                    detail = f"{folder} contains more than {MAX_LISTED_OBJECTS} objects"
-                    raise RepositoryUnusable(repository=self._connection.location, detail=detail)
-        return {name: info for name, (_, info) in newest_versions.items() if info is not None}
+    def list_histories(
+        self, folder: str, is_selected: Callable[[str], object] = lambda _: True
+    ) -> dict[str, list[ObjectVersion]]:
+        """Return the versions and delete markers of the selected objects in a folder, newest first, by stored name."""
+        histories: dict[str, list[ObjectVersion]] = {}
+        selected = (version for version in self._iter_versions(folder) if is_selected(version.name))
+        for count, version in enumerate(selected, start=1):
+            histories.setdefault(version.name, []).append(version)
+            self._check_listing_size(folder, count)
+        for history in histories.values():
+            history.sort(key=lambda version: (version.is_current, version.modified), reverse=True)
+        return histories
+
+    def _check_listing_size(self, folder: str, count: int) -> None:
+        if count > MAX_LISTED_OBJECTS:
+            detail = f"{folder} contains more than {MAX_LISTED_OBJECTS} objects"
+            raise RepositoryUnusable(repository=self._connection.location, detail=detail)
+
+    def _iter_versions(self, folder: str) -> Iterator[ObjectVersion]:
+        """Yield the versions and delete markers in a folder. `folder` may also be the name of a single object."""
+        key_prefix = self._connection.key_prefix
+        for page in self._iter_version_pages(key_prefix + folder):
+            for entry in (*page.get("Versions", ()), *page.get("DeleteMarkers", ())):
+                name = entry["Key"].removeprefix(key_prefix)
+                is_in_folder = name == folder or name.startswith(f"{folder}/")
+                if is_in_folder and is_object_name(name):
+                    yield ObjectVersion(
+                        name,
+                        entry["VersionId"],
+                        entry["LastModified"],
+                        is_current=entry["IsLatest"],
+                        is_delete_marker="Size" not in entry,
+                        size=entry.get("Size", 0),
+                        e_tag=entry.get("ETag", ""),
+                    )
 
     def list_folders(self, folder: str) -> list[str]:
         """Return the names of the direct subfolders of `folder` that have ever contained objects."""
@@ -132,6 +181,21 @@ class BucketVersions:
             # A page that ends with a folder has no version id marker.
             if version := page.get("NextVersionIdMarker"):
                 continuation["VersionIdMarker"] = version
+
+
+def _select_version(version_id: str) -> dict[str, str]:
+    return {"VersionId": version_id} if version_id else {}
+
+
+class VersionStore(BucketStore):
+    """Reads one version of one object. Use it with `Repository.wrap_store`, which adds the decryption."""
+
+    def __init__(self, bucket: Bucket, retry_limit: RetryLimit, version: ObjectVersion) -> None:
+        super().__init__(bucket, retry_limit)
+        self._version = version
+
+    def _build_get_options(self, name: str) -> GetOptions:  # noqa: ARG002
+        return {"version": self._version.id}
 
 
 class PastBucketStore(BucketStore):

@@ -394,36 +394,6 @@ async def test_slow_coordinator_does_not_start_duplicate_run(
         assert not any("failed" in event.text for event in policy.events)
 
 
-async def test_rules_that_keep_snapshots_longer_than_their_locks_cause_a_warning(
-    running: tuple[Coordinator, AsyncPolicies],
-) -> None:
-    _, client = running
-
-    async def warnings(number: int, copy_to: str = "offsite", **rules: int) -> list[str]:
-        spec = policies_pb2.PolicySpec(name=f"p{number}", schedule=policies_pb2.Schedule(cron="30 2 * * *"))
-        spec.retention.CopyFrom(policies_pb2.RetentionRules(**rules))
-        spec.copy_to.extend([copy_to] if copy_to else [])
-        return list((await create_from_spec(client, spec)).warnings)
-
-    assert await warnings(1, "") == []
-    assert await warnings(2, daily=30, keep_last=30, weekly=4) == []
-    [forever] = await warnings(3)
-    assert "forever" in forever
-    assert "`offsite` locks it for 30 days" in forever
-    for number, rules in enumerate(
-        [{"daily": 31}, {"hourly": 31}, {"keep_last": 31}, {"monthly": 1}, {"minimum": 31, "daily": 1}]
-    ):
-        [warning] = await warnings(10 + number, **rules)
-        assert "for 31 days" in warning
-    changed = await update_from_spec(
-        client,
-        "p2",
-        policies_pb2.PolicySpec(retention=policies_pb2.RetentionRules(within_ms=40 * 24 * HOUR)),
-        ["retention.within_ms"],
-    )
-    assert "for 40 days" in changed.warnings[0]
-
-
 async def test_an_update_changes_one_setting_and_keeps_the_rest(
     running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster
 ) -> None:

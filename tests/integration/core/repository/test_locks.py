@@ -28,7 +28,7 @@ from quiesce_core.repository.keys.keys import create_repository, generate_key, r
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive
 from quiesce_core.repository.maintenance.copying import copy_snapshot
 from quiesce_core.repository.maintenance.garbage import collect_garbage
-from quiesce_core.repository.maintenance.lock_check import check_locks
+from quiesce_core.repository.maintenance.locks import check_locks
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import compute_lock_end_ms, list_snapshot_objects, publish_snapshot
 from quiesce_core.repository.snapshots.names import find_snapshot
@@ -38,7 +38,7 @@ from quiesce_core.repository.storage.versions import BucketVersions
 from quiesce_node.offline.restore import restore_node
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import overwrite_object
-from tests.support.repository.locked import back_up, capture_time_between_changes
+from tests.support.repository.locked import attack, back_up, capture_time_between_changes
 from tests.support.repository.verification import verify_snapshot
 
 pytestmark = [pytest.mark.extended, pytest.mark.xdist_group("s3")]
@@ -57,26 +57,6 @@ def address(request: pytest.FixtureRequest, s3: S3Server, tmp_path: Path, monkey
     monkeypatch.setenv("QUIESCE_PLAIN_REPOSITORIES", str(tmp_path / "rescued"))
     create_repository(found, keys, clock_ms(), DAYS)
     return found
-
-
-def attack(s3: S3Server, address: str) -> None:
-    """Delete every version that can be deleted, and hide the others behind a new version or a delete marker."""
-    client = s3.client()
-    prefix = address.partition("?")[0].rpartition("/")[2]
-    found = client.list_object_versions(Bucket=LOCKED_BUCKET, Prefix=prefix)
-    kept = set()
-    for one in (*found["Versions"], *found.get("DeleteMarkers", ())):
-        version = {"Bucket": LOCKED_BUCKET, "Key": one["Key"], "VersionId": one["VersionId"]}
-        try:
-            client.delete_object(**version, BypassGovernanceRetention=True)
-        except client.exceptions.ClientError:
-            kept.add(one["Key"])
-    assert kept
-    for number, key in enumerate(sorted(kept)):
-        if number % 2:
-            client.delete_object(Bucket=LOCKED_BUCKET, Key=key)
-        else:
-            client.put_object(Bucket=LOCKED_BUCKET, Key=key, Body=b"pay")
 
 
 def test_all_snapshots_restore_from_a_time_before_an_attack(s3: S3Server, address: str, tmp_path: Path) -> None:
@@ -141,9 +121,9 @@ def test_the_check_of_locks_covers_the_change_files_of_a_snapshot(s3: S3Server, 
         repository.objects.put_if_absent(source.format_name(number), source.read_file(number).data)
     for number in (1, 2):
         with pytest.raises(SnapshotNotLocked, match=source.format_name(number)):
-            check_locks(repository, manifest, lambda _done, _total: None)
+            check_locks(repository, manifest, clock_ms(), lambda _done, _total: None)
         Archive(repository, manifest.cluster_id).lock_file(number)
-    check_locks(repository, manifest, lambda _done, _total: None)
+    check_locks(repository, manifest, clock_ms(), lambda _done, _total: None)
 
 
 def test_deleted_objects_are_readable_in_the_past_and_can_be_stored_again(
@@ -218,10 +198,10 @@ def test_lock_is_extended_once_per_quarter_period(address: str, monkeypatch: pyt
     # A replaced object is not locked yet.
     overwrite_object(repository, name, data)
     with pytest.raises(SnapshotNotLocked, match=stored):
-        check_locks(repository, repository.read_manifest("s2"), lambda _done, _total: None)
+        check_locks(repository, repository.read_manifest("s2"), clock_ms(), lambda _done, _total: None)
     back_up(store, repository, "s3")
     assert locked.count(stored) == 2
-    check_locks(repository, repository.read_manifest("s2"), lambda _done, _total: None)
+    check_locks(repository, repository.read_manifest("s2"), clock_ms(), lambda _done, _total: None)
 
 
 @given(st.integers(0, 1 << 42), st.integers(1, 3_650))
@@ -244,10 +224,12 @@ def test_manifest_is_locked_after_publisher_crash(address: str, monkeypatch: pyt
         patch.setattr(Repository, "lock_manifest", lambda *_: None)
         manifest = back_up(build_sample_store(pages=1), repository, "s1")
     with pytest.raises(SnapshotNotLocked, match=r"s1\.manifest"):
-        check_locks(repository, manifest, lambda _done, _total: None)
+        check_locks(repository, manifest, clock_ms(), lambda _done, _total: None)
     # The next coordinator finds out that the snapshot is published.
     assert not repository.withdraw_snapshot("s1", "test")
-    assert check_locks(repository, manifest, lambda _done, _total: None) >= clock_ms() + DAYS * DAY_MS - 60_000
+    assert (
+        check_locks(repository, manifest, clock_ms(), lambda _done, _total: None) >= clock_ms() + DAYS * DAY_MS - 60_000
+    )
 
 
 def test_a_snapshot_that_cannot_be_locked_is_not_published(address: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ from quiesce_core.repository.keys.keys import create_repository
 from quiesce_core.repository.maintenance.copying import copy_snapshot
 from quiesce_core.repository.maintenance.damage import RepairReport, repair_repository, report_damage
 from quiesce_core.repository.maintenance.garbage import collect_garbage
-from quiesce_core.repository.maintenance.lock_check import check_locks
+from quiesce_core.repository.maintenance.locks import check_locks
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.containers import COMPRESSIONS, Compression
@@ -161,7 +161,7 @@ def test_repaired_object_is_locked_and_may_come_from_older_version(s3: S3Server)
     past = open_repository(build_past_address(address, before))
     assert repair_repository(repository, past, 1, clock_ms()).remaining_damages == []
     verify_snapshot(repository, "s1")
-    check_locks(repository, manifest, lambda _done, _total: None)
+    check_locks(repository, manifest, clock_ms(), lambda _done, _total: None)
     # A deleted snapshot can be copied back.
     remove_snapshot(repository, "s1", lambda _: None, now_ms=clock_ms())
     collect_garbage(repository, clock_ms(), grace_ms=0)

@@ -13,6 +13,7 @@ import click
 from quiesce import models
 from quiesce.errors import (
     ArchiveDiverged,
+    DamagedObject,
     FileUnusable,
     InvalidRequest,
     QuiesceError,
@@ -52,6 +53,7 @@ from quiesce_core.repository.keys.kit_file import RecoveryKit
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive, fill_holes
 from quiesce_core.repository.maintenance.copying import SNAPSHOT_ERRORS, copy_snapshot, open_copy_target
 from quiesce_core.repository.maintenance.recovery_kit import format_write_command, has_current_master_keys
+from quiesce_core.repository.repository import compute_lock_end_ms
 from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, Protection
@@ -190,6 +192,7 @@ def copy_repository_snapshots(
     $ quiesce repository copy /mnt/backups s3://backups/shop
 
     Only objects that are missing from TARGET are transferred. The command fails if the resulting copy is incomplete.
+    If TARGET uses object lock, the command also renews the locks of all its snapshots.
 
     If TARGET does not exist, it is created with the same object lock period as the source. If the source is
     encrypted, create TARGET with `quiesce repository init` first. If the two repositories use different keys, list
@@ -234,6 +237,8 @@ def copy_repository_snapshots(
                         target_archive.format_name(hole.start), "it is also missing from the source"
                     )
 
+    if destination.locking is not None:
+        _renew_locks(output, destination)
     if damages:
         command = shlex.join(["quiesce", "status", "--repository", target])
         output.print_message(f"The copy is incomplete, but all undamaged data was copied. See `{command}`.")
@@ -248,6 +253,19 @@ def copy_repository_snapshots(
     text += f"\nProtection of the copy: {format_protection(protection.encrypted, protection.lock_days)}."
     json_form = {"copied": copied_ids, "snapshots": len(manifests), "change_files": change_files}
     output.print_result(json_form, text, protection=protection.to_message())
+
+
+def _renew_locks(output: Output, repository: Repository) -> None:
+    """Renew the object locks of a copy, which may have no coordinator. Raises DamagedObject for a replaced object."""
+    # Imported here because it is slow to load.
+    from quiesce_core.repository.maintenance.locks import LockRenewal
+
+    renewal = LockRenewal(compute_lock_end_ms(clock_ms(), repository.protection.lock_days), resumes=True)
+    with output.show_progress("Renew locks", unit="objects") as bar:
+        renewal.run(repository, bar.update)
+    if renewal.replaced_names:
+        detail = "other content has replaced it, so only the lock of its original version was renewed"
+        raise DamagedObject(object=min(renewal.replaced_names), repository=repository.location, detail=detail)
 
 
 def _select_snapshots_to_copy(

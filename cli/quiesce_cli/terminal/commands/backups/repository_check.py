@@ -146,15 +146,13 @@ def _check_snapshot(output: Output, source: Source, snapshot_id: str) -> None:
 
 def _check_object_locks(output: Output, repository: Repository, snapshot_id: str, source_cluster: str) -> None:
     # Imported here because it is slow to load.
-    from quiesce_core.repository.maintenance.lock_check import check_locks
+    from quiesce_core.repository.maintenance.locks import check_locks
 
     manifest = find_snapshot(repository, snapshot_id, source_cluster)
     with output.show_progress("Check locks", unit="objects") as bar:
-        until_ms = check_locks(repository, manifest, bar.update)
+        until_ms = check_locks(repository, manifest, clock_ms(), bar.update)
     resolved_id = manifest.snapshot_id
     text = f"All objects of snapshot {resolved_id} are locked until {format_time(until_ms)}."
-    if until_ms <= clock_ms():
-        text = f"The locks of snapshot {resolved_id} expired at {format_time(until_ms)}."
     output.print_result({"id": resolved_id, "locked_until": format_rfc3339(until_ms)}, text)
 
 
