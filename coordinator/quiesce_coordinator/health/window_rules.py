@@ -148,7 +148,8 @@ def check_lock_renewal(state: HealthState) -> Iterator[Condition]:
             _ERROR if has_expired else _WARNING,
             f"The renewal of the object locks in repository {name} is overdue.",
             "An attacker can delete snapshots whose locks have expired. If a cause is shown, fix it. Otherwise, "
-            "restart the leading coordinator, which starts a renewal. See docs/guide/repositories.md#how-long-locks-last",
+            "restart the leading coordinator, which starts a renewal. See "
+            "docs/guide/repositories.md#how-long-locks-last",
             detail=detail,
         )
 

@@ -32,7 +32,7 @@ from quiesce_core.repository.repository import compute_lock_end_ms
 from quiesce_core.repository.storage.protection import compute_lock_period_ms
 
 if TYPE_CHECKING:
-    from quiesce_core.repository.maintenance.locks import LockRenewal
+    from quiesce_core.repository.maintenance.locks import History, LockRenewal
 
 # A round is due four times in each lock period, and should start within the first quarter of that interval.
 _RUNS_PER_PERIOD = 16
@@ -51,6 +51,8 @@ class _Progress:
     renewed_until_ms: int = 0
     # The replaced objects that were reported in the current round.
     reported_names: set[str] = field(default_factory=set)
+    # The deleted manifests that a round has skipped, until they are examined. The keys are like `examined_ids`.
+    skipped: dict[str, History] = field(default_factory=dict)
     # The version ids of the delete markers that were examined.
     examined_ids: set[str] = field(default_factory=set)
 
@@ -116,6 +118,7 @@ class LockRenewer:
             if new_names := renewal.replaced_names - progress.reported_names:
                 progress.reported_names |= new_names
                 self._context.incidents.report(_build_replacement_incident(handle.name, new_names))
+        progress.skipped |= renewal.deletions
         progress.renewal = None
         progress.renewed_until_ms = until_ms
         self._queue.request(WorkKind.CHECK, handle.location)
@@ -127,9 +130,10 @@ class LockRenewer:
         """
         from quiesce_core.repository.maintenance.locks import list_recent_deletions, read_deleted_snapshot
 
-        deletions = await handle.run_blocking(partial(list_recent_deletions, repository))
+        deletions = progress.skipped | await handle.run_blocking(partial(list_recent_deletions, repository))
         new_histories = [history for marker_id, history in deletions.items() if marker_id not in progress.examined_ids]
         if not new_histories:
+            progress.skipped.clear()
             return
         with postpone_on_error():
             owners = await self._load_owners(handle.location)
@@ -150,6 +154,7 @@ class LockRenewer:
         if lock_ends_ms := await handle.run_blocking(find_unexplained):
             self._context.incidents.report(_build_deletion_incident(handle.name, lock_ends_ms))
         progress.examined_ids = set(deletions)
+        progress.skipped.clear()
 
     async def _load_owners(self, location: str) -> list[SnapshotOwner]:
         """Return an owner for each policy that backs up or copies to a repository."""

@@ -18,7 +18,6 @@ from typing import NamedTuple
 
 from quiesce.errors import DamagedObject, RepositoryUnusable, SnapshotNotLocked, UnknownSnapshot
 from quiesce.text import clock_ms, format_time
-from quiesce_core.repository import markers
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import MAX_FILE_BYTES
@@ -116,11 +115,14 @@ class LockRenewal:
 
     Attributes:
         replaced_names: the stored names of the objects whose current version does not have the original content.
+        deletions: what this round saw of `list_recent_deletions`. An intruder could hide a snapshot only while a round
+            runs, so a later listing may not show that the snapshot was skipped.
     """
 
     def __init__(self, until_ms: int, *, resumes: bool) -> None:
         self.until_ms = until_ms
         self.replaced_names: set[str] = set()
+        self.deletions: dict[str, History] = {}
         self._resumes = resumes
         # By stored name. A group of change files is represented by its folder, because the files are numerous.
         self._renewed_names: set[str] = set()
@@ -141,7 +143,11 @@ class LockRenewal:
         """
         steps = count(1)
         bucket = _LockedBucket(repository, self.replaced_names, on_progress=lambda: progress(next(steps), 0))
-        snapshots = bucket.list_snapshots(missing_ids)
+        # Read the manifests first. If one of them is a forgery, the listing then shows it as a second version.
+        current_manifests = repository.list_snapshots(on_damage=lambda _: None)
+        histories = _list_manifest_histories(repository)
+        self.deletions |= _select_recent_deletions(histories)
+        snapshots = bucket.read_snapshots(histories, current_manifests, missing_ids)
         if not snapshots:
             return
         manifests = [snapshot.manifest for snapshot in snapshots]
@@ -160,10 +166,18 @@ class LockRenewal:
 
         for manifest, version in reversed(unfinished):
             # A round can take hours, and retention may have released the snapshot in the meantime.
-            if _was_deleted(repository, manifest.snapshot_id):
+            if manifest.snapshot_id not in missing_ids and self._confirm_deletion(repository, manifest.snapshot_id):
                 continue
             self._lock(bucket, (originals[name] for name in list_snapshot_objects(manifest) if name in originals))
             self._lock(bucket, [version])
+
+    def _confirm_deletion(self, repository: Repository, snapshot_id: str) -> bool:
+        """Return whether a snapshot was deleted since the round began. If so, it is now in `deletions`."""
+        if has_snapshot(repository, snapshot_id):
+            return False
+        deletions = list_recent_deletions(repository)
+        self.deletions |= deletions
+        return any(history[0].name == storage.format_manifest_name(snapshot_id) for history in deletions.values())
 
     def _renew_archive(self, bucket: _LockedBucket, archive: Archive) -> None:
         """Renew the change files that retention has not pruned, one group at a time."""
@@ -201,12 +215,6 @@ class LockRenewal:
         bucket.versions.lock_versions(due_versions, self.until_ms, record_lock)
 
 
-def _was_deleted(repository: Repository, snapshot_id: str) -> bool:
-    if has_snapshot(repository, snapshot_id):
-        return False
-    return bool(markers.find_deleted_snapshots(repository.objects, {snapshot_id}))
-
-
 class DeletedSnapshot(NamedTuple):
     """A snapshot behind a delete marker. It can be recovered until `locked_until_ms` (Unix time)."""
 
@@ -218,8 +226,15 @@ class DeletedSnapshot(NamedTuple):
 
 def list_recent_deletions(repository: Repository) -> dict[str, History]:
     """Return the histories of the recently deleted manifests, by the version id of their delete markers."""
+    return _select_recent_deletions(_list_manifest_histories(repository))
+
+
+def _list_manifest_histories(repository: Repository) -> Collection[History]:
     versions = _get_locking(repository).open_versions()
-    histories = versions.list_histories(storage.SNAPSHOTS, storage.parse_manifest_name).values()
+    return versions.list_histories(storage.SNAPSHOTS, storage.parse_manifest_name).values()
+
+
+def _select_recent_deletions(histories: Collection[History]) -> dict[str, History]:
     if not histories:
         return {}
     # Compare only times from the bucket's clock.
@@ -270,13 +285,14 @@ class _LockedBucket:
         self.versions = self._locking.open_versions()
         self.on_progress = on_progress
 
-    def list_snapshots(self, missing_ids: Collection[str]) -> list[_OriginalSnapshot]:
+    def read_snapshots(
+        self, histories: Iterable[History], current_manifests: Iterable[Manifest], missing_ids: Collection[str]
+    ) -> list[_OriginalSnapshot]:
         """Return the visible snapshots, and the hidden snapshots in `missing_ids`, oldest first."""
-        current_manifests = self._repository.list_snapshots(on_damage=lambda _: None)
         manifests_by_id = {manifest.snapshot_id: manifest for manifest in current_manifests}
         snapshots = []
-        for name, history in self.versions.list_histories(storage.SNAPSHOTS, storage.parse_manifest_name).items():
-            snapshot_id = storage.parse_manifest_name(name)
+        for history in histories:
+            snapshot_id = storage.parse_manifest_name(history[0].name)
             if history[0].is_delete_marker and snapshot_id not in missing_ids:
                 continue
             if len(history) == 1 and snapshot_id in manifests_by_id:

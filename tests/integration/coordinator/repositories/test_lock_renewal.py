@@ -27,7 +27,7 @@ from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
 from quiesce_core.repository.keys.keys import create_repository, generate_key, rotate_keys
 from quiesce_core.repository.maintenance.archive_upkeep import prune_archive
-from quiesce_core.repository.maintenance.locks import check_locks
+from quiesce_core.repository.maintenance.locks import LockRenewal, check_locks
 from quiesce_core.repository.removal import pin_snapshot, remove_for_operator, unpin_snapshot
 from quiesce_core.repository.repository import (
     compute_lock_end_ms,
@@ -252,6 +252,25 @@ async def test_snapshot_behind_a_delete_marker_is_still_renewed(site: LockedSite
     assert not await site.run_upkeep(after_ms=PERIOD_MS)
     assert all(site.find_renewed_versions(name) == [True] for name in names)
     assert "Deleted: s1." in site.describe_incidents()
+
+
+async def test_snapshot_that_is_hidden_only_during_a_renewal_is_reported(
+    site: LockedSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.back_up("s1")
+    site.back_up("s2")
+    await site.run_upkeep()
+    manifest = {"Bucket": LOCKED_BUCKET, "Key": f"{site.prefix}/{storage.format_manifest_name('s2')}"}
+    renew = LockRenewal.run
+
+    def renew_while_hidden(*arguments: Any) -> None:
+        marker_id = site.bucket.delete_object(**manifest)["VersionId"]
+        renew(*arguments)
+        site.bucket.delete_object(**manifest, VersionId=marker_id)
+
+    monkeypatch.setattr(LockRenewal, "run", renew_while_hidden)
+    assert not await site.run_upkeep(after_ms=PERIOD_MS // 4)
+    assert "Deleted: s2." in site.describe_incidents()
 
 
 async def test_deletion_is_reported_unless_retention_explains_it(site: LockedSite) -> None:

@@ -252,7 +252,7 @@ def test_only_a_bucket_with_object_lock_can_have_locks(s3: S3Server, tmp_path: P
         plain = open_repository(address, create=True)
         take_snapshot(build_sample_store(pages=1), plain, "s1")
         with pytest.raises(RepositoryUnusable, match="--lock-days"):
-            check_locks(plain, plain.read_manifest("s1"), lambda _done, _total: None)
+            check_locks(plain, plain.read_manifest("s1"), clock_ms(), lambda _done, _total: None)
     with pytest.raises(UnsupportedAddress, match="earlier state of a repository requires an S3 bucket"):
         build_past_address(str(tmp_path), capture_time_between_changes())
 
