@@ -117,6 +117,12 @@ ASSERTION_S = 1_800
 ASSERTION_MEMORY_BYTES = 2_048 * MEBIBYTE
 # Retention keeps a snapshot that has not been copied yet until it is this many days old.
 COPY_WAIT_DAYS = 7
+# The percentage of its records that a database may lose without an alarm, unless the policy sets `max_loss_percent`.
+DEFAULT_MAX_LOSS_PERCENT = 50
+# A snapshot's record counts are compared with the previous snapshot, and with the snapshots of this many days before.
+LOSS_COMPARISON_DAYS = 7
+# The minimum number of records that a database must have had for a loss to raise an alarm.
+LOSS_MIN_RECORDS = 100
 # Entries per audit log chain, and their retention period in days.
 AUDIT_ENTRIES = 100_000
 AUDIT_DAYS = 90

@@ -1142,6 +1142,9 @@ class Policy(Model[policies_pb2.Policy], message=policies_pb2.Policy):
         continuous: ``timedelta``. The length of the recovery window, or 0 to disable continuous backup. Changes are
             archived within seconds, and any point in the window can be restored. Only one policy per cluster can enable
             it, and must back up all databases.
+        max_loss_percent: ``int | None``. If a database loses more than this percentage of its records, the coordinator
+            reports `records-lost` and pins the last good snapshot. From 1 to 100, where 100 turns the check off.
+            Defaults to 50.
         paused: ``bool``.
         running: ``bool``. Whether a scheduled backup is running or waiting to start.
         job_id: ``str``. The job id of the current or most recent scheduled backup.
@@ -1173,6 +1176,7 @@ class Policy(Model[policies_pb2.Policy], message=policies_pb2.Policy):
     copy_to: list[str]
     assertions: list[Assertion]
     continuous: timedelta
+    max_loss_percent: int | None
     paused: bool
     running: bool
     job_id: str
@@ -1274,6 +1278,9 @@ class PolicySpec(Model[policies_pb2.PolicySpec], message=policies_pb2.PolicySpec
         continuous: ``timedelta``. The length of the recovery window, or 0 to disable continuous backup. Changes are
             archived within seconds, and any point in the window can be restored. Only one policy per cluster can enable
             it, and must back up all databases.
+        max_loss_percent: ``int | None``. If a database loses more than this percentage of its records, the coordinator
+            reports `records-lost` and pins the last good snapshot. From 1 to 100, where 100 turns the check off.
+            Defaults to 50.
     """
 
     name: str
@@ -1288,6 +1295,7 @@ class PolicySpec(Model[policies_pb2.PolicySpec], message=policies_pb2.PolicySpec
     copy_to: list[str]
     assertions: list[Assertion]
     continuous: timedelta
+    max_loss_percent: int | None
 
 
 class PromoteResponse(Model[standby_pb2.PromoteResponse], message=standby_pb2.PromoteResponse):

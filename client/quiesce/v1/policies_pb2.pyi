@@ -163,6 +163,7 @@ class PolicySpec(_message.Message):
     COPY_TO_FIELD_NUMBER: _builtins.int
     ASSERTIONS_FIELD_NUMBER: _builtins.int
     CONTINUOUS_MS_FIELD_NUMBER: _builtins.int
+    MAX_LOSS_PERCENT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     repository: _builtins.str
     """A repository name from the coordinator's `repositories` setting. Defaults to `default`."""
@@ -174,6 +175,10 @@ class PolicySpec(_message.Message):
     """The length of the recovery window, or 0 to disable continuous backup. Changes are archived within seconds, and
     any point in the window can be restored. Only one policy per cluster can enable it, and must back up all
     databases.
+    """
+    max_loss_percent: _builtins.int
+    """If a database loses more than this percentage of its records, the coordinator reports `records-lost` and pins the
+    last good snapshot. From 1 to 100, where 100 turns the check off. Defaults to 50.
     """
     @_builtins.property
     def schedule(self) -> Global___Schedule: ...
@@ -216,12 +221,15 @@ class PolicySpec(_message.Message):
         copy_to: _abc.Iterable[_builtins.str] | None = ...,
         assertions: _abc.Iterable[_drill_job_pb2.Assertion] | None = ...,
         continuous_ms: _builtins.int = ...,
+        max_loss_percent: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["drill", b"drill", "retention", b"retention", "schedule", b"schedule"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_max_loss_percent", b"_max_loss_percent", "drill", b"drill", "max_loss_percent", b"max_loss_percent", "retention", b"retention", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assertions", b"assertions", "continuous_ms", b"continuous_ms", "copy_to", b"copy_to", "databases", b"databases", "drain", b"drain", "drill", b"drill", "lease_ms", b"lease_ms", "name", b"name", "rate_limit", b"rate_limit", "repository", b"repository", "retention", b"retention", "schedule", b"schedule"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_loss_percent", b"_max_loss_percent", "assertions", b"assertions", "continuous_ms", b"continuous_ms", "copy_to", b"copy_to", "databases", b"databases", "drain", b"drain", "drill", b"drill", "lease_ms", b"lease_ms", "max_loss_percent", b"max_loss_percent", "name", b"name", "rate_limit", b"rate_limit", "repository", b"repository", "retention", b"retention", "schedule", b"schedule"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__max_loss_percent: _TypeAlias = _typing.Literal["max_loss_percent"]  # noqa: Y015
+    _WhichOneofArgType__max_loss_percent: _TypeAlias = _typing.Literal["_max_loss_percent", b"_max_loss_percent"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_loss_percent) -> _WhichOneofReturnType__max_loss_percent | None: ...
 
 Global___PolicySpec: _TypeAlias = PolicySpec  # noqa: Y015
 

@@ -194,7 +194,8 @@ class SnapshotsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Unpin(self, request, context):
-        """Removes the pins of a snapshot. After that, retention or `Delete` can delete it.
+        """Removes the pins of a snapshot. After that, retention or `Delete` can delete it. If the coordinator pinned the
+        snapshot because a database lost records, this accepts the loss.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

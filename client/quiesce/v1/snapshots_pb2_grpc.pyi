@@ -74,7 +74,9 @@ class SnapshotsStub:
     Pin: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.PinSnapshotRequest, _snapshots_pb2.PinSnapshotResponse]
     """Protects a snapshot from deletion until it is unpinned."""
     Unpin: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.UnpinSnapshotRequest, _snapshots_pb2.UnpinSnapshotResponse]
-    """Removes the pins of a snapshot. After that, retention or `Delete` can delete it."""
+    """Removes the pins of a snapshot. After that, retention or `Delete` can delete it. If the coordinator pinned the
+    snapshot because a database lost records, this accepts the loss.
+    """
     Explain: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.ExplainSnapshotRequest, _snapshots_pb2.SnapshotExplanation]
     """Explains why a snapshot is kept or deleted."""
     ListRepositories: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.ListRepositoriesRequest, _snapshots_pb2.ListRepositoriesResponse]
@@ -127,7 +129,9 @@ class SnapshotsAsyncStub(SnapshotsStub):
     Pin: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.PinSnapshotRequest, _snapshots_pb2.PinSnapshotResponse]  # type: ignore[assignment]
     """Protects a snapshot from deletion until it is unpinned."""
     Unpin: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.UnpinSnapshotRequest, _snapshots_pb2.UnpinSnapshotResponse]  # type: ignore[assignment]
-    """Removes the pins of a snapshot. After that, retention or `Delete` can delete it."""
+    """Removes the pins of a snapshot. After that, retention or `Delete` can delete it. If the coordinator pinned the
+    snapshot because a database lost records, this accepts the loss.
+    """
     Explain: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.ExplainSnapshotRequest, _snapshots_pb2.SnapshotExplanation]  # type: ignore[assignment]
     """Explains why a snapshot is kept or deleted."""
     ListRepositories: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.ListRepositoriesRequest, _snapshots_pb2.ListRepositoriesResponse]  # type: ignore[assignment]
@@ -237,7 +241,9 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshots_pb2.UnpinSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshots_pb2.UnpinSnapshotResponse, _abc.Awaitable[_snapshots_pb2.UnpinSnapshotResponse]]:
-        """Removes the pins of a snapshot. After that, retention or `Delete` can delete it."""
+        """Removes the pins of a snapshot. After that, retention or `Delete` can delete it. If the coordinator pinned the
+        snapshot because a database lost records, this accepts the loss.
+        """
 
     @_abc_1.abstractmethod
     def Explain(

@@ -395,6 +395,8 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         repository = self._repositories.get(request.repository)
         snapshot_id = await self._find_id_for_removal(repository, request.snapshot_id)
         count = await repository.run(lambda opened: unpin_snapshot(opened, snapshot_id))
+        # Unpinning may have accepted a loss of records, which the check reports.
+        self._queue.request(WorkKind.CHECK, repository.location)
         await self._pruner.copy_pins(repository.location)
         return snapshots_pb2.UnpinSnapshotResponse(pins=count, snapshot_id=snapshot_id)
 

@@ -172,6 +172,10 @@ class ConditionKind(StrEnum):
     # A scheduled restore drill is a day overdue. If the policy has no drill schedule, this means that no drill has
     # succeeded in 35 days. Severity: warning. Subject: policy. See docs/guide/backups.md.
     DRILL_OVERDUE = "drill-overdue", Topic.BACKUPS
+    # A database has lost more than half of its records (`max_loss_percent`), or was dropped. The last good snapshot is
+    # pinned, and unpinning it accepts the loss. Severity: error. Subject: policy/database. See
+    # docs/guide/retention.md#a-sudden-loss-of-records.
+    RECORDS_LOST = "records-lost", Topic.BACKUPS
     # A standby is more than five minutes behind. Severity: error. Subject: on the primary, the standby's cluster id.
     # See docs/guide/standby.md.
     STANDBY_BEHIND = "standby-behind", Topic.BACKUPS

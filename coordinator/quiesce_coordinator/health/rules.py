@@ -51,6 +51,7 @@ from quiesce_coordinator.health.upkeep_rules import check_upkeep
 from quiesce_coordinator.health.window_rules import (
     check_inventories,
     check_lock_renewal,
+    check_record_losses,
     check_windows,
     format_run_command,
 )
@@ -1126,6 +1127,7 @@ _RULES = (
     _check_disks,
     _check_repositories,
     check_inventories,
+    check_record_losses,
     _check_certificates,
     _check_sas_tokens,
     _check_clocks,

@@ -11,6 +11,7 @@ from quiesce_coordinator.health.conditions import ConditionKind as Kind
 from quiesce_coordinator.health.state import HealthState, build_archive_status
 from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
+from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository.storage.protection import compute_min_lock_ms
 
 _ERROR = Severity.ERROR
@@ -152,6 +153,36 @@ def check_lock_renewal(state: HealthState) -> Iterator[Condition]:
             "docs/guide/repositories.md#how-long-locks-last",
             detail=detail,
         )
+
+
+def check_record_losses(state: HealthState) -> Iterator[Condition]:
+    """Yield a condition for each database whose record count has suddenly fallen in the snapshots of a policy."""
+    for policy in state.policies or ():
+        repository = policy.repositories[0]
+        inventory = state.inventories.get(repository)
+        options = [] if repository == DEFAULT_REPOSITORY else ["--repository", repository]
+        for loss in inventory.record_losses if inventory else ():
+            if loss.policy != policy.spec.name:
+                continue
+            recover = ["quiesce", "recover", loss.snapshot_id, "--database", loss.database, "--replace", *options]
+            unpin = shlex.join(["quiesce", "snapshots", "unpin", loss.snapshot_id, *options])
+            remedy = (
+                f"Recover the database, and then run `{format_run_command(policy)}`. Later writes stay in the replaced "
+                f"database, which is renamed. Afterwards, or to accept the loss now, run `{unpin}`."
+            )
+            if policy.spec.continuous_ms:
+                remedy += " An undo can bring deleted records back and keep later writes."
+            protection = "is pinned" if loss.is_pinned else "could not be pinned yet, so retention is suspended"
+            yield Condition(
+                Kind.RECORDS_LOST,
+                f"{loss.policy}/{loss.database}",
+                _ERROR,
+                f"Database {loss.database} has shrunk from {loss.records_before:,} to {loss.records_now:,} records in "
+                f"the snapshots of policy {loss.policy}.",
+                f"{remedy} See docs/runbooks/wrong-data.md",
+                command=shlex.join(recover),
+                detail=f"The last good snapshot, {loss.snapshot_id}, {protection}",
+            )
 
 
 def check_inventories(state: HealthState) -> Iterator[Condition]:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from google.protobuf import json_format
 
 from quiesce.errors import InvalidRequest
+from quiesce.limits import DEFAULT_MAX_LOSS_PERCENT
 from quiesce.text import DAY_MS, MAX_COUNT, MAX_DURATION_MS, MAX_SIZE_BYTES, format_exact_duration
 from quiesce.v1 import backup_job_pb2, policies_pb2
 from quiesce.v1.policies_pb2 import PolicySpec
@@ -86,6 +87,11 @@ def check_new_spec(spec: PolicySpec) -> None:
     for field, count in spec.retention.ListFields():
         if not field.name.endswith("_ms") and count > MAX_COUNT:
             raise InvalidRequest(detail=f"`retention.{field.name}` must be at most {MAX_COUNT}, but is {count}")
+    if spec.HasField("max_loss_percent") and not 1 <= spec.max_loss_percent <= 100:
+        raise InvalidRequest(
+            detail=f"`max_loss_percent` must be between 1 and 100, but is {spec.max_loss_percent}. To allow any loss "
+            "of records, set it to 100"
+        )
     if spec.rate_limit > MAX_SIZE_BYTES:
         raise InvalidRequest(detail=f"`rate_limit` must be less than 8 EiB, but is {spec.rate_limit}")
     periods_ms = {
@@ -156,6 +162,11 @@ def build_schedule(schedule: policies_pb2.Schedule, policy_name: str) -> Schedul
 def list_repository_names(spec: PolicySpec) -> list[str]:
     """Return the repositories of a policy. Backups and drills use the first one, and the others get copies."""
     return [spec.repository or DEFAULT_REPOSITORY, *spec.copy_to]
+
+
+def get_max_loss_percent(spec: PolicySpec) -> int:
+    """Return the percentage of its records that a database may lose without an alarm."""
+    return spec.max_loss_percent or DEFAULT_MAX_LOSS_PERCENT
 
 
 class RuleSpan(NamedTuple):

@@ -35,6 +35,7 @@ from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkItem, postpone_on_error
+from quiesce_coordinator.upkeep.record_loss import LossDetector
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
@@ -87,6 +88,15 @@ class SnapshotOwner:
         """The cluster's current timeline. Retention ignores earlier timelines, so they stay restorable."""
         return self.decisions.get_timeline_id(self.cluster_id)
 
+    def build_loss_detector(self, repository: Repository, manifests: Sequence[Manifest], now_ms: int) -> LossDetector:
+        """Return a detector for the policy's snapshots among `manifests`, which must be ordered oldest first."""
+        owned = list(filter(self.owns_snapshot, manifests))
+        adopted = [manifest for manifest in owned if manifest.timeline_id != self.timeline_id]
+        own = [manifest for manifest in owned if manifest.timeline_id == self.timeline_id]
+        # Unlike the time, the log index never goes backwards.
+        own.sort(key=lambda manifest: manifest.log_position.index)
+        return LossDetector(repository, self.spec, [*adopted, *own], now_ms)
+
     def find_window_starts(self, window: RecoveryWindow) -> dict[str, int]:
         """Return the first log index that the policy's recovery window needs, by timeline id."""
         if not self.spec.continuous_ms:
@@ -99,16 +109,22 @@ class SnapshotOwner:
 
 @dataclass(frozen=True, slots=True)
 class CopyConstraints:
-    """Extra reasons to keep snapshots in one repository, which come from the policy's other repositories."""
+    """Extra reasons to keep snapshots in one repository, which come from other repositories and from lost records."""
 
     # In the policy's first repository: the log index up to which snapshots were copied, by target name.
     copied_indexes: Mapping[str, int] = field(default_factory=dict)
-    # In a copy target: the pins of the first repository. Maps each snapshot id to the reason for its pin.
+    # The snapshots that must be pinned because of a loss of records, and in a copy target also the pins of the first
+    # repository. Maps each snapshot id to the reason for its pin.
     pins: Mapping[str, str] = field(default_factory=dict)
 
     def find_pending_copies(self, manifest: Manifest) -> tuple[str, ...]:
         """Return the names of the repositories that the snapshot has not been copied to yet."""
         return tuple(name for name, index in self.copied_indexes.items() if index < manifest.log_position.index)
+
+
+def _load_loss_detector(repository: Repository, owner: SnapshotOwner, now_ms: int) -> LossDetector:
+    # Unreadable manifests are skipped. Retention never deletes their snapshots.
+    return owner.build_loss_detector(repository, repository.list_snapshots(lambda _: None), now_ms)
 
 
 class StillRetained(Exception):
@@ -386,7 +402,7 @@ class Pruner:
     ) -> list[RetentionDecision]:
         repository = self._context.get_repository(name)
         owner = await self._build_owner(policy)
-        constraints = await self._load_copy_constraints(repository, policy, now_ms)
+        constraints = await self._load_copy_constraints(repository, policy, owner, now_ms)
         decisions = await repository.run(
             lambda opened: plan_repository_retention(opened, owner, constraints, now_ms, upcoming)
         )
@@ -395,16 +411,19 @@ class Pruner:
         return decisions
 
     async def _load_copy_constraints(
-        self, repository: RepositoryHandle, policy: BackupPolicy, now_ms: int
+        self, repository: RepositoryHandle, policy: BackupPolicy, owner: SnapshotOwner, now_ms: int
     ) -> CopyConstraints:
-        """Return the constraints from the policy's other repositories.
+        """Return the constraints from the policy's other repositories, and from losses of records.
 
         For a copy target, this reads the first repository, so no copy is deleted while that repository is unusable.
         """
         primary = self._context.get_repository(policy.spec.repository)
+        # A preview pins nothing, and a backup may reveal a loss after retention has set its pins.
+        losses = await primary.run(lambda source: _load_loss_detector(source, owner, now_ms).find_losses())
+        pins = {loss.snapshot_id: loss.pin_reason for loss in losses}
         if repository.location == primary.location:
-            return CopyConstraints({name: policy.get_copy_state(name).index for name in policy.spec.copy_to})
-        return CopyConstraints(pins=await primary.run(lambda source: read_pin_reasons(source, now_ms)))
+            return CopyConstraints({name: policy.get_copy_state(name).index for name in policy.spec.copy_to}, pins)
+        return CopyConstraints(pins=pins | await primary.run(lambda source: read_pin_reasons(source, now_ms)))
 
     async def copy_pins(self, location: str) -> None:
         """Try briefly to copy a repository's pins to its copy targets.
@@ -482,6 +501,10 @@ class Pruner:
         Deletions that the storage rejects are collected in a Deleter and raised at the end, so that one undeletable
         object does not block the rest.
         """
+        # If the last good snapshot before a loss of records cannot be pinned, nothing is deleted.
+        initial_owner = await self._build_owner(policy)
+        primary = self._context.get_repository(policy.spec.repository)
+        await primary.run(lambda source: _load_loss_detector(source, initial_owner, now_ms).pin_good_snapshots())
         # If this repository is a copy, first give it the source's pins, so that pinned snapshots are kept here too.
         await self._copy_pins_to_target(policy.spec.repository, name)
         repository = self._context.get_repository(name)
@@ -491,7 +514,7 @@ class Pruner:
         deleter = await repository.run(lambda opened: Deleter(opened.objects))
 
         async def remove(snapshot_id: str) -> bool:
-            constraints = await self._load_copy_constraints(repository, policy, now_ms)
+            constraints = await self._load_copy_constraints(repository, policy, initial_owner, now_ms)
 
             def remove_or_defer(opened: Repository) -> bool:
                 is_removed = False

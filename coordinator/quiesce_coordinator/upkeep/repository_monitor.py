@@ -47,6 +47,7 @@ from quiesce_coordinator.upkeep.queue import (
     WorkQueue,
     postpone_on_error,
 )
+from quiesce_coordinator.upkeep.record_loss import RecordLoss
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_coordinator.upkeep.window import (
     WindowRequirement,
@@ -82,6 +83,8 @@ _BACKUP_PAUSE_S = 600.0
 _MAX_EARLIER_WINDOWS = 3
 # Only the newest snapshots in each repository are tracked.
 MAX_WATCHED_SNAPSHOTS = 2_000
+# A health report contains no more conditions than this. Further losses are still pinned.
+_MAX_REPORTED_LOSSES = 500
 
 
 class RepositoryInventory(msgspec.Struct, frozen=True):
@@ -105,6 +108,8 @@ class RepositoryInventory(msgspec.Struct, frozen=True):
     # When the lock of the oldest snapshot expires, which a renewal extends last. 0 without locks or snapshots.
     locked_until_ms: int = 0
     lock_days: int = 0
+    # The databases that have lost records, according to the policies that back up directly to this repository.
+    record_losses: list[RecordLoss] = []
 
 
 Document = TypeVar("Document", RepositoryInventory, WindowState)
@@ -215,7 +220,9 @@ class RepositoryMonitor:
         policy = find_continuous_policy(policies)
         # Every change to the policy, and every backup, copy and deletion, adds an event and so triggers a check.
         policy_inputs = (policy.spec, policy.copies, policy.events[-1:]) if policy else None
-        inputs = decisions, policy_inputs
+        # A new threshold may reveal a loss of records, or end its alarm.
+        thresholds = {other.spec.name: other.spec.max_loss_percent for other in policies if other.spec.max_loss_percent}
+        inputs = decisions, policy_inputs, thresholds
         retry = RunRetry(max_ms=int(1000 * min(_RETRY_S, self._max_interval_s)))
         for location, watch in self._watches.items():
             period_ms = 1000 * min(max(CHECK_INTERVAL_S, watch.groups * _PAUSE_PER_GROUP_S), self._max_interval_s)
@@ -406,11 +413,27 @@ class RepositoryMonitor:
             size_limit_percent=_measure_size_limit_percent(window, history.lineage.cluster_id, direct_policies),
             locked_until_ms=_read_oldest_lock_end_ms(window),
             lock_days=repository.protection.lock_days,
+            record_losses=self._protect_lost_records(window, direct_policies, history)[:_MAX_REPORTED_LOSSES],
         )
 
         for snapshot_id in inventory.missing.keys() - previous.missing.keys():
             log.error("a snapshot has disappeared", snapshot=snapshot_id, repository=watch.location)
         return inventory
+
+    def _protect_lost_records(
+        self, window: RecoveryWindow, policies: Sequence[BackupPolicy], history: _ClusterHistory
+    ) -> list[RecordLoss]:
+        """Return the policies' losses of records, and pin their last good snapshots even if no retention is due."""
+        losses = []
+        for policy in policies:
+            owner = SnapshotOwner(history.lineage.cluster_id, policy.spec, history.decisions)
+            detector = owner.build_loss_detector(window.repository, window.manifests, self._context.clock())
+            policy_losses = detector.find_losses()
+            # The alarm must not depend on the pin.
+            with warn_on_error("could not pin the last good snapshot", QuiesceError, policy=policy.spec.name):
+                policy_losses = detector.pin_good_snapshots()
+            losses += policy_losses
+        return losses
 
     def _request_scrub(
         self, watch: _Watch, window: RecoveryWindow, inventory: RepositoryInventory, policies: Sequence[BackupPolicy]

@@ -26,11 +26,31 @@ from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_
 _SUFFIX = ".json"
 
 
+class PinnedLoss(msgspec.Struct, frozen=True):
+    """A database had `records` records, and a policy's snapshot at this log index showed that many of them are lost."""
+
+    policy: str
+    database: str
+    records: int
+    timeline_id: str
+    log_index: int
+
+
+class Baseline(msgspec.Struct, frozen=True):
+    """The loss for which `snapshot_id` was pinned is closed. Snapshots before this log index are no longer compared."""
+
+    database: str
+    snapshot_id: str
+    timeline_id: str
+    log_index: int
+
+
 class Pin(msgspec.Struct, frozen=True):
     """Protects a snapshot from removal.
 
     If `until_ms` is None, a user set the pin, and it remains until a user removes it. Otherwise it belongs to a
-    reader, such as a restore or a check, and expires automatically.
+    reader, such as a restore or a check, and expires automatically. `loss` is set if a coordinator pinned the last
+    good snapshot before a loss of records. Such a pin counts as a user's pin.
     """
 
     snapshot_id: str
@@ -38,6 +58,7 @@ class Pin(msgspec.Struct, frozen=True):
     by: str
     at_ms: int
     until_ms: int | None = None
+    loss: PinnedLoss | None = None
 
 
 class WriterMarker(msgspec.Struct, frozen=True):
@@ -205,6 +226,22 @@ class MarkerStore(Generic[Marker]):
 def open_pins(objects: ObjectStore) -> MarkerStore[Pin]:
     """Return the pins of a repository."""
     return MarkerStore(objects, Pin, storage.PINS)
+
+
+def open_baselines(objects: ObjectStore) -> MarkerStore[Baseline]:
+    """Return the markers for closed losses of records. Their subject is the name of the policy."""
+    return MarkerStore(objects, Baseline, storage.BASELINES)
+
+
+def read_baselines(objects: ObjectStore, policy: str) -> list[Baseline]:
+    """Return a policy's baselines. Unreadable markers are ignored, which at worst reports a loss again."""
+    store = open_baselines(objects)
+    baselines = []
+    for name, _ in store.list_names(policy):
+        with contextlib.suppress(DamagedObject):
+            if (baseline := store.read(name)) is not None:
+                baselines.append(baseline)
+    return baselines
 
 
 def open_writers(objects: ObjectStore) -> MarkerStore[WriterMarker]:

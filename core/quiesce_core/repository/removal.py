@@ -29,7 +29,7 @@ from quiesce_core.base import event_log
 from quiesce_core.base.paths import is_bucket_address
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
-from quiesce_core.repository.markers import Pin, StoredMarker
+from quiesce_core.repository.markers import Baseline, Pin, PinnedLoss, StoredMarker
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.abandonment import ReadAbandoned
@@ -153,7 +153,14 @@ _UNPIN_WAIT_S = 5.0
 
 
 def pin_snapshot(
-    repository: Repository, snapshot_id: str, reason: str, *, owner: str, now_ms: int, until_ms: int | None = None
+    repository: Repository,
+    snapshot_id: str,
+    reason: str,
+    *,
+    owner: str,
+    now_ms: int,
+    until_ms: int | None = None,
+    loss: PinnedLoss | None = None,
 ) -> str:
     """Protect a snapshot from deletion until `until_ms`, or permanently, and return the pin's object name.
 
@@ -170,10 +177,10 @@ def pin_snapshot(
         for name, _ in pins.list_names(snapshot_id):
             with contextlib.suppress(DamagedObject):
                 pin = pins.read(name)
-                if pin is not None and pin.until_ms is None and pin.reason == reason and pin.by == owner:
+                if pin is not None and (pin.until_ms, pin.reason, pin.by, pin.loss) == (None, reason, owner, loss):
                     return name
 
-    name = pins.add(snapshot_id, Pin(snapshot_id, reason, by=owner, at_ms=now_ms, until_ms=until_ms))
+    name = pins.add(snapshot_id, Pin(snapshot_id, reason, by=owner, at_ms=now_ms, until_ms=until_ms, loss=loss))
     try:
         intents = markers.open_delete_intents(repository.objects).read_all(snapshot_id)
         if intents:
@@ -192,6 +199,8 @@ def pin_snapshot(
 def unpin_snapshot(repository: Repository, snapshot_id: str) -> int:
     """Remove the user pins from a snapshot, and return how many there were. Reader pins are kept.
 
+    If the snapshot was pinned because of a loss of records, this accepts the loss.
+
     Raises:
         UnknownSnapshot: `snapshot_id` is not a valid id. `latest` is not accepted, because it may have referred to a
             different snapshot when the pin was set.
@@ -200,10 +209,28 @@ def unpin_snapshot(repository: Repository, snapshot_id: str) -> int:
         raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
     pins = markers.open_pins(repository.objects)
     # This includes pins that cannot be read, because the user has decided to remove them all.
-    user_pin_names = [name for name, _ in pins.list_names(snapshot_id) if _read_pin_expiry_ms(repository, name) is None]
-    for name in user_pin_names:
-        pins.remove(name)
-    return len(user_pin_names)
+    user_pins = [pin for pin in list_active_pins(repository, 0, snapshot_id) if pin.value.until_ms is None]
+    for pin in user_pins:
+        # Accept the loss first, or a coordinator would pin the snapshot again.
+        if pin.value.loss is not None:
+            _accept_loss(repository, snapshot_id, pin.value.loss)
+        pins.remove(pin.name)
+    return len(user_pins)
+
+
+def _accept_loss(repository: Repository, snapshot_id: str, loss: PinnedLoss) -> None:
+    """Make the policy's newest snapshot the first one with which the database's record count is compared."""
+    for baseline in markers.read_baselines(repository.objects, loss.policy):
+        if (baseline.database, baseline.snapshot_id) == (loss.database, snapshot_id):
+            # The loss is closed already. A later baseline would accept another loss that nobody has seen yet.
+            return
+    indexes = [
+        manifest.log_position.index
+        for manifest in repository.list_snapshots(lambda _: None)
+        if manifest.policy == loss.policy and manifest.timeline_id == loss.timeline_id
+    ]
+    baseline = Baseline(loss.database, snapshot_id, loss.timeline_id, max([loss.log_index, *indexes]))
+    markers.open_baselines(repository.objects).add(loss.policy, baseline)
 
 
 def copy_pins(source: Repository, target: Repository, now_ms: int) -> None:
@@ -230,14 +257,6 @@ def copy_pins(source: Repository, target: Repository, now_ms: int) -> None:
             continue
         if has_snapshot(source, marker.subject) or markers.find_deleted_snapshots(source.objects, {marker.subject}):
             markers.open_pins(target.objects).remove(marker.name)
-
-
-def _read_pin_expiry_ms(repository: Repository, pin_name: str) -> int | None:
-    try:
-        stored_pin = markers.open_pins(repository.objects).read(pin_name)
-    except DamagedObject:
-        return None
-    return None if stored_pin is None else stored_pin.until_ms
 
 
 def list_active_pins(repository: Repository, now_ms: int, snapshot_id: str = "") -> list[StoredMarker[Pin]]:

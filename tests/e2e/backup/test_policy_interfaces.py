@@ -69,6 +69,7 @@ VALUES: dict[str, list[Value]] = {
     **dict.fromkeys(("keep_last", "keep_hourly", "keep_daily", "keep_weekly", "keep_monthly", "keep_yearly"), _COUNTS),
     "keep_at_least": _COUNTS,
     "keep_within": _PERIODS,
+    "max_loss_percent": make_plain(0, 1, 100, 101),
     "continuous": _PERIODS,
     "databases": make_plain(["shop"], ["shop", "crm"], ["shop", "shop"], ["missing"], ["system"]),
     "repository": make_plain("default", "offsite", "missing"),

@@ -717,6 +717,26 @@ def request_backup_of_missing_node(site: Production) -> Case:
     delete_policy(site)
 
 
+@provokes(ConditionKind.RECORDS_LOST, f"{_EXTRA_POLICY}/shrunk")
+def delete_most_records(site: Production) -> Case:
+    with site.connect_application() as client:
+        rids = make_database(client, people=200, database="shrunk")
+        create_extra_policy(site, "--database", "shrunk", "--keep-last", "1")
+        site.run("backup", "--policy", _EXTRA_POLICY)
+        client.database("shrunk").write([delete(rid) for rid in rids[48:]])
+    site.run("backup", "--policy", _EXTRA_POLICY)
+    condition = yield
+    assert "from 200 to 48 records" in condition.summary
+    run_printed(site, condition.command, "--yes")
+    run_printed(site, find_commands(condition.remedy)[0])
+    yield
+    delete_policy(site)
+    with site.connect_application() as client:
+        for database in client.raw.list_databases():
+            if database.name.startswith("shrunk"):
+                client.drop_database(database.name)
+
+
 @provokes(ConditionKind.COPY_BEHIND, f"{_EXTRA_POLICY}/{LOCAL}")
 def unmount_copy_target(site: Production) -> Case:
     # Without a backup, the next attempt would come much later.

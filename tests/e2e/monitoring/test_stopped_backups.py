@@ -304,8 +304,9 @@ def run_endless_backup(site: WatchedSite) -> Iterator[None]:
         make_database(client, people=10_000, database="large")
     job_id = site.production.run_json("backup", "--full", "--rate-limit", "2k", "--detach")["id"]
     yield
-    site.production.run("jobs", "cancel", job_id)
+    # Drop it before the waiting policies back it up, or they would report that its records are lost.
     site.production.run("databases", "drop", "large", "--yes")
+    site.production.run("jobs", "cancel", job_id)
 
 
 @dataclass(frozen=True)

@@ -38,6 +38,7 @@ class PolicySettings(BackupOptions, total=False):
     keep_yearly: Annotated[int | None, "retention.yearly"]
     keep_within: Annotated[Duration | None, "retention.within_ms"]
     keep_at_least: Annotated[int | None, "retention.minimum"]
+    max_loss_percent: Annotated[int | None, "max_loss_percent"]
     continuous: Annotated[Duration | None, "continuous_ms"]
     copy_to: Annotated[Sequence[str] | None, "copy_to"]
     drill_cron: Annotated[str | None, "drill.schedule.cron"]
@@ -78,6 +79,8 @@ class AsyncPolicies(ServiceClient):
                 and `keep_yearly` work the same way.
             keep_within: keep all snapshots that are newer than this duration.
             keep_at_least: always keep at least N snapshots, regardless of the other rules (default: 1).
+            max_loss_percent: if a database loses more than this percentage of its records, raise an alarm and pin the
+                last good snapshot (default: 50). 100 turns the check off.
             continuous: archive all changes, to allow point-in-time recovery this far back. Only one policy per
                 cluster can have this setting.
             databases: the names of the databases to back up (default: all).

@@ -596,6 +596,7 @@ STANDBYS = "standbys"
 DRILLS = "verified"
 # The markers through which processes coordinate: see markers.py.
 PINS = "pins"
+BASELINES = "baselines"
 WRITERS = "writers"
 CLAIMS = "claims"
 DELETE_INTENTS = "removals"
@@ -609,7 +610,7 @@ DAMAGED = "damaged"
 # The receipts of recovery kits: see recovery_kit.py.
 KITS = "kits"
 # The markers that retention must write before it can free any space. They may use the ballast.
-_PRUNING_FOLDERS = (DELETE_INTENTS, TOMBSTONES, GARBAGE, SWEEPS, ARCHIVE_STARTS, PINS)
+_PRUNING_FOLDERS = (DELETE_INTENTS, TOMBSTONES, GARBAGE, SWEEPS, ARCHIVE_STARTS, PINS, BASELINES)
 _MANIFEST_SUFFIX = ".manifest"
 _PACK_SUFFIX = ".pack"
 _TABLE_SUFFIX = ".table"

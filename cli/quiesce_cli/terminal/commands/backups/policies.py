@@ -12,6 +12,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 import click
 
 from quiesce.errors import FileUnusable, InvalidPolicy, QuiesceError, RetentionNotConfirmed
+from quiesce.limits import DEFAULT_MAX_LOSS_PERCENT
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import (
     escape_to_single_line,
@@ -165,6 +166,13 @@ _SPEC_OPTIONS = (
     ),
     _advanced_option(
         "--keep-at-least", COUNT, "Keep at least COUNT snapshots, regardless of other rules.  [default: 1]"
+    ),
+    _advanced_option(
+        "--max-loss-percent",
+        COUNT,
+        "If a database loses more than this percentage of its records, raise an alarm and pin the last good snapshot. "
+        f"100 turns the check off.  [default: {DEFAULT_MAX_LOSS_PERCENT}]",
+        metavar="PERCENT",
     ),
 )
 
@@ -444,6 +452,7 @@ def _format_policy(policy: Policy, next_runs: Sequence[policies_pb2.NextRun]) ->
         if spec.continuous_ms
         else "",
         "Keeps": format_retention_rules(spec.retention),
+        "Allowed loss": f"{spec.max_loss_percent} % of a database's records" if spec.max_loss_percent else "",
         "Last success": format_time(policy.last_success_ms, zone) if policy.last_success_ms else "never",
         "Last job": policy.job_id,
         "Last error": policy.last_error,

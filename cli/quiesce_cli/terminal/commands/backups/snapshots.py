@@ -315,8 +315,9 @@ def unpin_snapshot_command(output: Output, snapshot_id: str, source: Source) -> 
 
     $ quiesce snapshots unpin 20261218T183000Z-3fa9c1
 
-    A snapshot that is being restored stays protected until the restore finishes. This command requires the `purge`
-    right, which only the `purger` role grants.
+    If the coordinator pinned the snapshot because a database lost records, this accepts the loss. A snapshot that is
+    being restored stays protected until the restore finishes. This command requires the `purge` right, which only the
+    `purger` role grants.
     """
     _refuse_latest(snapshot_id)
     result = open_route(source).unpin(snapshot_id)
