@@ -14,7 +14,7 @@ from quiesce.text import format_amount, format_duration, format_exact_duration
 from quiesce.v1.policies_pb2 import PolicySpec, RetentionRules, Schedule
 from quiesce_coordinator.policies.cadence import Cadence, measure_cadence
 from quiesce_coordinator.policies.retention import PERIOD_RULES, keeps_all
-from quiesce_coordinator.policies.spec import list_repository_names
+from quiesce_coordinator.policies.spec import get_max_loss_percent, list_repository_names
 
 # Receives the old and the new settings, and yields a sentence for each way in which the new ones protect less.
 Comparison = Callable[[PolicySpec, PolicySpec], Iterator[str]]
@@ -89,6 +89,16 @@ def _compare_assertions(old: PolicySpec, new: PolicySpec) -> Iterator[str]:
         count = format_amount(len(dropped), "assertions")
         databases = _format_names(sorted({assertion.database for assertion in dropped}))
         yield f"The restore drills of policy `{new.name}` no longer check {count} on {databases}."
+
+
+def _compare_loss_thresholds(old: PolicySpec, new: PolicySpec) -> Iterator[str]:
+    old_percent = get_max_loss_percent(old)
+    new_percent = get_max_loss_percent(new)
+    if new_percent > old_percent:
+        yield (
+            f"A database can lose {new_percent} % of its records instead of {old_percent} %, without policy "
+            f"`{new.name}` raising an alarm or pinning the last good snapshot."
+        )
 
 
 def _compare_zones(old: PolicySpec, new: PolicySpec) -> Iterator[str]:
@@ -178,6 +188,7 @@ COMPARED_FIELDS: dict[Comparison, tuple[str, ...]] = {
         "retention.minimum",
         *(f"retention.{rule.name}" for rule in PERIOD_RULES),
     ),
+    _compare_loss_thresholds: ("max_loss_percent",),
     _compare_zones: ("schedule.zone",),
     _compare_drills: ("drill.schedule.cron", "drill.schedule.every_ms"),
     _compare_assertions: ("assertions",),

@@ -13,6 +13,7 @@ from quiesce.errors import InvalidRequest, RepositoryFull
 from quiesce.text import DAY_MS
 from quiesce_coordinator.policies.policies import BackupPolicy, CopyState
 from quiesce_coordinator.policies.spec import check_new_spec
+from quiesce_coordinator.policies.weakening import describe_weakening
 from quiesce_coordinator.repositories.lineage import LineageDecisions
 from quiesce_coordinator.upkeep import record_loss
 from quiesce_coordinator.upkeep.pruner import SnapshotOwner
@@ -119,6 +120,15 @@ async def test_policy_sets_the_threshold(site: Site, percent: int, remaining: in
 def test_threshold_must_be_a_percentage(percent: int) -> None:
     with pytest.raises(InvalidRequest, match="set it to 100"):
         check_new_spec(make_spec("nightly", every_ms=HOUR, max_loss_percent=percent))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_weaker"), [(None, 100, True), (30, None, True), (None, 50, False), (100, None, False)]
+)
+def test_higher_threshold_is_weaker(old: int | None, new: int | None, *, is_weaker: bool) -> None:
+    old_spec = make_spec(every_ms=HOUR, max_loss_percent=old)
+    new_spec = make_spec(every_ms=HOUR, max_loss_percent=new)
+    assert bool(describe_weakening(old_spec, new_spec)) == is_weaker
 
 
 async def test_unpinning_accepts_the_loss_but_not_a_later_one(site: Site) -> None:
