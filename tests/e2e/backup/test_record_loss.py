@@ -14,7 +14,7 @@ from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce.records import delete
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.removal import read_pin_reasons
+from quiesce_core.repository.removal import list_active_pins
 from tests.support.e2e.people import DATABASE, contents, make_database
 
 # No run is due during a test.
@@ -36,6 +36,12 @@ def read_losses(cluster: Cluster) -> list[dict[str, Any]]:
     addresses = ("--cluster", cluster.addresses, "--coordinator", cluster.coordinator_address)
     conditions = json.loads(quiesce("status", *addresses, "--output", "json").output)["conditions"]
     return [condition for condition in conditions if condition["kind"] == "records-lost"]
+
+
+def list_pinned(repository: Path) -> set[str]:
+    """Return the snapshots with a permanent pin. A copy also pins the snapshot that it reads, but only briefly."""
+    pins = list_active_pins(open_repository(str(repository)), 0)
+    return {pin.subject for pin in pins if pin.value.until_ms is None}
 
 
 def wait_for_snapshots(repositories: list[Path], snapshot_ids: set[str]) -> None:
@@ -70,7 +76,7 @@ def test_last_good_snapshot_survives_and_brings_the_records_back(tmp_path: Path,
         assert "from 1,000 to 240 records" in loss["summary"]
         if not options:
             wait_for_snapshots(repositories, {good_id, *later_ids[-2:]})
-        until(lambda: good_id in read_pin_reasons(open_repository(str(offsite)), 0), 30, "the copy is pinned")
+        until(lambda: good_id in list_pinned(offsite), 30, "the copy is pinned")
 
         run(cluster, *shlex.split(loss["command"])[1:], "--yes")
         assert contents(client).keys() == set(rids)
@@ -80,7 +86,7 @@ def test_last_good_snapshot_survives_and_brings_the_records_back(tmp_path: Path,
         client.drop_database(DATABASE)
         back_up(cluster)
         [loss] = until(lambda: read_losses(cluster), 30, "the dropped database is reported")
-        assert read_pin_reasons(open_repository(cluster.repository), 0).keys() == {repaired_id}
+        assert list_pinned(cluster.repository) == {repaired_id}
         run(cluster, "snapshots", "unpin", repaired_id)
         until(lambda: not read_losses(cluster), 30, "unpinning accepts the loss")
         run(cluster, *shlex.split(loss["command"])[1:], "--yes")
