@@ -198,6 +198,7 @@ async def test_intruder_cannot_fake_a_finished_renewal(site: LockedSite) -> None
     assert site.find_renewed_versions(get_first_pack_name(manifest)) == [True]
 
 
+@pytest.mark.promise("P30", fault="an intruder overwrites locked objects, and waits for their locks to expire")
 @pytest.mark.parametrize("after_deletion", [False, True])
 async def test_original_is_renewed_in_place_of_a_forgery(site: LockedSite, after_deletion: bool) -> None:
     objects = site.repository.objects
@@ -273,6 +274,7 @@ async def test_snapshot_that_is_hidden_only_during_a_renewal_is_reported(
     assert "Deleted: s2." in site.describe_incidents()
 
 
+@pytest.mark.promise("P30", fault="an intruder deletes kept snapshots, with valid tombstones")
 async def test_deletion_is_reported_unless_retention_explains_it(site: LockedSite) -> None:
     spec = make_spec("nightly", every_ms=DAY_MS)
     spec.retention.CopyFrom(RetentionRules(keep_last=2))
@@ -299,6 +301,7 @@ async def test_deletion_is_reported_unless_retention_explains_it(site: LockedSit
         assert site.describe_incidents().count("Deleted: s3-kept.") == 1
 
 
+@pytest.mark.promise("P19", fault="the renewal of locks stops")
 async def test_overdue_renewal_is_a_condition_although_no_upkeep_runs(site: LockedSite) -> None:
     manifest = site.back_up("s1")
 
