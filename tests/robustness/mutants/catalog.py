@@ -577,6 +577,21 @@ self.store.commit(self.pending.drain_to_batch(), state)
         where="quiesce_node.store.checkpoint_reader:SnapshotReader.iter_page_segments",
         changes={"SEGMENT_BYTES": "1 << 40"},
     ),
+    # P30: Protection never gets weaker in silence.
+    Mutant(
+        "a-dropped-copy-is-not-weaker",
+        breaks="a policy file that lacks one line stops the offsite copies in silence",
+        kill="pytest tests/integration/coordinator/schedule/test_weakening.py -k reaches_less",
+        where="quiesce_coordinator.policies.weakening:_compare_repositories",
+        changes={"name not in new_names": "False"},
+    ),
+    Mutant(
+        "a-forged-alert-ends-an-incident",
+        breaks="an intruder on a node marks the alert about a weaker policy as resolved",
+        kill="pytest tests/integration/coordinator/monitoring/test_webhook.py -k forged",
+        where="quiesce_coordinator.health.alerts:AlertTracker.adopt_alerts",
+        changes={"ConditionKind.PROTECTION_WEAKENED not in (alert.condition.kind, alert.labels.get('kind'))": "True"},
+    ),
     # P14: Closed by default.
     Mutant(
         "the-storage-switches-encryption-off",
