@@ -25,7 +25,6 @@ class PeriodRule(NamedTuple):
 
     # The field of `RetentionRules` that holds the number of periods to keep.
     name: str
-    max_period_ms: int
     # Maps a local time to a value that identifies its period.
     get_period: Callable[[datetime], object]
 
@@ -34,11 +33,11 @@ class PeriodRule(NamedTuple):
 _CLOCK_SKEW_MS = 300_000
 PERIOD_RULES = (
     # When daylight saving time ends, the repeated hour counts as two periods.
-    PeriodRule("hourly", 3_600_000, lambda local_time: int(local_time.timestamp()) // 3600),
-    PeriodRule("daily", DAY_MS, datetime.date),
-    PeriodRule("weekly", 7 * DAY_MS, lambda local_time: local_time.isocalendar()[:2]),
-    PeriodRule("monthly", 31 * DAY_MS, lambda local_time: (local_time.year, local_time.month)),
-    PeriodRule("yearly", 366 * DAY_MS, lambda local_time: local_time.year),
+    PeriodRule("hourly", lambda local_time: int(local_time.timestamp()) // 3600),
+    PeriodRule("daily", datetime.date),
+    PeriodRule("weekly", lambda local_time: local_time.isocalendar()[:2]),
+    PeriodRule("monthly", lambda local_time: (local_time.year, local_time.month)),
+    PeriodRule("yearly", lambda local_time: local_time.year),
 )
 
 

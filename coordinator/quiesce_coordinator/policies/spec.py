@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 import re
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any
 
 from google.protobuf import json_format
 
@@ -17,13 +17,11 @@ from quiesce.limits import DEFAULT_MAX_LOSS_PERCENT
 from quiesce.text import DAY_MS, MAX_COUNT, MAX_DURATION_MS, MAX_SIZE_BYTES, format_exact_duration
 from quiesce.v1 import backup_job_pb2, policies_pb2
 from quiesce.v1.policies_pb2 import PolicySpec
-from quiesce_coordinator.policies.retention import PERIOD_RULES, keeps_all
+from quiesce_coordinator.policies.retention import keeps_all
 from quiesce_coordinator.policies.timetable import RunRetry, Schedule
 from quiesce_coordinator.policies.timing import Cron, FixedInterval, check_zone
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 
-# The number of runs used to estimate the mean interval of a schedule.
-_SAMPLED_RUNS = 12
 _MAX_RETRIES = 20
 _DEFAULT_RETRY_PAUSE_MS = 60_000
 _MIN_RETRY_PAUSE_MS = 1_000
@@ -167,40 +165,6 @@ def list_repository_names(spec: PolicySpec) -> list[str]:
 def get_max_loss_percent(spec: PolicySpec) -> int:
     """Return the percentage of its records that a database may lose without an alarm."""
     return spec.max_loss_percent or DEFAULT_MAX_LOSS_PERCENT
-
-
-class RuleSpan(NamedTuple):
-    """An estimate of what one retention rule keeps."""
-
-    name: str
-    # How long the rule keeps a snapshot.
-    length_ms: float
-    # The period of which it keeps one snapshot, or 0 if it keeps every snapshot.
-    period_ms: int = 0
-
-
-def estimate_interval_ms(spec: PolicySpec, now_ms: int) -> float:
-    """Return the mean time between the next few backups of a policy, because cron schedules can be irregular."""
-    schedule = build_schedule(spec.schedule, spec.name)
-    first_ms = at_ms = schedule.find_next_ms(now_ms)
-    for _ in range(_SAMPLED_RUNS):
-        at_ms = schedule.find_next_ms(at_ms)
-    return (at_ms - first_ms) / _SAMPLED_RUNS
-
-
-def list_rule_spans(rules: policies_pb2.RetentionRules, interval_ms: float) -> list[RuleSpan]:
-    """Estimate what each rule keeps if a backup runs every `interval_ms`. A rule that is not set has the length 0."""
-    spans = [
-        RuleSpan("within", rules.within_ms),
-        RuleSpan("keep_last", rules.keep_last * interval_ms),
-        # Every policy has a minimum of 1, which keeps the newest snapshot whatever the schedule is.
-        RuleSpan("minimum", rules.minimum * interval_ms if rules.minimum > 1 else 0),
-    ]
-    for rule in PERIOD_RULES:
-        # A rule counts only periods that contain a snapshot, so 24 hourly snapshots of a nightly policy last 24 days.
-        count: int = getattr(rules, rule.name)
-        spans.append(RuleSpan(rule.name, count * max(rule.max_period_ms, interval_ms), rule.max_period_ms))
-    return spans
 
 
 def apply_spec_update(spec: PolicySpec, request: policies_pb2.UpdatePolicyRequest) -> PolicySpec:
