@@ -110,6 +110,8 @@ DAEMON_TOKEN_BYTES = 14 << 10
 DAEMON_TOKEN_INTERMEDIATES = 8
 # Size of a call's metadata. A forwarded call may contain the tokens of two daemons.
 METADATA_BYTES = 2 * DAEMON_TOKEN_BYTES + (4 << 10)
+# Headers in a call's metadata. An empty header takes one byte on the wire, but about 300 in memory.
+METADATA_HEADERS = 100
 # Assertions per restore drill.
 ASSERTIONS = 20
 # Timeout in seconds for each assertion, and the memory limit of the process that checks them.
@@ -235,17 +237,23 @@ RESERVED_FILES = 768
 CONNECTIONS = 2_048
 # Connections to the metrics port.
 METRICS_CONNECTIONS = 128
+# Size of a request to the metrics port, including its headers.
+METRICS_REQUEST_BYTES = 32 << 10
 # Concurrent calls per connection, so that one connection cannot exhaust OPEN_CALLS. The gRPC client queues the rest.
 CONNECTION_CALLS = 512
 # Concurrent calls, across all services that have no limit of their own.
 OPEN_CALLS = 4_096
+# Calls without a known token that are waiting for their turn. Beyond this, each connection may have only one such call.
+UNAUTHENTICATED_CALLS = 2_048
+# Percentage of one core for the turns of those calls. Scrapes, and connections to the metrics port, each get as much.
+UNAUTHENTICATED_CPU_PERCENT = 20
 # Calls that are waiting for the cluster to validate an unknown token.
 TOKEN_CHECKS = 128
 # Concurrent password hash computations. Each needs 64 MiB of memory.
 PASSWORD_HASHES = 2
 # Concurrent logins, including those that are waiting for their password to be hashed.
 LOG_INS = 20
-# Timeout in seconds for receiving a request from an unauthenticated caller.
+# Timeout in seconds for an unauthenticated call to get its turn, and then for its request to arrive.
 UNAUTHENTICATED_REQUEST_S = 5
 # Total requests in all open `Combine` calls, and in all running batches of separate calls.
 OPEN_BATCHED_REQUESTS = 16_384

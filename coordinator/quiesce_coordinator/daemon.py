@@ -90,7 +90,7 @@ from quiesce_coordinator.upkeep.supervisor import ArchiverSettings, ArchiveSuper
 from quiesce_coordinator.upkeep.temp_files import plan_temp_file_removal
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
-from quiesce_core.daemon.process import notify_systemd, report_ready_to_systemd, schedule_forced_exit
+from quiesce_core.daemon.process import HeapTrimmer, notify_systemd, report_ready_to_systemd, schedule_forced_exit
 from quiesce_core.repository.storage.storage import check_repository_user
 from quiesce_core.repository.storage.waiting import start_in_thread
 from quiesce_core.server.admission import Intake
@@ -373,6 +373,7 @@ class RunningCoordinator:
             run_while_leading(leadership, leader_loops),
             self._report_service_health(),
             remove_drill_leftovers(self._drill_scratch),
+            HeapTrimmer().run(),
         ]
         tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
         members_task = asyncio.create_task(

@@ -44,7 +44,7 @@ from quiesce.v1.restore_points_pb2 import CreateRestorePointRequest
 from quiesce_coordinator.api.jobs import stream_job
 from quiesce_coordinator.cluster_state.leadership import TTL_MS, LeaderLease, Leadership
 from quiesce_coordinator.jobs.manager import JobManager
-from quiesce_core.server.calls import Context, get_header, get_remaining_timeout_s
+from quiesce_core.server.calls import Context, get_remaining_timeout_s, read_silence_limit_s
 from quiesce_core.server.forwarding import LeaderConnections, build_forwarded_call, find_public_method, is_forwarded
 
 log = structlog.get_logger("forwarding")
@@ -244,13 +244,14 @@ class _IncomingCall:
             # The caller's messages can be read only once.
             self._can_start_again = False
             call.request = self._read_upload()
-        if silence_ms := get_header(self._context, SILENCE_KEY):
+        silence_s = read_silence_limit_s(self._context)
+        if silence_s is not None:
             # The leader takes its waits from this limit.
-            call.metadata += ((SILENCE_KEY, silence_ms),)
+            call.metadata += ((SILENCE_KEY, str(round(silence_s * 1000))),)
         async with contextlib.aclosing(connections.stream(address, call, _SILENCE_S)) as responses:
             async for response in responses:
                 # A keepalive is no response, so it must not prevent a retry. This coordinator sends its own.
-                is_keepalive = silence_ms and not response.ByteSize()
+                is_keepalive = silence_s is not None and not response.ByteSize()
                 if not is_keepalive:
                     yield response
 

@@ -1,7 +1,8 @@
 """A daemon's HTTP endpoint for Prometheus metrics, and for the `/livez` and `/readyz` health probes.
 
 Each request is handled in its own thread, but metrics are collected on the daemon's event loop, because the daemon's
-state is not thread-safe.
+state is not thread-safe. Anyone may call the endpoint, and its threads compete with the event loop for the interpreter
+lock, so their processor time is limited.
 """
 
 from __future__ import annotations
@@ -9,8 +10,10 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import io
 import socket
 import threading
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -25,15 +28,17 @@ from prometheus_client.registry import Collector
 
 from quiesce.addresses import split_address
 from quiesce.errors import ServerOverloaded
-from quiesce.limits import METRICS_CONNECTIONS
+from quiesce.limits import METRICS_CONNECTIONS, METRICS_REQUEST_BYTES
 from quiesce_core.daemon.log_stream import count_lost_lines
 from quiesce_core.server.measurements import BUCKETS_S, RequestCounts
 from quiesce_core.server.server import open_listening_socket
-from quiesce_core.server.shares import AdmissionController, CallerClass, Pool, Principal, Slot
+from quiesce_core.server.shares import AdmissionController, CallerClass, Pool, Principal, ProcessorBudget, Slot
 from quiesce_core.server.tls import read_certificate_expiry
 
 # Shorter than Prometheus's default scrape timeout of ten seconds.
 COLLECT_TIMEOUT_S = 8.0
+# The approximate processor time for accepting a connection, starting its thread and sending a short response.
+_ACCEPT_S = 0.0003
 # Every daemon exports this metric.
 CERTIFICATE_EXPIRES = "certificate_expires_timestamp_seconds"
 
@@ -127,8 +132,10 @@ class _EventLoopCollector(Collector):
         # Concurrent scrapes share one collection, so that a flood of them cannot overload the daemon.
         self._collection: concurrent.futures.Future[list[Metric]] | None = None
         self._lock = threading.Lock()
+        self._format_lock = threading.Lock()
+        self._budget = ProcessorBudget()
 
-    def collect(self) -> Iterable[Metric]:
+    def collect(self) -> Iterator[Metric]:
         """Collect the metrics on the event loop. On timeout the scrape fails, which Prometheus reports."""
 
         async def collect_with_timeout() -> list[Metric]:
@@ -139,10 +146,15 @@ class _EventLoopCollector(Collector):
             if self._collection is None or self._collection.done():
                 self._collection = asyncio.run_coroutine_threadsafe(collect_with_timeout(), self._loop)
             collection = self._collection
-        metrics = [*collection.result(COLLECT_TIMEOUT_S + 1), build_lost_lines_metric()]
-        if expires_ms := read_certificate_expiry().chain_expires_ms:
-            metrics.append(build_certificate_metric(expires_ms))
-        return metrics
+        metrics = collection.result(COLLECT_TIMEOUT_S + 1)
+        # The caller formats each metric before it asks for the next, so the lock and the budget cover that work too.
+        with self._format_lock:
+            started_s = time.thread_time()
+            yield from metrics
+            yield build_lost_lines_metric()
+            if expires_ms := read_certificate_expiry().chain_expires_ms:
+                yield build_certificate_metric(expires_ms)
+            time.sleep(self._budget.charge(time.thread_time() - started_s))
 
     def describe(self) -> Iterable[Metric]:
         """Declare no metrics up front, because the set of metrics depends on the daemon's state."""
@@ -161,6 +173,7 @@ class _MetricsServer(ThreadingMixIn, WSGIServer):
         )
         self._slots: dict[socket.socket, Slot] = {}
         self._lock = threading.Lock()
+        self.budget = ProcessorBudget()
         listener = open_listening_socket(address)
         super().__init__(listener.getsockname(), _MetricsHandler, bind_and_activate=False)
         self.socket.close()
@@ -171,6 +184,7 @@ class _MetricsServer(ThreadingMixIn, WSGIServer):
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
         """Try to acquire a slot for a new connection. Only connections with a slot get a thread."""
+        time.sleep(self.budget.charge(_ACCEPT_S))
         with self._lock, contextlib.suppress(ServerOverloaded):
             principal = Principal.from_address(client_address[0])
             self._slots[request] = self.connections.acquire(principal, evict=partial(_shut_down_socket, request))
@@ -199,13 +213,37 @@ def _shut_down_socket(connection: socket.socket) -> None:
         connection.shutdown(socket.SHUT_RDWR)
 
 
+class _RequestHead(io.BufferedReader):
+    """Reads the lines of a request, up to METRICS_REQUEST_BYTES. The standard library would accept 6 MiB."""
+
+    _read_bytes = 0
+
+    def readline(self, _size: int | None = -1, /) -> bytes:
+        line = super().readline(METRICS_REQUEST_BYTES + 1 - self._read_bytes)
+        self._read_bytes += len(line)
+        if self._read_bytes > METRICS_REQUEST_BYTES:
+            raise ConnectionAbortedError("the request is too large")
+        return line
+
+
 class _MetricsHandler(WSGIRequestHandler):
     # The idle timeout in seconds. It can be short, because requests are only a few lines long.
     timeout = 10
+    # `setup` adds the buffer.
+    rbufsize = 0
+
+    def setup(self) -> None:
+        super().setup()
+        self.rfile = _RequestHead(cast("io.RawIOBase", self.rfile))
 
     def parse_request(self) -> bool:
         """Read the request headers. Return False to close the connection."""
-        return super().parse_request() and cast("_MetricsServer", self.server).protect_connection(self.connection)
+        server = cast("_MetricsServer", self.server)
+        try:
+            return super().parse_request() and server.protect_connection(self.connection)
+        finally:
+            # The thread has done nothing else so far. The next connection waits for this debt.
+            server.budget.charge(time.thread_time())
 
     def log_message(self, *_: object) -> None:
         """Disable the access log."""

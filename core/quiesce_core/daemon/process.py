@@ -182,9 +182,12 @@ def _make_field_adder(fields: dict[str, object]) -> structlog.typing.Processor:
     return add_fields
 
 
-_TRIM_CHECK_INTERVAL_S = 1.0
+# Each of gRPC's threads has a heap of its own, and a flood can fill one after the other within a second.
+_TRIM_CHECK_INTERVAL_S = 0.2
 # Trim only after this much growth. Releasing less is not worth the cost of allocating it again.
 _GROWTH_BYTES = 48 << 20
+# Memory that is still in use at that time, as during a flood, is freed later. So trim again after this many checks.
+_FOLLOW_UP_CHECKS = (2, 4, 8, 16, 32, 64, 128, 256, 512)
 _PROC_STATUS = Path("/proc/self/status")
 _RESIDENT_KIB = re.compile(rb"^RssAnon:\s*(\d+)", re.MULTILINE)
 
@@ -206,14 +209,17 @@ class HeapTrimmer:
             self._trim(0)
 
     async def run(self) -> None:
-        """Trim the heap whenever resident memory has grown significantly. Runs until cancelled."""
+        """Trim the heap when resident memory has grown significantly, and a few times later. Runs until cancelled."""
         baseline_bytes = read_resident_bytes()
+        checks_since_growth = _FOLLOW_UP_CHECKS[-1]
         while True:
             await asyncio.sleep(_TRIM_CHECK_INTERVAL_S)
             current_bytes = read_resident_bytes()
-            if current_bytes > baseline_bytes + _GROWTH_BYTES:
+            has_grown = current_bytes > baseline_bytes + _GROWTH_BYTES
+            checks_since_growth = 0 if has_grown else checks_since_growth + 1
+            if has_grown or checks_since_growth in _FOLLOW_UP_CHECKS:
                 await asyncio.to_thread(self.release_free_memory)
-                # The remaining memory is in use, so do not trim again until it grows further.
+                # The remaining memory is in use, so only further growth counts.
                 current_bytes = baseline_bytes = read_resident_bytes()
             baseline_bytes = min(baseline_bytes, current_bytes or baseline_bytes)
 

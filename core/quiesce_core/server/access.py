@@ -19,7 +19,7 @@ import inspect
 import secrets
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any, NamedTuple, cast
 
@@ -96,8 +96,8 @@ from quiesce_core.server.calls import Context, format_source
 from quiesce_core.server.shares import CallerClass, Principal
 
 Rights = frozenset[Right.ValueType]
-# Returns a context manager that wraps a token lookup in the cluster, to limit the number of concurrent lookups.
-TokenCheckLimit = Callable[[Context], AbstractContextManager[object]]
+# Returns a context manager that wraps the check of an unknown token, to limit the cost of such checks.
+TokenCheckLimit = Callable[[Context], AbstractAsyncContextManager[object]]
 # Reads the request of a call that was denied to this caller. Returns None if the request is not available.
 DeniedRequestReader = Callable[[Context, "Caller"], Awaitable[Message | None]]
 
@@ -414,20 +414,23 @@ class Authorizer:
     ) -> Caller:
         """Identify the caller from the call's bearer token.
 
-        If `confirmed` is set, a quorum must have confirmed a user's token recently. `limit` bounds the number of
-        concurrent lookups for tokens that are not cached.
+        If `confirmed` is set, a quorum must have confirmed a user's token recently. Unless the token is cached,
+        the call passes `limit` before it is checked or refused.
 
         Raises:
             NotAuthenticated: the token is invalid.
             QuiesceError: this server cannot check tokens right now, but another node may be able to.
         """
-        if is_daemon_token(token):
+        # A token that was valid before is no forgery, so it is verified again without waiting behind a flood.
+        if token in self._token_cache:
             return self._authenticate_daemon(token)
-        if self.authenticate_user is None:
-            raise self.build_not_ready_error()
         if self.find_cached_user and (caller := self.find_cached_user(token, confirmed)) is not None:
             return caller
-        with limit(context):
+        async with limit(context):
+            if is_daemon_token(token):
+                return self._authenticate_daemon(token)
+            if self.authenticate_user is None:
+                raise self.build_not_ready_error()
             return await self.authenticate_user(token, confirmed)
 
     def _authenticate_daemon(self, token: str) -> Caller:
@@ -436,6 +439,7 @@ class Authorizer:
             # Imported lazily, because it takes 100 ms and a server without certificates never needs it.
             from quiesce_core.server.signed_tokens import read_token_user, verify_token
 
+            self._token_cache.pop(token, None)
             name, expires_s = verify_token(token, self._authorities())
             if len(self._token_cache) >= _TOKEN_CACHE_SIZE:
                 self._token_cache.clear()
@@ -593,7 +597,12 @@ class MethodAccess:
             return None
         caller = None
         try:
-            token = read_bearer_token(context)
+            try:
+                token = read_bearer_token(context)
+            except NotAuthenticated:
+                # A refusal takes time too, for its log line and its audit entry.
+                async with limit(context):
+                    raise
             caller = await self._authorizer.authenticate_caller(
                 token, context, limit, confirmed=self.needs_confirmed_token
             )

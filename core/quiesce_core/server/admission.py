@@ -4,11 +4,12 @@ gRPC normally reads a whole request before it calls the handler. A limit inside 
 large batches from a thousand callers could already be in memory. The intake therefore registers every handler as
 client-streaming, which looks the same on the wire, and runs each check before the work that it limits:
 
-1. Authenticate and authorize the caller (`access.py`). This yields the principal that resources are charged to.
-2. Acquire a call slot from the principal's fair share (`shares.py`).
-3. Acquire a receive slot, and read the request (`receiving.py`).
-4. Check the request's size and element count, and only then parse it.
-5. Authenticate the caller again, because its access may have been revoked since the call began.
+1. Check the size of the headers. Unless they contain a known token, wait for a turn (`shares.py`).
+2. Authenticate and authorize the caller (`access.py`). This yields the principal that resources are charged to.
+3. Acquire a call slot from the principal's fair share.
+4. Acquire a receive slot, and read the request (`receiving.py`).
+5. Check the request's size and element count, and only then parse it.
+6. Authenticate the caller again, because its access may have been revoked since the call began.
 
 The intake also converts a handler's QuiesceError to a gRPC status, and enforces the caller's maximum response size,
 which is 4 MiB by default in gRPC clients. Handlers use `paginate` to fit a list into that limit. It makes the
@@ -20,8 +21,19 @@ from __future__ import annotations
 import asyncio
 import inspect
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, contextmanager, nullcontext, suppress
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Container,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext, suppress
+from functools import partial
 from typing import Any, Protocol, TypeVar, cast
 
 import grpc
@@ -40,6 +52,8 @@ from quiesce.errors import (
 from quiesce.limits import (
     IN_FLIGHT_RESPONSES_BYTES,
     MESSAGE_BYTES,
+    METADATA_BYTES,
+    METADATA_HEADERS,
     OPEN_REQUESTS_BYTES,
     REQUEST_BYTES,
     REQUEST_BYTES_BY_METHOD,
@@ -48,7 +62,10 @@ from quiesce.limits import (
     REQUEST_TEXT,
     RESPONSE_BYTES,
     TOKEN_CHECKS,
+    UNAUTHENTICATED_CALLS,
+    UNAUTHENTICATED_REQUEST_S,
 )
+from quiesce.rpc.credentials import Metadata
 from quiesce.rpc.error_status import abort_call, to_grpc_status
 from quiesce_core._native import MessageShape
 from quiesce_core.server.access import (
@@ -59,7 +76,17 @@ from quiesce_core.server.access import (
     check_not_revoked,
     confirm_caller,
 )
-from quiesce_core.server.calls import KEEPALIVE, CallScope, Context, find_origin, get_peer_host, send_keepalives
+from quiesce_core.server.calls import (
+    KEEPALIVE,
+    CallScope,
+    ConnectionCloser,
+    Context,
+    find_origin,
+    get_peer_host,
+    get_remaining_timeout_s,
+    measure_headers,
+    send_keepalives,
+)
 from quiesce_core.server.measurements import (
     IS_CLIENT_CALL,
     MethodCounts,
@@ -73,11 +100,11 @@ from quiesce_core.server.shares import (
     PRINCIPAL,
     SOLE_USER,
     AdmissionController,
-    CallerClass,
     EvictableBlock,
     Pool,
     Principal,
     Slot,
+    TurnQueue,
 )
 
 AdmissionCheck = Callable[[Context], None] | None
@@ -93,6 +120,9 @@ _DENIED_REQUEST_S = 1.0
 _IDLE_POLL_S = 0.01
 # An allowance for the tag and length prefix of one protobuf field.
 _FIELD_OVERHEAD_BYTES = 5
+# A call with more headers than this has bypassed gRPC's limit, and the other calls that its connection may start could
+# take over 100 MiB in gRPC's backlog. Below this, closing the connection would only let the caller start again sooner.
+_HOSTILE_HEADERS = 2_048
 # The magic bytes of gzip and deflate. As protobuf tags, they are invalid or mean field 15, which starts no request.
 _COMPRESSED_PREFIXES = (b"\x1f\x8b", b"\x78\x01", b"\x78\x5e", b"\x78\x9c", b"\x78\xda")
 _clock = time.monotonic
@@ -107,6 +137,42 @@ class ServerPools:
         self.request_streams = admission.create_pool("request_streams", REQUEST_STREAMS)
         self.request_bytes = admission.create_pool("request_bytes", OPEN_REQUESTS_BYTES)
         self.response_bytes = admission.create_pool("response_bytes", IN_FLIGHT_RESPONSES_BYTES)
+        waiting_calls = admission.create_pool("unauthenticated_calls", UNAUTHENTICATED_CALLS, unauthenticated_share=1)
+        self._turns = TurnQueue(waiting_calls)
+        self._closer = ConnectionCloser()
+
+    def check_headers(self, context: Context) -> None:
+        """Raise InvalidRequest if a call's headers exceed the limits, and close the connection of a hostile caller."""
+        headers = cast("Metadata", context.invocation_metadata() or ())
+        if len(headers) > _HOSTILE_HEADERS:
+            self._closer.close_connection(context.peer())
+        # gRPC enforces this limit itself only after the client has acknowledged the server's settings.
+        if measure_headers(headers) > METADATA_BYTES:
+            raise InvalidRequest(detail=f"the call's headers are larger than {METADATA_BYTES} bytes")
+        if len(headers) > METADATA_HEADERS:
+            raise InvalidRequest(detail=f"the call has {len(headers)} headers, but the limit is {METADATA_HEADERS}")
+
+    async def wait_for_turn(self, context: Context) -> None:
+        """Wait until the server has time for a caller who has not authenticated. Raises ServerOverloaded."""
+        principal = Principal.from_address(get_peer_host(context))
+        timeout_s = min(get_remaining_timeout_s(context), UNAUTHENTICATED_REQUEST_S)
+        await self._turns.wait_for_turn(principal, context.peer(), timeout_s)
+
+    def limit_unread_response(self, context: Context, slot: Slot) -> None:
+        """Keep an unauthenticated caller from holding a finished call open by never reading its small response.
+
+        The call keeps its slot until it has really ended. gRPC sends a status only after the response, so the only way
+        to end the call is to close its connection. An eviction does not close it at once, because the response may be
+        on its way to a follower or a proxy, whose connection also carries the calls of other users.
+        """
+
+        def close_connection_after(timeout_s: float) -> None:
+            timer = asyncio.get_running_loop().call_later(timeout_s, self._closer.close_connection, slot.connection)
+            context.add_done_callback(cast("Any", lambda _: timer.cancel()))
+
+        slot.evict = partial(close_connection_after, UNAUTHENTICATED_REQUEST_S)
+        # A stream may have been evicted already.
+        close_connection_after(STALL_S if slot.amount else UNAUTHENTICATED_REQUEST_S)
 
 
 ErrorTranslator = Callable[[QuiesceError], Awaitable[QuiesceError]]
@@ -267,9 +333,8 @@ class Intake:
             else:
                 return response
             finally:
-                # The slot is normally held until the call ends, which a caller can delay by not reading the response.
-                if access.is_public:
-                    _release_if_unauthenticated(slot)
+                if access.is_public and slot is not None:
+                    self._pools.limit_unread_response(context, slot)
             # Free the messages before the error is sent.
             request = response = None
             return await abort_call(context, status)
@@ -305,8 +370,8 @@ class Intake:
             except QuiesceError as error:
                 status = to_grpc_status(await self._translate(error))
             finally:
-                # The slot is normally held until the call ends, which a caller can delay by not reading the response.
-                _release_if_unauthenticated(slot)
+                if access.is_public and slot is not None:
+                    self._pools.limit_unread_response(context, slot)
             # Free the handler's generator before the error is sent.
             del responses
             await abort_call(context, status)
@@ -345,9 +410,11 @@ class Intake:
 
         Raises:
             NotAuthenticated, NotAllowed: the caller may not call the method.
-            QuiesceError: the principal has used up its share.
+            QuiesceError: the headers are too large, or the principal has used up its share.
         """
+        self._pools.check_headers(context)
         if access.is_public:
+            await self._pools.wait_for_turn(context)
             principal = Principal.from_address(find_origin(context).host)
         else:
             caller = await access.authorize_call(context, self._limit_token_check, read_denied)
@@ -374,9 +441,10 @@ class Intake:
                 return request if isinstance(request, Message) else None
         return None
 
-    @contextmanager
-    def _limit_token_check(self, context: Context) -> Iterator[None]:
-        """Hold a token-check slot during a token lookup. The user is not known yet, so charge the source address."""
+    @asynccontextmanager
+    async def _limit_token_check(self, context: Context) -> AsyncIterator[None]:
+        """Wait for a turn, and hold a slot while a token is checked. The user is unknown, so charge the address."""
+        await self._pools.wait_for_turn(context)
         principal = Principal.from_address(get_peer_host(context))
         with self._pools.token_checks.acquire(principal, connection=context.peer()) as slot, EvictableBlock(slot):
             yield
@@ -442,12 +510,6 @@ def _open_response_stream(context: Context, access: MethodAccess) -> AbstractAsy
 def _reserve_message_memory(pool: Pool, context: Context, size_bytes: int) -> None:
     """Charge a large message to the current principal until the call finishes. Raises if that exceeds its share."""
     context.add_done_callback(cast("Any", pool.acquire(PRINCIPAL.get(), size_bytes).release))
-
-
-def _release_if_unauthenticated(slot: Slot | None) -> None:
-    """Release an unauthenticated caller's slot early, or it could keep the slot by never reading its small response."""
-    if slot is not None and slot.principal.caller_class == CallerClass.UNAUTHENTICATED:
-        slot.release()
 
 
 async def _send_responses(context: Context, responses: Any, max_bytes: int) -> None:

@@ -15,6 +15,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import socket
 import time
 from collections.abc import AsyncIterator
 from contextvars import ContextVar
@@ -25,7 +27,7 @@ from urllib.parse import unquote
 import grpc.aio
 
 from quiesce.caching import cache_once
-from quiesce.limits import DEFAULT_WAIT_S
+from quiesce.limits import DEFAULT_WAIT_S, MEBIBYTE, METADATA_BYTES
 from quiesce.rpc.credentials import FORWARDED_FOR, Metadata
 from quiesce.rpc.method import SILENCE_KEY
 from quiesce_core.server.daemon_certificate import DaemonCertificate, get_process_certificate
@@ -48,6 +50,8 @@ _KEEPALIVES_PER_SILENCE = 4
 _MIN_KEEPALIVE_INTERVAL_S = 0.05
 _MAX_KEEPALIVE_INTERVAL_S = 1.0
 _MAX_SILENCE_DIGITS = 12
+# What HTTP/2 adds to the size of each header (RFC 9113, section 6.5.2).
+_HEADER_OVERHEAD_BYTES = 32
 
 
 class Origin(NamedTuple):
@@ -69,10 +73,69 @@ def get_header(context: Context, key: str) -> str | None:
     return None if value is None else str(value)
 
 
+def measure_headers(headers: Metadata) -> int:
+    """Return the size of a call's headers in bytes, as gRPC counts it. Counting stops above METADATA_BYTES."""
+    size_bytes = 0
+    for key, value in headers:
+        size_bytes += len(key) + len(value) + _HEADER_OVERHEAD_BYTES
+        if size_bytes > METADATA_BYTES:
+            break
+    return size_bytes
+
+
 def get_peer_host(context: Context) -> str:
     """Return the IP address of the directly connected caller."""
-    # gRPC identifies a peer by a URI, such as ipv4:127.0.0.1:50000 or ipv6:%5B::1%5D:50000.
-    return unquote(context.peer().partition(":")[2].rpartition(":")[0]).strip("[]")
+    host, _ = _split_peer(context.peer())
+    return host
+
+
+def _split_peer(peer: str) -> tuple[str, str]:
+    """Return the host and the port in gRPC's URI of a peer, such as ipv4:127.0.0.1:50000 or ipv6:%5B::1%5D:50000."""
+    host, _, port = peer.partition(":")[2].rpartition(":")
+    return unquote(host).strip("[]"), port
+
+
+class ConnectionCloser:
+    """Closes the connections of abusive callers, which ends all their calls, including those in gRPC's backlog.
+
+    grpcio has no interface for this, so the closer looks for the connection among the sockets of the process. gRPC sees
+    the same as if the caller had disconnected.
+    """
+
+    def __init__(self) -> None:
+        self._peers: set[tuple[str, str]] = set()
+
+    def close_connection(self, peer: str) -> None:
+        """Close the connection of a context's `peer()` in the next iteration of the event loop."""
+        # One search serves all requests of an iteration, because it takes milliseconds if there are many connections.
+        if not self._peers:
+            asyncio.get_running_loop().call_soon(self._shut_down_sockets)
+        host, port = _split_peer(peer)
+        self._peers.add((_normalize_host(host), port))
+
+    def _shut_down_sockets(self) -> None:
+        peers = self._peers
+        self._peers = set()
+        for name in os.listdir("/dev/fd"):  # noqa: PTH208 - the names are numbers
+            # Most errors mean that the file is not a connected socket. It must not be duplicated, because closing the
+            # duplicate would release the process's locks on the file.
+            with contextlib.suppress(OSError):
+                candidate = socket.socket(fileno=int(name))
+                try:
+                    if candidate.family in (socket.AF_INET, socket.AF_INET6):
+                        host, port, *_ = candidate.getpeername()
+                        if (_normalize_host(host), str(port)) in peers:
+                            candidate.shutdown(socket.SHUT_RDWR)
+                            # gRPC would still decode the calls that the kernel has received already.
+                            while candidate.recv(MEBIBYTE, socket.MSG_DONTWAIT):
+                                pass
+                finally:
+                    candidate.detach()
+
+
+def _normalize_host(host: str) -> str:
+    """Remove the zone and the prefix of a mapped IPv4 address, which gRPC and the socket report differently."""
+    return host.partition("%")[0].removeprefix("::ffff:")
 
 
 def find_origin(context: Context) -> Origin:
@@ -100,7 +163,7 @@ def format_source(context: Context) -> str:
     return " via ".join([*_list_forwarded_hosts(context), get_peer_host(context)])
 
 
-def _read_silence_limit_s(context: Context) -> float | None:
+def read_silence_limit_s(context: Context) -> float | None:
     """Return how long the caller of a stream waits for each message, or None if it did not say so."""
     text = get_header(context, SILENCE_KEY) or ""
     is_valid = text.isascii() and text.isdigit() and len(text) <= _MAX_SILENCE_DIGITS
@@ -111,7 +174,7 @@ def get_remaining_timeout_s(context: Context) -> float:
     """Return the seconds that a handler may still wait, for example for the cluster, before it must respond."""
     remaining_s: float | None = context.time_remaining()
     if remaining_s is None:
-        return _read_silence_limit_s(context) or DEFAULT_WAIT_S
+        return read_silence_limit_s(context) or DEFAULT_WAIT_S
     margin_s = min(remaining_s * _RESPONSE_SHARE, _MAX_RESPONSE_MARGIN_S)
     # Rounded, because error messages show the value.
     return max(0.0, round(remaining_s - margin_s, 2))
@@ -194,7 +257,7 @@ async def send_keepalives(context: Context, stall_s: float) -> AsyncIterator[Con
     so each step of the handler must still detect by itself that it hangs. At the end of the block, a caller that has
     stopped reading gets `stall_s` seconds to receive the last keepalive.
     """
-    silence_s = _read_silence_limit_s(context)
+    silence_s = read_silence_limit_s(context)
     if silence_s is None:
         yield context
         return

@@ -34,7 +34,9 @@ import grpc
 import grpc.aio
 import structlog
 
+from quiesce.limits import METADATA_BYTES, METADATA_HEADERS
 from quiesce.rpc.credentials import Metadata
+from quiesce_core.server.calls import measure_headers
 
 # How many calls of one method are accepted in one iteration of the event loop. This bounds the length of an iteration,
 # and thereby the delay of Raft's heartbeats during a flood. Further calls wait in gRPC's backlog.
@@ -91,6 +93,8 @@ class CompletionQueueServer:
         # The queue is watched either by the event loop, or by the thread. The loop puts an item here to hand over.
         self._thread_turns = queue.SimpleQueue[None]()
         self._has_new_calls = False
+        # Whether the remaining events must wait for the next iteration.
+        self._is_iteration_spent = False
         self._is_stopping = False
         self._shut_down = self.loop.create_future()
 
@@ -137,6 +141,7 @@ class CompletionQueueServer:
         A new call reads its request in the next iteration. The thread must not watch the queue until then, because it
         would take the event that the call is about to look for.
         """
+        self._is_iteration_spent = False
         try:
             if first_event is not None:
                 self._handle_event(first_event)
@@ -158,7 +163,7 @@ class CompletionQueueServer:
 
     def handle_waiting_events(self) -> None:
         """Handle the events that are in the queue now, without waiting."""
-        while (event := self._queue.poll(0)).tag is not None:
+        while not self._is_iteration_spent and (event := self._queue.poll(0)).tag is not None:
             self._handle_event(event)
 
     def _handle_event(self, event: Any) -> None:
@@ -173,6 +178,11 @@ class CompletionQueueServer:
             self._has_new_calls = True
             self.accepted_calls[tag] += 1
             self._open_calls.add(_QueueCall(self, event, self._handlers[tag], self._variables.copy()))
+            # grpcio decodes all headers before we see a call, and hostile ones expand to megabytes. Let `Intake` refuse
+            # such a call before the next one takes as much time and memory.
+            headers = event.invocation_metadata
+            if len(headers) > METADATA_HEADERS or measure_headers(headers) > METADATA_BYTES:
+                self._is_iteration_spent = True
 
 
 class _QueueCall:
@@ -293,6 +303,8 @@ class _QueueCall:
             self._details = f"Unexpected {type(error)}: {error}"
             operations = self._build_send_operations(None)
 
+        # The caller decides how long the call remains, by reading its response or not.
+        self._metadata = ()
         code_number = self._code.value[0]
         operations.append(
             core.SendStatusFromServerOperation(self._trailing_metadata, code_number, self._details, _NO_FLAGS)

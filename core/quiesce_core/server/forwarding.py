@@ -77,9 +77,11 @@ class LeaderConnections(ConnectionPool):
 def build_forwarded_call(call: RpcCall[ResponseT], context: Context, credentials: Credentials) -> RpcCall[ResponseT]:
     """Return `call` with the metadata that tells the leader who made it. `credentials` are those of the connection."""
     # The leader limits a caller without a token by its address, so it must be able to trust that address.
-    metadata: Metadata = ((FORWARDED_KEY, "1"), *build_origin_metadata(context, with_proof=CALLER.get() is None))
+    is_authenticated = CALLER.get() is not None
+    metadata: Metadata = ((FORWARDED_KEY, "1"), *build_origin_metadata(context, with_proof=not is_authenticated))
     token = get_header(context, AUTHORIZATION)
-    # A token is never sent in plain text. Without TLS, the leader would not check it anyway.
-    if token is not None and uses_tls(credentials):
+    # A token is never sent in plain text. Without TLS, the leader would not check it anyway. The header of a login has
+    # not been checked, and may contain characters that gRPC refuses to send.
+    if token is not None and is_authenticated and uses_tls(credentials):
         metadata += ((AUTHORIZATION, token),)
     return replace(call, metadata=metadata)

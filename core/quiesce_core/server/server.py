@@ -19,7 +19,7 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 from grpc_reflection.v1alpha._async import ReflectionServicer
 
 from quiesce.addresses import split_address
-from quiesce.errors import AddressInUse, AddressNotLocal, CannotListen, ServiceNotOffered
+from quiesce.errors import AddressInUse, AddressNotLocal, CannotListen, QuiesceError, ServiceNotOffered
 from quiesce.limits import CONNECTIONS, OPEN_CALLS, RESERVED_FILES, SERVER_OPTIONS
 from quiesce.rpc.error_status import abort_call, to_grpc_status
 from quiesce_core.base.network import WILDCARD_HOSTS
@@ -85,23 +85,29 @@ def check_address_free(address: str) -> None:
     open_listening_socket(address).close()
 
 
-class _OtherDaemonHandler(grpc.GenericRpcHandler):
-    """Explains calls that were sent to the wrong kind of daemon, for which gRPC would only say "Method not found!".
+class _UnknownMethodHandler(grpc.GenericRpcHandler):
+    """Rejects calls of unknown methods without reading their requests, within the limits for unauthenticated callers.
 
-    It needs no admission control, because it rejects each call at once, as gRPC would, without reading the request.
+    It also explains calls to the wrong kind of daemon, for which gRPC would only say "Method not found!".
     """
 
-    def __init__(self, own_services: Iterable[str]) -> None:
+    def __init__(self, own_services: Iterable[str], pools: ServerPools) -> None:
         self._own_services = frozenset(own_services)
+        self._pools = pools
 
-    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """Return a rejecting handler for a public service that this server lacks, and otherwise None."""
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any]:
+        """Return a handler that rejects the call."""
         match = _PUBLIC_METHOD.fullmatch(handler_call_details.method)
-        if match is None or match["service"] in self._own_services:
-            return None
-        status = to_grpc_status(ServiceNotOffered(service=match["service"]))
 
         async def reject_call(_messages: Any, context: Context) -> None:
+            try:
+                self._pools.check_headers(context)
+                await self._pools.wait_for_turn(context)
+                if match is None or match["service"] in self._own_services:
+                    await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+                raise ServiceNotOffered(service=match["service"])
+            except QuiesceError as error:
+                status = to_grpc_status(error)
             await abort_call(context, status)
 
         # In gRPC's wire format a single message is a stream of one, so this handler fits every method.
@@ -221,7 +227,7 @@ class RpcServer:
         # Register these last, because gRPC searches the services in registration order on every call.
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self.grpc)
         reflection_pb2_grpc.add_ServerReflectionServicer_to_server(ReflectionServicer(names), self.grpc)
-        self._server.add_generic_rpc_handlers((_OtherDaemonHandler(names),))
+        self._server.add_generic_rpc_handlers((_UnknownMethodHandler(names, self.pools),))
         if batched_methods:
             await self._use_completion_queue(batched_methods)
         port = self.listen()

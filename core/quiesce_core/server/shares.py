@@ -8,12 +8,15 @@ A fixed per-user quota would either waste most of a pool or let a few users fill
 3. If a principal cannot get a slot, an evictable slot is taken from a principal that holds more.
 
 The rules use no clock and no I/O. Pools are not thread-safe, so threads that share one must provide their own lock.
+
+Processor time cannot be held in a slot, so unauthenticated callers share it by taking turns in a `TurnQueue`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import ipaddress
+import time
 from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import suppress
@@ -22,6 +25,8 @@ from enum import IntEnum
 from typing import Any, NamedTuple, Self, TypeVar
 
 from quiesce.errors import QuiesceError, ServerOverloaded
+from quiesce.limits import UNAUTHENTICATED_CPU_PERCENT
+from quiesce_core.base.throttle import Throttle
 
 Result = TypeVar("Result")
 Item = TypeVar("Item")
@@ -36,6 +41,9 @@ _UNAUTHENTICATED_SHARE = 1 / 8
 _NAMED_REFUSALS = 20
 _OTHER_PRINCIPALS = "(others)"
 _RETRY_MS = 100
+# The most expensive turn, which rejects a forged daemon token, takes about 2 ms.
+_TURNS_PER_ITERATION = 16
+_MICROSECONDS_PER_S = 1_000_000
 
 
 class CallerClass(IntEnum):
@@ -398,6 +406,104 @@ class Pool:
             if named >= _NAMED_REFUSALS:
                 principal = principal._replace(name=_OTHER_PRINCIPALS)
         self.refusals[principal] += 1
+
+
+class ProcessorBudget:
+    """Limits work for unauthenticated callers to UNAUTHENTICATED_CPU_PERCENT of one core. It is thread-safe."""
+
+    def __init__(self) -> None:
+        self._throttle = Throttle(_MICROSECONDS_PER_S * UNAUTHENTICATED_CPU_PERCENT // 100)
+
+    def charge(self, processor_s: float) -> float:
+        """Account for processor time that was used, and return how many seconds further work must wait."""
+        return self._throttle.reserve_bytes(int(processor_s * _MICROSECONDS_PER_S))
+
+
+class TurnQueue:
+    """Limits the event loop's time for callers who have not authenticated, and shares that time fairly among them.
+
+    A call's *turn* lasts from the end of `wait_for_turn` until its task next pauses. It is charged with the measured
+    processor time, so it covers whatever the call causes, such as a signature check, a log line and an error.
+
+    Addresses take turns, and so do the connections of each address. A real caller therefore waits for one call of each
+    flooding connection, not for the whole flood. Calls wait instead of being refused, because a refusal costs time too,
+    and allows the connection to send its next call.
+
+    Args:
+        pool: limits the number of waiting calls.
+    """
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+        self._budget = ProcessorBudget()
+        # By address and connection. Each level is in the order of its next turns, and the last one is an ordered set.
+        self._waiters: dict[Principal, dict[str, dict[asyncio.Future[None], None]]] = {}
+        # Whether turns are running, or the pause after them is.
+        self._is_busy = False
+        self._started_s = 0.0
+
+    async def wait_for_turn(self, principal: Principal, connection: str, timeout_s: float) -> None:
+        """Wait until a call may run. Raises the pool's error if too many calls are waiting, or after `timeout_s`."""
+        with Slot(self._pool, principal, connection) as slot:
+            if connection in self._waiters.get(principal, ()):
+                slot.resize(1)
+            else:
+                # A flood must not keep other connections out. The limit on connections bounds these extra calls.
+                self._pool.set_amount(slot, 1)
+            turn = asyncio.get_running_loop().create_future()
+            self._waiters.setdefault(principal, {}).setdefault(connection, {})[turn] = None
+            if not self._is_busy:
+                # The task must pause first, because its turn is measured from the moment when it continues.
+                self._is_busy = True
+                asyncio.get_running_loop().call_soon(self._grant_turns)
+            try:
+                async with asyncio.timeout(timeout_s):
+                    await turn
+            except TimeoutError:
+                raise self._pool.refuse(principal) from None
+            finally:
+                self._remove_waiter(principal, connection, turn)
+
+    def _grant_turns(self) -> None:
+        """Wake the next calls. The loop runs callbacks in order, so only their turns run between the clock readings."""
+        if not self._waiters:
+            self._is_busy = False
+            return
+        loop = asyncio.get_running_loop()
+        loop.call_soon(self._start_clock)
+        for _ in range(_TURNS_PER_ITERATION):
+            if self._waiters and not (turn := self._pop_next_waiter()).cancelled():
+                turn.set_result(None)
+        loop.call_soon(self._charge_turns)
+
+    def _start_clock(self) -> None:
+        self._started_s = time.thread_time()
+
+    def _charge_turns(self) -> None:
+        if pause_s := self._budget.charge(time.thread_time() - self._started_s):
+            asyncio.get_running_loop().call_later(pause_s, self._grant_turns)
+        else:
+            self._grant_turns()
+
+    def _pop_next_waiter(self) -> asyncio.Future[None]:
+        principal, connections = next(iter(self._waiters.items()))
+        connection, turns = next(iter(connections.items()))
+        # Reinsert both at the end, so that they are served round-robin.
+        self._waiters[principal] = self._waiters.pop(principal)
+        connections[connection] = connections.pop(connection)
+        turn = next(iter(turns))
+        self._remove_waiter(principal, connection, turn)
+        return turn
+
+    def _remove_waiter(self, principal: Principal, connection: str, turn: asyncio.Future[None]) -> None:
+        connections = self._waiters.get(principal, {})
+        if turn not in connections.get(connection, ()):
+            return
+        del connections[connection][turn]
+        if not connections[connection]:
+            del connections[connection]
+        if not connections:
+            del self._waiters[principal]
 
 
 def interleave_by_owner(items: Iterable[Item], get_owner: Callable[[Item], Hashable]) -> list[Item]:

@@ -193,7 +193,9 @@ def _verify_claims(token: str, authorities: bytes, *, required: str) -> _Verifie
             detail="the daemon's token has expired. Either the clocks differ, or the daemon cannot read its key"
         ) from None
     except _PARSE_ERRORS as error:
-        raise NotAuthenticated(detail=f"the daemon token is not valid: {error}") from None
+        # The message may repeat a string from the token, including a lone surrogate, which UTF-8 cannot encode.
+        reason = str(error).encode(errors="backslashreplace").decode()
+        raise NotAuthenticated(detail=f"the daemon token is not valid: {reason}") from None
     chain_expires_s = min(link.not_valid_after_utc for link in path).timestamp()
     return _VerifiedClaims(claims, get_common_name(certificate.subject) or "daemon", chain_expires_s)
 

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import itertools
+import json
+import os
 import socket
+import ssl
 import threading
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -26,9 +31,9 @@ from quiesce import Client, create, errors
 from quiesce.addresses import split_address
 from quiesce.client.connections import CLUSTER_ID_KEY, ConnectionPool
 from quiesce.rpc import from_rpc_error
-from quiesce.rpc.credentials import FORWARDED_FOR, Metadata
+from quiesce.rpc.credentials import AUTHORIZATION, BEARER, FORWARDED_FOR, Metadata
 from quiesce.rpc.leader_hints import LEADER_KEY
-from quiesce.rpc.method import Idempotency
+from quiesce.rpc.method import SILENCE_KEY, Idempotency
 from quiesce.v1.databases_pb2 import AlterSchemaRequest
 from quiesce.v1.node_pb2 import AddNodeRequest
 from quiesce.v1.records_pb2 import (
@@ -44,6 +49,7 @@ from quiesce.v1.users_pb2 import LogInRequest, SetPasswordRequest, UpdateUserReq
 from quiesce_core.server.calls import PROOF_KEY
 from quiesce_core.server.forwarding import FORWARDED_KEY, find_public_method
 from quiesce_core.server.log_in_delays import FAILURES_WITHOUT_DELAY
+from tests.support.e2e.frames import Connection, frame_message
 from tests.support.e2e.grpcurl import create_token
 from tests.support.e2e.people import DATABASE, contents, make_database, person
 from tests.support.e2e.users import channel_to
@@ -283,6 +289,39 @@ def test_nodes_share_one_allowance_of_guesses_that_locks_out_nobody_else(cluster
             assert send(attacker[-1], LOG_IN, guess, metadata=forged).result == errors.LogInFailed.reason
         victim = stack.enter_context(connect_from("127.0.0.77", follower))
         assert send(victim, LOG_IN, LogInRequest(name="victim", password=PASSWORD)).result == OK
+
+
+def build_malformed_tokens() -> list[str]:
+    """Return daemon tokens whose headers make the libraries raise unusual errors."""
+    certificate = ssl.PEM_cert_to_DER_cert(Path(os.environ["QUIESCE_CA"]).read_text())
+    # In DER, these bytes are the version field of an X.509 v3 certificate.
+    invalid_version = certificate.replace(b"\xa0\x03\x02\x01\x02", b"\xa0\x03\x02\x01\x09")
+    headers = (
+        json.dumps({"alg": "ES256", "x5c": [base64.b64encode(invalid_version).decode()]}),
+        json.dumps({"alg": "ES256", "crit": ["\ud800"]}),
+        "[" * 5_000,
+    )
+    return [base64.urlsafe_b64encode(header.encode()).decode().rstrip("=") + ".e30.AAAA" for header in headers]
+
+
+async def test_malformed_headers_cause_no_unexpected_error(cluster: Cluster) -> None:
+    keys = (AUTHORIZATION, FORWARDED_FOR, PROOF_KEY, FORWARDED_KEY, SILENCE_KEY, CLUSTER_ID_KEY)
+    # The surrogate becomes a byte that is not valid UTF-8.
+    values = ("", "\x01", "a\nb", "\x00.\x00.\x00", "é.é.é", "²", "\udcff", "x" * 20_000, *build_malformed_tokens())
+    follower = cluster.members[cluster.followers()[0]]
+    # After a few failures, logins for this name are refused without hashing the password.
+    request = frame_message(LogInRequest(name="nobody-has-this-name", password=GUESS).SerializeToString())
+    targets = [(follower, LOG_IN), (follower, WRITE), (cluster.coordinator_address, "/quiesce.v1.Backups/Preview")]
+    for address, method in targets:
+        async with Connection(address, ca=os.environ["QUIESCE_CA"]) as connection:
+            for key, prefix, value in itertools.product(keys, ("", BEARER), values):
+                stream = connection.call(method, metadata={FORWARDED_FOR: "192.0.2.1", key: prefix + value})
+                await connection.send(stream, request, end=True)
+                await connection.end_of(stream, 60)
+            assert not connection.closed
+
+    for daemon in (*cluster.nodes.values(), cluster.coordinator):
+        assert "Traceback" not in daemon.log.read_text(errors="replace"), daemon.tail(60)
 
 
 def test_only_the_leader_checks_an_old_password(cluster: Cluster) -> None:

@@ -18,12 +18,15 @@ _SETTINGS = 4
 _PING = 6
 _GOAWAY = 7
 _WINDOW_UPDATE = 8
+_CONTINUATION = 9
 _ACK = END_STREAM = 1
 _END_HEADERS = 4
 _INITIAL_WINDOW_SIZE = 4
 _FRAME_BYTES = 16_384
 _CANCEL = 8
 _LARGE_WINDOW_BYTES = 1 << 30
+# In HPACK, this byte repeats the header that was last added to the connection's table.
+_REPEAT_HEADER = b"\xbe"
 
 
 class Connection:
@@ -31,11 +34,18 @@ class Connection:
 
     It keeps to the windows of the server: a server may close a connection that sends more. With `ca`, the file
     of a certificate authority, it uses TLS.
+
+    Without `reads_responses`, its receive window is 0, so the server can send no response message. Without
+    `acknowledges_settings`, gRPC does not limit the size of headers, but accepts only CONNECTION_CALLS calls in total.
     """
 
-    def __init__(self, address: str, *, ca: str = "") -> None:
+    def __init__(
+        self, address: str, *, ca: str = "", reads_responses: bool = True, acknowledges_settings: bool = True
+    ) -> None:
         self._address = address
         self._ca = ca
+        self._reads_responses = reads_responses
+        self._acknowledges_settings = acknowledges_settings
         self._next = 1
         self._unsent = bytearray()
         self._initial_window = 65_535
@@ -58,7 +68,7 @@ class Connection:
             host, int(port), ssl=tls, server_hostname=DNS_NAME if tls else None
         )
         self._writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
-        self._frame(_SETTINGS, 0, 0, b"")
+        self._frame(_SETTINGS, 0, 0, b"" if self._reads_responses else struct.pack("!HI", _INITIAL_WINDOW_SIZE, 0))
         self._frame(_WINDOW_UPDATE, 0, 0, struct.pack("!I", _LARGE_WINDOW_BYTES))
         self._reading = asyncio.create_task(self._read())
         return self
@@ -68,8 +78,11 @@ class Connection:
         self._flush()
         self._writer.close()
 
-    def call(self, method: str, *, metadata: dict[str, str] | None = None) -> int:
-        """Begin a call of `/package.Service/Method`, and return the number of its stream."""
+    def call(self, method: str, *, metadata: dict[str, str] | None = None, padding: str = "", copies: int = 0) -> int:
+        """Begin a call of `/package.Service/Method`, and return the number of its stream.
+
+        The call also gets `copies` headers with the value `padding`. Each copy after the first takes one byte to send.
+        """
         stream = self._next
         self._next = self._next + 2
         self._windows[stream] = self._initial_window
@@ -84,7 +97,12 @@ class Connection:
         }
         # HPACK: literals without indexing.
         block = b"".join(b"\0" + _text(name) + _text(value) for name, value in fields.items())
-        self._frame(_HEADERS, _END_HEADERS, stream, block)
+        if copies:
+            block += b"\x40" + _text("padding") + _text(padding) + _REPEAT_HEADER * (copies - 1)
+        for start in range(0, len(block), _FRAME_BYTES):
+            end = start + _FRAME_BYTES
+            flags = _END_HEADERS if end >= len(block) else 0
+            self._frame(_CONTINUATION if start else _HEADERS, flags, stream, block[start:end])
         return stream
 
     async def send(self, stream: int, data: bytes, *, end: bool = False) -> bool:
@@ -159,7 +177,8 @@ class Connection:
                     change = value - self._initial_window
                     self._initial_window = value
                     self._windows = {number: window + change for number, window in self._windows.items()}
-            self._frame(_SETTINGS, _ACK, 0, b"")
+            if self._acknowledges_settings:
+                self._frame(_SETTINGS, _ACK, 0, b"")
         elif kind == _PING and not flags & _ACK:
             self._frame(_PING, _ACK, 0, payload)
         elif kind == _WINDOW_UPDATE:
@@ -184,7 +203,7 @@ def frame_message(message: bytes) -> bytes:
 
 @functools.lru_cache
 def _text(text: str) -> bytes:
-    encoded = text.encode()
+    encoded = text.encode(errors="surrogateescape")
     size = len(encoded)
     if size < 127:
         return bytes([size]) + encoded

@@ -15,6 +15,7 @@ import pytest
 from prometheus_client import Metric
 
 from quiesce.errors import AddressInUse
+from quiesce.limits import METRICS_REQUEST_BYTES
 from quiesce_coordinator.health.receiver import AlarmReceiver
 from quiesce_core.daemon import metrics, process
 from quiesce_core.daemon.metrics import build_request_metrics, build_unlabeled_gauge, serve_metrics
@@ -86,10 +87,22 @@ def test_fragmented_free_memory_is_released() -> None:
     assert len(kept) == 300
 
 
+@pytest.mark.parametrize(
+    ("sizes_mib", "release_count"),
+    [
+        # The size is read again after each release. Memory is released at 149 MiB, at 200, and at 180 (up from 120).
+        ([100, 100, 140, 149, 100, 200, 190, 120, 180, 130], 3),
+        ([100, *[140] * 300], 0),
+        # The memory is still in use when it has grown, so it is released again at increasing intervals.
+        ([100, *[400] * 600], 10),
+    ],
+)
 @in_virtual_time
-async def test_memory_is_released_only_after_growth(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_memory_is_released_only_after_growth(
+    monkeypatch: pytest.MonkeyPatch, sizes_mib: list[int], release_count: int
+) -> None:
     given_back: list[int] = []
-    sizes = iter([100, 100, 140, 149, 100, 200, 190, 200, 120, 130, 180, 130])
+    sizes = iter(sizes_mib)
     over = asyncio.Event()
 
     def held() -> int:
@@ -103,11 +116,25 @@ async def test_memory_is_released_only_after_growth(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(process, "read_resident_bytes", held)
     monkeypatch.setattr(free, "release_free_memory", lambda: given_back.append(1))
     running = asyncio.create_task(free.run())
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(600):
         await over.wait()
     running.cancel()
-    # Memory is released at 149 MiB, at the first 200, and at 180 (up from 120). Growth from 190 to 200 is too small.
-    assert len(given_back) == 3
+    assert len(given_back) == release_count
+
+
+async def test_metrics_port_rejects_large_requests() -> None:
+    async def collect() -> list[Metric]:
+        return []
+
+    def probe(port: int, padding_bytes: int) -> int:
+        request = urllib.request.Request(f"http://127.0.0.1:{port}/livez", headers={"padding": "x" * padding_bytes})
+        with urllib.request.urlopen(request, timeout=30) as response:  # noqa: S310
+            return int(response.status)
+
+    with serve_metrics("127.0.0.1:0", collect, lambda: True) as port:
+        assert await asyncio.to_thread(probe, port, METRICS_REQUEST_BYTES // 2) == 200
+        with pytest.raises(OSError):  # noqa: PT011 - the connection is closed or reset
+            await asyncio.to_thread(probe, port, METRICS_REQUEST_BYTES)
 
 
 async def test_each_scrape_collects_fresh_metrics_on_event_loop() -> None:

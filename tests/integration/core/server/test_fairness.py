@@ -1,6 +1,7 @@
 """Every method of the protocol is admitted by its caller's share, and no caller can take the share of another."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from typing import Any
@@ -12,7 +13,8 @@ from google.protobuf import descriptor_pool, message_factory
 
 from dev.harness.protocol import PUBLIC_PACKAGE, list_methods
 from dev.harness.waiting import async_until
-from quiesce.errors import FailedAfterChange, NotAllowed, NotAuthenticated, ServerOverloaded
+from quiesce.errors import FailedAfterChange, InvalidRequest, NotAllowed, NotAuthenticated, ServerOverloaded
+from quiesce.limits import METADATA_HEADERS, UNAUTHENTICATED_CPU_PERCENT
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_PUBLIC, ROLE_ADMIN, ROLE_BACKUP, ROLE_DEVELOPER
@@ -22,7 +24,17 @@ from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server import access, admission, receiving, server
 from quiesce_core.server.access import ALL_RIGHTS, Authorizer, Caller, get_required_right
 from quiesce_core.server.server import RpcServer
-from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, SOLE_USER, CallerClass, Principal
+from quiesce_core.server.shares import (
+    OWN_WORK,
+    PRINCIPAL,
+    SOLE_USER,
+    AdmissionController,
+    CallerClass,
+    Principal,
+    ProcessorBudget,
+    TurnQueue,
+)
+from tests.support.e2e.frames import Connection, frame_message
 
 CHECK = "/grpc.health.v1.Health/Check"
 WATCH = "/grpc.health.v1.Health/Watch"
@@ -32,12 +44,13 @@ OPEN_VIEW = "/quiesce.v1.Records/OpenView"
 CALLERS = {name: Caller.from_user(User(name=name, roles=[ROLE_DEVELOPER])) for name in ("ada", "bob")}
 CALLERS["daemon"] = Caller("daemon", ALL_RIGHTS)
 STRANGER = Principal.from_address("127.0.0.1")
+BOTH_TRANSPORTS = pytest.mark.parametrize("batched_methods", [(), (CHECK,)], ids=["aio", "completion-queue"])
 
 
 class EndlessServer(grpc.GenericRpcHandler):
     """A real server whose handlers never end, and whose cluster never answers about an unknown token."""
 
-    def __init__(self, *, has_guard: bool = True) -> None:
+    def __init__(self, *, has_guard: bool = True, batched_methods: tuple[str, ...] = ()) -> None:
         guard = Authorizer(lambda: b"")
         guard.find_cached_user = lambda token, _: CALLERS.get(token)
         guard.authenticate_user = self._ask_cluster
@@ -46,9 +59,10 @@ class EndlessServer(grpc.GenericRpcHandler):
         self.pools = {pool.name: pool for pool in self.rpc.admission}
         self.running: list[Principal] = []
         self._channels = AsyncExitStack()
+        self._batched_methods = batched_methods
 
     async def __aenter__(self) -> "EndlessServer":
-        self._address = f"127.0.0.1:{await self.rpc.start([])}"
+        self.address = f"127.0.0.1:{await self.rpc.start([], batched_methods=self._batched_methods)}"
         self.channel = await self.connect()
         return self
 
@@ -58,7 +72,7 @@ class EndlessServer(grpc.GenericRpcHandler):
         await self.rpc.stop(0)
 
     async def connect(self) -> grpc.aio.Channel:
-        return await self._channels.enter_async_context(open_channel(self._address))
+        return await self._channels.enter_async_context(open_channel(self.address))
 
     def call(self, method: str, token: str = "", request: bytes = b"", channel: Any = None) -> Any:
         metadata = ((AUTHORIZATION, BEARER + token),) if token else ()
@@ -201,6 +215,94 @@ async def test_unauthenticated_request_has_a_short_deadline(monkeypatch: pytest.
     async with EndlessServer() as endless:
         begin: Any = endless.channel.stream_stream(CHECK)
         assert isinstance(await read_error(begin(timeout=30)), ServerOverloaded)
+
+
+@BOTH_TRANSPORTS
+@pytest.mark.parametrize("ended_by", ["timeout", "eviction"])
+async def test_unread_response_is_counted_until_its_connection_is_closed(
+    monkeypatch: pytest.MonkeyPatch, batched_methods: tuple[str, ...], ended_by: str
+) -> None:
+    monkeypatch.setattr(server, "OPEN_CALLS", 32)
+    monkeypatch.setattr(admission, "STALL_S", 0.2 if ended_by == "timeout" else 600)
+    monkeypatch.setattr(admission, "UNAUTHENTICATED_REQUEST_S", 1)
+    async with (
+        EndlessServer(batched_methods=batched_methods) as endless,
+        Connection(endless.address, reads_responses=False) as attacker,
+    ):
+        for _ in range(3):
+            await attacker.send(attacker.call(CHECK), frame_message(b""), end=True)
+        if ended_by == "eviction":
+            await async_until(lambda: endless.rpc.requests.get_method_counts("Health/Check").codes.get("OK") == 3)
+            assert endless.pools["calls"].used == 3
+            assert await endless.call(CHECK).read()
+        await async_until(lambda: attacker.closed and not endless.pools["calls"].used)
+
+
+@BOTH_TRANSPORTS
+@pytest.mark.parametrize("method", [CHECK, "/no.Such/Method"])
+async def test_oversized_headers_close_only_their_connection(batched_methods: tuple[str, ...], method: str) -> None:
+    async with EndlessServer(batched_methods=batched_methods) as endless:
+        watch = endless.call(WATCH)
+        await watch.read()
+        async with Connection(endless.address, acknowledges_settings=False) as attacker:
+            # gRPC itself rejects a few of these calls at random.
+            for _ in range(10):
+                attacker.call(method, copies=3_000)
+            await async_until(lambda: attacker.closed)
+
+        # A proxy passes on such a call, so it must not cost the connection that the proxy's other clients use.
+        headers = (("padding", ""),) * (METADATA_HEADERS + 1)
+        call = endless.channel.unary_stream(method)(b"", metadata=headers)
+        assert isinstance(await read_error(call), InvalidRequest)
+        await endless.rpc.set_serving("", False)
+        assert await watch.read()
+
+
+@pytest.mark.parametrize(
+    ("method", "token"), [(CHECK, ""), (GET, ""), (GET, "made-up"), (GET, "made.up.token"), ("/no.Such/Method", "")]
+)
+async def test_only_callers_without_a_known_token_wait_for_a_turn(
+    monkeypatch: pytest.MonkeyPatch, method: str, token: str
+) -> None:
+    monkeypatch.setattr(ProcessorBudget, "charge", lambda *_: 600.0)
+    async with EndlessServer() as endless:
+        # This call uses up the budget.
+        await endless.call(CHECK).read()
+        monkeypatch.setattr(admission, "UNAUTHENTICATED_REQUEST_S", 0.01)
+        assert isinstance(await read_error(endless.call(method, token)), ServerOverloaded)
+        _known = endless.call(GET, "ada")
+        await async_until(lambda: endless.running)
+
+
+async def test_addresses_and_their_connections_take_turns_even_if_the_queue_is_full() -> None:
+    turns = TurnQueue(AdmissionController("a").create_pool("waiting_calls", 64, unauthenticated_share=1))
+    served: list[str] = []
+
+    async def call(host: str, connection: str) -> None:
+        await turns.wait_for_turn(Principal.from_address(host), connection, 60)
+        served.append(connection)
+
+    flood = [call("10.0.0.1", "flood") for _ in range(100)]
+    results = await asyncio.gather(
+        *flood, call("10.0.0.1", "neighbor"), call("10.0.0.2", "other"), return_exceptions=True
+    )
+    assert served[:4] == ["flood", "other", "neighbor", "flood"]
+    assert isinstance(results[99], ServerOverloaded)
+
+
+async def test_expensive_turns_get_only_their_share_of_the_time() -> None:
+    turns = TurnQueue(AdmissionController("a").create_pool("waiting_calls", 1_000, unauthenticated_share=1))
+
+    async def call() -> None:
+        await turns.wait_for_turn(STRANGER, "flood", 60)
+        end_s = time.thread_time() + 0.002
+        while time.thread_time() < end_s:
+            pass
+
+    started_s = time.monotonic()
+    await asyncio.gather(*(call() for _ in range(100)))
+    # A lower bound holds on any machine. It leaves out the burst, and the last turns, whose pause delays nobody.
+    assert time.monotonic() - started_s > 0.1 * 100 / UNAUTHENTICATED_CPU_PERCENT
 
 
 async def test_without_certificates_only_the_coordinator_is_told_apart() -> None:
