@@ -437,6 +437,7 @@ class RunningCoordinator:
         """Keep the conditions up to date and send them to the webhook. Every coordinator does this."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._monitor.run())
+            tasks.create_task(self._checks.tamper_watch.run())
             if webhook is not None:
                 tasks.create_task(webhook.run(self._monitor, self._client, lambda: self._leadership.is_leader))
 

@@ -386,6 +386,8 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         repository = self._repositories.get(request.repository)
         snapshot_id = await repository.run(pin_in_repository)
         await self._pruner.copy_pins(repository.location)
+        # Only a pin that a check has seen can be missed later.
+        self._queue.request(WorkKind.CHECK)
         return snapshots_pb2.PinSnapshotResponse(snapshot_id=snapshot_id)
 
     async def Unpin(

@@ -22,6 +22,9 @@ _IMMEDIATE_KINDS = (ConditionKind.SNAPSHOT_TOO_OLD, ConditionKind.BACKUP_FAILED,
 # A condition must be absent this long to be resolved, so that a flapping condition fires exactly once.
 RESOLVE_MS = 15_000
 REPEAT_MS = DAY_MS
+# An intruder on a node can forge a peer's claim to have sent an alert. A coordinator therefore sends a lasting alert
+# itself after this time, which is short compared with the shortest lock period, one day.
+MAX_PEER_TRUST_MS = DAY_MS // 24
 # The conditions that a coordinator reports when its cluster fails, before it can notice a replacement.
 _OUTAGE_KINDS = BLINDING_KINDS | {
     ConditionKind.NODE_DOWN,
@@ -63,6 +66,8 @@ class _Sighting:
 
     first_ms: int
     last_ms: int
+    # Until this time, an alert log's claim that the condition was reported is believed.
+    trusted_until_ms: int
 
 
 class AlertTracker:
@@ -72,6 +77,8 @@ class AlertTracker:
         self._coordinator = coordinator
         self._sightings: dict[tuple[ConditionKey, Severity], _Sighting] = {}
         self._firing: dict[ConditionKey, Alert] = {}
+        # The firing alerts that were taken from an alert log, and that this process has not sent itself.
+        self._adopted_keys: set[ConditionKey] = set()
 
     @property
     def firing_alerts(self) -> tuple[Alert, ...]:
@@ -82,12 +89,15 @@ class AlertTracker:
         """Take over the firing alerts of a coordinator that has stopped."""
         for alert in alerts:
             # No coordinator stores the alert of an incident. A forged one would be resolved, and so end the real alert.
-            if ConditionKind.PROTECTION_WEAKENED not in (alert.condition.kind, alert.labels.get("kind")):
-                self._firing.setdefault(alert.condition.key, alert)
+            is_incident = ConditionKind.PROTECTION_WEAKENED in (alert.condition.kind, alert.labels.get("kind"))
+            if not is_incident and alert.condition.key not in self._firing:
+                self._firing[alert.condition.key] = alert
+                self._adopted_keys.add(alert.condition.key)
 
     def mark_sent(self, alerts: Iterable[Alert]) -> None:
         """Record that the receiver accepted these alerts, which `find_due_alerts` returned."""
         for alert in alerts:
+            self._adopted_keys.discard(alert.condition.key)
             if alert.is_resolved:
                 del self._firing[alert.condition.key]
             else:
@@ -112,7 +122,7 @@ class AlertTracker:
             conditions: all conditions that this coordinator currently sees.
             now: the current time.
             cluster_id: goes into the labels. Empty if unknown.
-            peer_alerts: the alerts that other coordinators have sent, which are not sent again.
+            peer_alerts: the alerts that other coordinators have sent, which are not sent again for MAX_PEER_TRUST_MS.
             delay_ms: extra hold time for new alerts, which lets another coordinator send them first.
         """
         self._record_sightings(conditions, now.mono_ms)
@@ -125,7 +135,10 @@ class AlertTracker:
             is_sent_by_peer = peer_severities.get(condition.key) in (condition.severity, Severity.ERROR)
             # Each coordinator reports its own inability to read the cluster, even if a peer has the same problem.
             is_own_read_failure = condition.kind in BLINDING_KINDS
-            if alert is None and is_sent_by_peer and not is_own_read_failure:
+            is_trusting = now.mono_ms < sighting.trusted_until_ms
+            if not is_trusting and condition.key in self._adopted_keys:
+                alert = None
+            if alert is None and is_sent_by_peer and is_trusting and not is_own_read_failure:
                 # Restart the hold time. Otherwise the alert would fire here if the peer resolved it a moment earlier.
                 sighting.first_ms = now.mono_ms
                 continue
@@ -167,7 +180,8 @@ class AlertTracker:
 
     def _record_sightings(self, conditions: Sequence[Condition], now_ms: int) -> None:
         for condition in conditions:
-            sighting = self._sightings.setdefault((condition.key, condition.severity), _Sighting(now_ms, now_ms))
+            new_sighting = _Sighting(now_ms, now_ms, trusted_until_ms=now_ms + MAX_PEER_TRUST_MS)
+            sighting = self._sightings.setdefault((condition.key, condition.severity), new_sighting)
             sighting.last_ms = now_ms
         self._sightings = {
             key: sighting for key, sighting in self._sightings.items() if now_ms - sighting.last_ms < RESOLVE_MS

@@ -18,6 +18,7 @@ from quiesce.limits import COPY_WAIT_DAYS
 from quiesce.text import DAY_MS
 from quiesce.v1.policies_pb2 import PolicySpec, RetentionRules
 from quiesce.v1.retention_pb2 import RetentionDecision
+from quiesce_core.snapshot.manifest import Manifest
 
 
 class PeriodRule(NamedTuple):
@@ -62,6 +63,17 @@ class RetentionCandidate:
     pending_copies: tuple[str, ...] = ()
     # Why the recovery window needs the snapshot, or empty if it does not.
     window_reason: str = ""
+
+    @classmethod
+    def from_manifest(cls, manifest: Manifest) -> RetentionCandidate:
+        """Return the facts that a manifest states. The other fields have their defaults."""
+        return cls(
+            manifest.snapshot_id,
+            manifest.log_position.time_ms,
+            databases=None if manifest.complete else frozenset(database.name for database in manifest.databases),
+            log_index=manifest.log_position.index,
+            manual=manifest.manual_run,
+        )
 
     def contains_databases(self, databases: frozenset[str] | None) -> bool:
         """Return whether the snapshot contains these databases. None stands for all databases."""

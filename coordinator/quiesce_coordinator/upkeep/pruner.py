@@ -12,7 +12,7 @@ import contextlib
 import sys
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import structlog
@@ -182,14 +182,11 @@ def _plan_from_manifests(
     for manifest in own_manifests:
         # The log index of a snapshot adopted from another cluster is not comparable with ours.
         is_own_cluster = manifest.cluster_id == owner.cluster_id
-        candidate = RetentionCandidate(
-            manifest.snapshot_id,
-            manifest.log_position.time_ms,
-            verified.get(manifest.snapshot_id, 0),
+        candidate = replace(
+            RetentionCandidate.from_manifest(manifest),
+            verified_ms=verified.get(manifest.snapshot_id, 0),
             intact=manifest.snapshot_id in intact_ids,
-            databases=None if manifest.complete else frozenset(database.name for database in manifest.databases),
             log_index=manifest.log_position.index if is_own_cluster else 0,
-            manual=manifest.manual_run,
             window_reason=window_reasons[manifest.snapshot_id],
             pending_copies=constraints.find_pending_copies(manifest) if is_own_cluster else (),
         )

@@ -49,6 +49,7 @@ from quiesce_coordinator.upkeep.queue import (
 )
 from quiesce_coordinator.upkeep.record_loss import RecordLoss
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
+from quiesce_coordinator.upkeep.tamper_watch import TamperWatch
 from quiesce_coordinator.upkeep.window import (
     WindowRequirement,
     WindowState,
@@ -208,6 +209,8 @@ class RepositoryMonitor:
             # The scrub only runs after a check, so check at least four times per scrub period.
             self._max_interval_s = min(MAX_CHECK_INTERVAL_S, scrub_period_ms / 1000 / 4)
 
+        self.tamper_watch = TamperWatch(context, self._max_interval_s)
+
         # The in-memory state of each repository's checks, by repository address.
         self._watches = {location: _Watch(location) for location in self._repositories.configured.values()}
         # The snapshots that have disappeared: repository address -> snapshot id -> when the loss was detected.
@@ -340,7 +343,11 @@ class RepositoryMonitor:
                 return window, inventory, None
             return window, inventory, _build_requirement(watch.location, rule, continuous_policy, history)
 
-        window, inventory, requirement = await self._context.get_repository(watch.location).run(scan)
+        repository = self._context.get_repository(watch.location)
+        began_s = time.monotonic()
+        with self.tamper_watch.report_refusal(watch.location):
+            window, inventory, requirement = await repository.run(scan)
+        await self.tamper_watch.compare(window, repository, all_policies, began_s)
 
         await self._repositories.known.store_protection(watch.location, window.repository.protection)
         previous_ids = entry.value.present if entry else []

@@ -16,7 +16,7 @@ from quiesce.errors import NoLeader
 from quiesce_coordinator.cluster_state.documents import DocumentStore
 from quiesce_coordinator.health import receiver as receiver_module
 from quiesce_coordinator.health import webhook as webhook_module
-from quiesce_coordinator.health.alerts import HOLD_MS, REPEAT_MS, Alert, AlertTracker, ClockReading
+from quiesce_coordinator.health.alerts import HOLD_MS, MAX_PEER_TRUST_MS, REPEAT_MS, Alert, AlertTracker, ClockReading
 from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
 from quiesce_coordinator.health.webhook import ALERT_LOGS, FOLLOWER_DELAY_MS, AlertLog, Webhook
 from quiesce_coordinator.incidents import MAX_INCIDENTS, SHOWN_MS, Incident, IncidentLog
@@ -108,8 +108,28 @@ async def test_alert_that_is_sent_during_a_stop_ends_after_the_restart(site: Sit
 
 async def test_lasting_condition_is_repeated_daily(site: Site) -> None:
     for _ in range(2):
-        assert await site.run(a=[TOO_OLD], b=[TOO_OLD]) == ["a firing snapshot-too-old"]
+        assert await site.run(a=[TOO_OLD], b=[]) == ["a firing snapshot-too-old"]
         site.time_ms += REPEAT_MS
+
+
+@pytest.mark.parametrize("is_rewritten", [True, False], ids=["live log", "orphaned log"])
+async def test_forged_alert_log_only_delays_an_alert(site: Site, is_rewritten: bool) -> None:
+    store = DocumentStore(site.cluster.async_client, ALERT_LOGS)
+    await store.ensure_class()
+    forged_log = AlertLog("intruder", (Alert(TOO_OLD, {}, started_ms=site.time_ms, sent_ms=site.time_ms),))
+    entry = await store.create(forged_log)
+
+    async def run_for_a_minute() -> list[str]:
+        reports = []
+        for _ in range(60_000 // STEP_MS):
+            if is_rewritten:
+                await store.compare_and_set(entry, forged_log)
+            reports += await site.run(STEP_MS, a=[TOO_OLD])
+        return reports
+
+    assert await run_for_a_minute() == []
+    site.time_ms += MAX_PEER_TRUST_MS
+    assert await run_for_a_minute() == ["a firing snapshot-too-old"]
 
 
 async def test_short_condition_is_not_reported_and_flapping_one_once(site: Site) -> None:
