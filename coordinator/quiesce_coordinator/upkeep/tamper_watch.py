@@ -1,8 +1,9 @@
-"""Reports kept snapshots, pins and repository settings that disappear, whoever removed them (P30).
+"""Reports when a repository loses kept snapshots, pins, locks or its protection, whoever caused it (P30).
 
 The repository check trusts the inventory in the cluster and the tombstones in the repository. An intruder with the
 files of a node can forge both, and can keep a coordinator from leading. Every coordinator therefore also compares each
 repository with its own memory, and decides by itself whether retention would have deleted a snapshot that is gone.
+In a locked bucket, `lock_renewer.py` also finds the deletions that happened while no coordinator was watching.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import msgspec
 import structlog
 
 from quiesce.errors import QuiesceError, RepositoryChanged
-from quiesce.text import format_amount
+from quiesce.text import format_amount, format_time
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.incidents import Incident
 from quiesce_coordinator.policies.policies import BackupPolicy
@@ -29,7 +30,8 @@ from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.upkeep.queue import PLAN_INTERVAL_S, UpkeepContext
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.repository.removal import list_active_pins
-from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.repository.repository import read_snapshot_lock_end_ms
+from quiesce_core.repository.storage.protection import Protection, compute_min_lock_ms
 from quiesce_core.snapshot.containers import compute_digest
 from quiesce_core.snapshot.manifest import Manifest
 
@@ -89,6 +91,8 @@ class TamperWatch:
         # Both are keyed by repository address.
         self._memories: dict[str, _Memory] = {}
         self._reported_refusals: dict[str, str] = {}
+        # The addresses of the repositories whose locks had been renewed in time at the last comparison.
+        self._renewed_locations: set[str] = set()
 
     async def run(self) -> None:
         """Watch the repositories until cancelled. This reads nothing while this coordinator's own checks succeed."""
@@ -110,8 +114,13 @@ class TamperWatch:
             except QuiesceError as error:
                 # The health rules report an unusable repository or cluster.
                 log.debug("could not compare a repository", repository=location, error=error.message())
-                failures += 1
-                await asyncio.sleep(retry.compute_backoff_ms(failures) / 1000)
+            except Exception:
+                # Forged input must not crash the coordinator, because a restart would erase its memory.
+                log.exception("comparing a repository failed unexpectedly", repository=location)
+            else:
+                continue
+            failures += 1
+            await asyncio.sleep(retry.compute_backoff_ms(failures) / 1000)
 
     async def read_and_compare(self, location: str) -> None:
         """Read a repository and compare it. Raises QuiesceError if the cluster or the repository cannot be read."""
@@ -153,7 +162,7 @@ class TamperWatch:
         `began_s` is when the caller began to compute `window`, on the monotonic clock.
 
         Raises:
-            RepositoryUnusable: the pins cannot be read.
+            RepositoryUnusable: the pins or the locks cannot be read.
         """
         location = repository.location
         contents = await repository.run_blocking(lambda: self._read_contents(window))
@@ -169,6 +178,24 @@ class TamperWatch:
         kept = _select_kept_snapshots(contents.snapshots, contents.pinned_ids, specs, now_ms)
         self._memories[location] = _Memory(contents, kept, time.monotonic())
         self._reported_refusals.pop(location, None)
+        await self._check_lock_renewal(window, repository, {snapshot.id for snapshot in contents.snapshots})
+
+    async def _check_lock_renewal(
+        self, window: RecoveryWindow, repository: RepositoryHandle, snapshot_ids: Collection[str]
+    ) -> None:
+        """Report if the renewal of the locks has stopped. The condition `locks-overdue` relies on the inventory."""
+        locking = window.repository.locking
+        oldest = next((manifest for manifest in window.manifests if manifest.snapshot_id in snapshot_ids), None)
+        if locking is None or oldest is None:
+            return
+        until_ms = await repository.run_blocking(lambda: read_snapshot_lock_end_ms(locking, oldest))
+        location = repository.location
+        if until_ms - self._context.clock() >= compute_min_lock_ms(locking.days):
+            self._renewed_locations.add(location)
+        elif location in self._renewed_locations:
+            self._renewed_locations.remove(location)
+            detail = f"Snapshot {oldest.snapshot_id} is locked until {format_time(until_ms)}"
+            self._report(location, "has locks that are not renewed", detail)
 
     def _drop_backdated_snapshots(self, memory: _Memory, contents: _Contents, now_ms: int) -> _Contents:
         """Leave out the new snapshots that claim to be older than a known snapshot of their policy.

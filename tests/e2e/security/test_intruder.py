@@ -134,8 +134,8 @@ class Victim(Production):
             source = ("--repository", address, "--bucket-time", bucket_time, "--key-file", str(self.kit))
             for target, records in ((MONTHLY_ID, self.monthly_records), ("--at=end", self.latest_records)):
                 directory = self.operator / name
-                self.run("restore", target, *source, "--data", str(directory))
-                assert read_restored_records(directory / "node-1", self.database_id) == records, (name, target)
+                self.run("restore", target, *source, "--data", str(directory), "--nodes", "1")
+                assert read_restored_records(directory, self.database_id) == records, (name, target)
                 shutil.rmtree(directory)
 
 
@@ -206,7 +206,9 @@ class Intruder:
     def forge_alert_log(self) -> None:
         """Claim that another coordinator has already sent every alert about the policy and the repositories."""
         subjects = ["", POLICY, *REPOSITORIES, f"policy/{POLICY}", *(f"repository/{name}" for name in REPOSITORIES)]
-        conditions = [Condition(kind, subject, Severity.ERROR, "", "") for kind in ConditionKind for subject in subjects]
+        conditions = [
+            Condition(kind, subject, Severity.ERROR, "", "") for kind in ConditionKind for subject in subjects
+        ]
         alerts = tuple(Alert(condition, {}, started_ms=clock_ms(), sent_ms=clock_ms()) for condition in conditions)
         self.write_documents(ALERT_LOGS, lambda alert_log: alert_log, [AlertLog("intruder", alerts)])
 
