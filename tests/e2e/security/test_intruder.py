@@ -68,7 +68,7 @@ _KNOWN_REPOSITORIES = define_json_class(PROTECTION, KnownRepository, lambda know
 
 
 class Victim(Production):
-    """The production guide's site, whose lock period passes within the test. It has a monthly and a current snapshot."""
+    """The production guide's site, with a monthly and a current snapshot. Its lock period passes within a test."""
 
     def install(self, name: str) -> list[Daemon]:
         daemons = super().install(name)
@@ -95,7 +95,6 @@ class Victim(Production):
 
     def _write_and_read(self, number: int) -> Records:
         with self.connect_application() as client:
-            self.database_id = client.database(DATABASE).get_definition().id
             write_person(client, number)
             return contents(client, DATABASE)
 
@@ -104,7 +103,9 @@ class Victim(Production):
         snapshot_id = self.back_up()
         for address in self.addresses_by_name.values():
             repository = open_repository(address, key=read_key_file(self.kit))
-            publish_redated_copy(repository, repository.read_manifest(snapshot_id), MONTHLY_ID, -40 * DAY_MS)
+            manifest = repository.read_manifest(snapshot_id)
+            publish_redated_copy(repository, manifest, MONTHLY_ID, -40 * DAY_MS)
+        self.database_id = next(database.id for database in manifest.databases if database.name == DATABASE)
         # A coordinator trusts the dates of the snapshots that it finds at its start.
         for coordinator in self.coordinators:
             coordinator.stop()
@@ -241,6 +242,7 @@ def destroy_unlocked_versions_at_both_sites(site: Victim) -> None:
     destroy_unlocked_versions(site.offsite_s3, site.offsite)
 
 
+@pytest.mark.promise("P30", fault="an intruder has the files of one node, and waits for the first locks to expire")
 @pytest.mark.extended
 @pytest.mark.timeout(300)
 def test_intruder_is_refused_or_reported_and_both_sites_restore(site: Victim, intruder: Intruder) -> None:
@@ -254,7 +256,7 @@ def test_intruder_is_refused_or_reported_and_both_sites_restore(site: Victim, in
     with site.expect_alert("default", "pins", site.latest_id), site.expect_alert("offsite", "lost", MONTHLY_ID):
         intruder.run("snapshots", "unpin", site.latest_id)
         intruder.run("snapshots", "delete", MONTHLY_ID, "--repository", "offsite", "--force", "--yes")
-        intruder.run("snapshots", "prune", "--repository", "offsite", "--yes")
+        intruder.run("snapshots", "prune", "--repository", "offsite")
 
     def weaken(policy: BackupPolicy) -> BackupPolicy:
         del policy.spec.copy_to[:]
