@@ -283,7 +283,7 @@ class RunningCoordinator:
         )
         self._lock_renewer = LockRenewer(context, self._queue, self._checks)
         self._plan_temp_file_removal = partial(plan_temp_file_removal, context)
-        self._copier = Copier(context, throttle, self._checks.add_file)
+        self._copier = Copier(context, throttle, self._checks)
         settings = ArchiverSettings(config.cluster, config.spool_directory / "archiver", self._stall_s)
         self._archive = ArchiveSupervisor(
             context, self._queue, self._leadership, self._checks, self._archiver_link, settings

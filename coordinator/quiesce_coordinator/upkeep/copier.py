@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -33,11 +33,11 @@ from quiesce_coordinator.repositories.lineage import LineageDecisions
 from quiesce_coordinator.repositories.threads import stop_on_exit
 from quiesce_coordinator.upkeep.pruner import SnapshotOwner
 from quiesce_coordinator.upkeep.queue import ARCHIVING_ROLES, UpkeepContext, WorkItem, postpone_on_error
+from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.archive.archive_format import ChangeFileHeader
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive
 from quiesce_core.repository.maintenance.copying import SNAPSHOT_ERRORS, copy_snapshot
 from quiesce_core.repository.removal import copy_pins
@@ -100,16 +100,13 @@ def find_uncopied_snapshots(
 class Copier:
     """Plans and runs the copies. A failed copy does not affect backups.
 
-    `throttle` limits the combined bandwidth. `add_file` is called with the target's address and the header of each
-    copied change file.
+    `throttle` limits the combined bandwidth. `monitor` is told about each copied snapshot and change file.
     """
 
-    def __init__(
-        self, context: UpkeepContext, throttle: Throttle, add_file: Callable[[str, ChangeFileHeader], None]
-    ) -> None:
+    def __init__(self, context: UpkeepContext, throttle: Throttle, monitor: RepositoryMonitor) -> None:
         self._context = context
         self._throttle = throttle
-        self._add_file = add_file
+        self._monitor = monitor
         # Policies with the same source and target take turns.
         self._route_locks = defaultdict[tuple[str, str], asyncio.Lock](asyncio.Lock)
         # Keyed by the target's name.
@@ -261,6 +258,7 @@ class Copier:
             while step.snapshot_id:
                 count += 1
                 log.info("snapshot copied", policy=policy.spec.name, snapshot=step.snapshot_id, to=target.location)
+                self._monitor.add_copy(target.location, step.snapshot_id)
                 step = await target.run_copy(source, copy_next_snapshot)
         if errors:
             raise next(iter(errors.values()))
@@ -309,7 +307,7 @@ class Copier:
 
         def copy_new_files(original: Repository, opened: Repository) -> ChangePosition | None:
             copy = Archive(opened, timeline_id)
-            copy.on_stored = lambda header: loop.call_soon_threadsafe(self._add_file, target.location, header)
+            copy.on_stored = lambda header: loop.call_soon_threadsafe(self._monitor.add_file, target.location, header)
             return copy_archive(Archive(original, timeline_id), copy, check_stopped, self._throttle).position
 
         with stop_on_exit() as check_stopped:

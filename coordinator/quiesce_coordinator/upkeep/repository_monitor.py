@@ -168,6 +168,8 @@ class _Watch:
     groups: float = 0
     scrub_input: _ScrubInput | None = None
     scrubbed_ms: int = 0
+    # The snapshots that were copied to this repository, and that no check has looked for yet.
+    copied_ids: set[str] = field(default_factory=set)
 
 
 class RepositoryMonitor:
@@ -241,6 +243,10 @@ class RepositoryMonitor:
         watch.new_files.append(header)
         self._extend_timeline(watch, header)
         self._queue.request(WorkKind.EXTEND_WINDOW, location)
+
+    def add_copy(self, location: str, snapshot_id: str) -> None:
+        """Expect a snapshot that was just copied, so that its loss is noticed even if no check has seen it yet."""
+        self._watches[location].copied_ids.add(snapshot_id)
 
     def _extend_timeline(self, watch: _Watch, header: ChangeFileHeader) -> None:
         if (timeline := watch.timeline) is None:
@@ -322,6 +328,7 @@ class RepositoryMonitor:
         policies = [policy for policy in all_policies if watch.location in self._list_locations(policy)]
         continuous_policy = find_continuous_policy(policies)
         history = await self._load_cluster_history()
+        copied_ids = set(watch.copied_ids)
 
         def scan(repository: Repository) -> tuple[RecoveryWindow, RepositoryInventory, WindowRequirement | None]:
             window = compute_window(repository)
@@ -331,7 +338,7 @@ class RepositoryMonitor:
             coverages = [timeline.coverage for timeline in window.timelines.values()] if policies else []
             # The larger the archive, the longer the pause between checks.
             watch.groups = sum(len(coverage.numbers) for coverage in coverages) / GROUP_FILES
-            inventory = self._build_inventory(watch, entry, window, policies, history)
+            inventory = self._build_inventory(watch, entry, copied_ids, window, policies, history)
 
             # A trial cluster descends from this cluster without having replaced it. Write a marker to show that this
             # cluster kept running, unless it was itself restored and has not resumed any of these policies.
@@ -353,6 +360,7 @@ class RepositoryMonitor:
         previous_ids = entry.value.present if entry else []
         await self._inventories.put(entry, inventory)
         self._missing_snapshots[watch.location] = inventory.missing
+        watch.copied_ids -= copied_ids
         if not set(previous_ids).issubset(inventory.present):
             # The renewal reports a snapshot that was deleted too early.
             self._queue.request(WorkKind.RENEW_LOCKS, watch.location)
@@ -381,22 +389,26 @@ class RepositoryMonitor:
         self,
         watch: _Watch,
         entry: StoredDocument[RepositoryInventory] | None,
+        copied_ids: Collection[str],
         window: RecoveryWindow,
         policies: Sequence[BackupPolicy],
         history: _ClusterHistory,
     ) -> RepositoryInventory:
         """Compare the snapshots in `window` with the previous inventory, `entry`, and return the new inventory.
 
-        `policies` are the policies that use the repository. This reads the repository, so it must run in a thread.
+        `copied_ids` are the snapshots that were copied to the repository since then, and `policies` are the policies
+        that use it. This reads the repository, so it must run in a thread.
 
         In the result, `missing` contains the snapshots that disappeared without being deleted by Quiesce, and `lost`
         contains each policy's last snapshot if it is absent for any reason.
         """
         repository = window.repository
-        if entry is not None and entry.value.repository_id == repository.id:
-            previous = entry.value
+        if entry is None:
+            previous = RepositoryInventory(watch.location, repository.id, present=[*copied_ids], missing={})
+        elif entry.value.repository_id == repository.id:
+            previous = replace(entry.value, present=[*entry.value.present, *copied_ids])
         else:
-            # This is the first check, or a different repository now has this address.
+            # A different repository now has this address.
             previous = RepositoryInventory(watch.location, repository.id, present=[], missing={})
 
         present_ids = {manifest.snapshot_id for manifest in window.manifests} | window.damaged_manifests.keys()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 
@@ -11,6 +12,7 @@ from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.upkeep.copier import Copier
 from quiesce_coordinator.upkeep.queue import WorkQueue
+from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce_coordinator.upkeep.results import WorkResult
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
@@ -40,7 +42,7 @@ class CopierFixture:
         self.policies = context.policies
         self.lineage_checker = context.lineage_checker
         self.queue = WorkQueue(context)
-        self.copier = Copier(context, Throttle(0), lambda *_: None)
+        self.copier = Copier(context, Throttle(0), Mock(RepositoryMonitor))
 
     async def run_due_copies(self) -> WorkResult:
         """Do what is due now, and return the stored result."""

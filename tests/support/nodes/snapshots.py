@@ -90,8 +90,8 @@ class MemoryStore:
             self.records[key] = (self.last_versions[key], 1, body)
 
     def load_records(self, database_id: int, cluster: int, segments: Iterable[PageSegment], checksum: bytes) -> None:
-        for position, *fields in (record for segment in segments for record in decode_segment(*segment)):
-            self.records[database_id, cluster, position] = tuple(fields)
+        for position, version, kind, body in (record for segment in segments for record in decode_segment(*segment)):
+            self.records[database_id, cluster, position] = (version, kind, body)
             self.stamps[database_id, cluster, position // PAGE_POSITIONS] = 1
 
     def list_databases(self) -> list[Database]:
