@@ -93,8 +93,9 @@ class LockPeriodTooShort(RepositoryChanged):
 
     template = (
         "Repository {repository} is {actual}, but the coordinator's setting `min_lock_days` requires locks of "
-        "{min_lock_days} days. If you did not change either, follow docs/runbooks/ransomware.md. To allow shorter "
-        "locks, lower that setting on every coordinator, restart them, and then accept the repository."
+        "{min_lock_days} days. If you did not change either, an intruder may have, so follow the runbook for "
+        "ransomware. To allow shorter locks, lower that setting on every coordinator, restart them, and then accept "
+        "the repository."
     )
 
 

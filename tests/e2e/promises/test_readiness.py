@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.links import LinkedCluster
+from dev.harness.waiting import until
 from tests.support.e2e.people import make_database
 from tests.support.e2e.readiness import check_leaves_rotation, check_returns, receives_reads
 
@@ -18,7 +19,8 @@ def test_isolated_follower_leaves_the_rotation_and_returns(tmp_path: Path) -> No
     with LinkedCluster(tmp_path, metrics=True) as cluster, cluster.client() as client:
         [rid] = make_database(client, 1)
         follower = cluster.followers()[0]
-        assert receives_reads(cluster, client, follower, rid)
+        # The client avoids a follower that was not ready yet when the cluster was new, until it has probed it again.
+        until(lambda: receives_reads(cluster, client, follower, rid), 60, "the client reads from the follower")
 
         cluster.links.isolate(follower)
 
