@@ -55,6 +55,7 @@ from quiesce_coordinator.cluster_state.leadership import Leadership, run_while_l
 from quiesce_coordinator.config import CoordinatorConfig
 from quiesce_coordinator.health.alerts import read_clocks
 from quiesce_coordinator.health.heartbeats import Heartbeats
+from quiesce_coordinator.health.hidden_faults import HiddenFaultWatch
 from quiesce_coordinator.health.metrics import build_metrics
 from quiesce_coordinator.health.monitor import CONDITIONS_SERVICE, HealthMonitor
 from quiesce_coordinator.health.webhook import Webhook
@@ -275,6 +276,9 @@ class RunningCoordinator:
         self._queue = WorkQueue(context)
         start_backup = self._scheduler.start_extra_backup
         self._checks = RepositoryMonitor(context, self._queue, start_backup, throttle, config.scrub_period_ms)
+        tamper_watch = self._checks.tamper_watch
+        hidden_faults = HiddenFaultWatch(context, tamper_watch.interval_s, lambda: self._monitor.conditions)
+        tamper_watch.listeners.append(hidden_faults.inspect_repository)
         self._pruner = Pruner(
             context,
             partial(read_majority_clock_ms, self._client.admin),

@@ -66,7 +66,7 @@ from quiesce_coordinator.policies.policies import (
     format_suggested_policy,
 )
 from quiesce_coordinator.policies.spec import list_repository_names
-from quiesce_coordinator.policies.timetable import Schedule
+from quiesce_coordinator.policies.timetable import MAX_COPY_DELAY_MS
 from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind
 from quiesce_core.base.leases import find_drain_lease
 from quiesce_core.repository.maintenance.recovery_kit import format_write_command
@@ -77,11 +77,6 @@ _TIE_FIRST = "resolve the tie between the other nodes first. See docs/runbooks/n
 _ERROR = Severity.ERROR
 _WARNING = Severity.WARNING
 _HOUR_MS = 3_600_000
-# An overdue backup must be reported to the webhook within one schedule interval or this time, whichever is shorter.
-_MAX_BACKUP_DELAY_MS = 6 * _HOUR_MS
-# The condition is raised this much earlier, to leave time for the next refresh and the delivery.
-_DELIVERY_MARGIN_MS = 120_000
-_MAX_COPY_DELAY_MS = 12 * _HOUR_MS
 _MAX_DRILL_DELAY_MS = DAY_MS
 # Longer than a coordinator failover. Even an idle archiver reports every five seconds.
 _ARCHIVE_DELAY_WARNING_MS = 30_000
@@ -743,13 +738,6 @@ def _check_last_snapshot(policy: BackupPolicy, state: HealthState) -> Iterator[C
         )
 
 
-def compute_backup_deadline_ms(schedule: Schedule, since_ms: int) -> int:
-    """Return when a snapshot taken at `since_ms` becomes too old: the next due time plus a grace period."""
-    due_ms = schedule.find_next_ms(since_ms)
-    max_delay_ms = min(schedule.find_next_ms(due_ms) - due_ms, _MAX_BACKUP_DELAY_MS)
-    return due_ms + max_delay_ms - min(max_delay_ms // 2, _DELIVERY_MARGIN_MS)
-
-
 def _check_backups(policy: BackupPolicy, jobs: Sequence[Job], now_ms: int) -> Iterator[Condition]:
     """Yield conditions if a policy's newest snapshot is too old or does not exist, or if its last backup failed."""
     name = policy.spec.name
@@ -771,7 +759,7 @@ def _check_backups(policy: BackupPolicy, jobs: Sequence[Job], now_ms: int) -> It
             command=format_run_command(policy),
             detail=f"The policy has a timestamp in the future: {format_time(since_ms)}",
         )
-    elif since_ms and now_ms > compute_backup_deadline_ms(schedule, since_ms):
+    elif since_ms and now_ms > schedule.compute_deadline_ms(since_ms):
         if backups.last_success_ms:
             summary = f"The newest snapshot of policy {name} is too old: it was made {format_age(now_ms - since_ms)}."
         else:
@@ -899,7 +887,7 @@ def _check_copies(policy: BackupPolicy, results: UpkeepResults, now_ms: int) -> 
         next_due_ms = schedule.find_next_ms(copy_state.last_success_ms or policy.backups.since_ms)
         uncopied_since_ms = min(policy.backups.last_success_ms, next_due_ms)
         behind_ms = now_ms - uncopied_since_ms
-        is_late = policy.is_copy_behind(repository) and behind_ms > _MAX_COPY_DELAY_MS
+        is_late = policy.is_copy_behind(repository) and behind_ms > MAX_COPY_DELAY_MS
         if not (copy_result.failures or copy_result.is_waiting or is_late):
             continue
 

@@ -14,6 +14,14 @@ from quiesce.text import format_duration
 from quiesce.v1.policies_pb2 import MISSED_RUN_ONCE, MISSED_SKIP, OVERLAP_CANCEL, OVERLAP_SKIP, Missed, Overlap
 from quiesce_coordinator.policies.timing import Timing
 
+_HOUR_MS = 3_600_000
+# An overdue backup must be reported to the webhook within one schedule interval or this time, whichever is shorter.
+_MAX_BACKUP_DELAY_MS = 6 * _HOUR_MS
+# The condition is raised this much earlier, to leave time for the next refresh and the delivery.
+_DELIVERY_MARGIN_MS = 120_000
+# The copy of a snapshot is overdue after this time.
+MAX_COPY_DELAY_MS = 12 * _HOUR_MS
+
 
 @dataclass(frozen=True, slots=True)
 class RunRetry:
@@ -58,6 +66,12 @@ class Schedule:
     def find_previous_ms(self, unix_ms: int) -> int:
         """Return the last due time that is not later than `unix_ms`."""
         return self.timing.find_previous_ms(unix_ms - self.offset_ms) + self.offset_ms
+
+    def compute_deadline_ms(self, since_ms: int) -> int:
+        """Return when a snapshot taken at `since_ms` becomes too old: the next due time plus a grace period."""
+        due_ms = self.find_next_ms(since_ms)
+        max_delay_ms = min(self.find_next_ms(due_ms) - due_ms, _MAX_BACKUP_DELAY_MS)
+        return due_ms + max_delay_ms - min(max_delay_ms // 2, _DELIVERY_MARGIN_MS)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,8 @@
-"""Renews the object locks in each locked repository, and reports what an intruder may have done to end them.
+"""Renews the object locks in each locked repository, and reports the locked objects that were overwritten.
 
 The renewal does not depend on the policies, because a node's key can change those. It covers paused policies,
-snapshots without a policy, and copies. A lock ends only after its snapshot was deleted, so a deletion that the
-retention rules do not explain is reported as an incident.
+snapshots without a policy, and copies. A lock ends only after its snapshot was deleted, and `tamper_watch.py`
+reports a deletion that the retention rules do not explain.
 
 The repository check measures the locks separately, so `locks-overdue` is raised even if this work never runs.
 """
@@ -15,24 +15,22 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from quiesce.errors import RepositoryMissing
-from quiesce.text import format_amount, format_time
+from quiesce.text import format_amount
 from quiesce_coordinator.incidents import Incident
 from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions
 from quiesce_coordinator.repositories.threads import stop_on_exit
-from quiesce_coordinator.upkeep.pruner import SnapshotOwner, is_released
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkItem, WorkPostponed, WorkQueue, postpone_on_error
 from quiesce_coordinator.upkeep.repository_monitor import CHECK_INTERVAL_S, RepositoryMonitor
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.repository import Repository
-from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.repository import compute_lock_end_ms
 from quiesce_core.repository.storage.protection import compute_lock_period_ms
 
 if TYPE_CHECKING:
-    from quiesce_core.repository.maintenance.locks import History, LockRenewal
+    from quiesce_core.repository.maintenance.locks import LockRenewal
 
 # A round is due four times in each lock period, and should start within the first quarter of that interval.
 _RUNS_PER_PERIOD = 16
@@ -51,10 +49,6 @@ class _Progress:
     renewed_until_ms: int = 0
     # The replaced objects that were reported in the current round.
     reported_names: set[str] = field(default_factory=set)
-    # The deleted manifests that a round has skipped, until they are examined. The keys are like `examined_ids`.
-    skipped: dict[str, History] = field(default_factory=dict)
-    # The version ids of the delete markers that were examined.
-    examined_ids: set[str] = field(default_factory=set)
 
 
 class LockRenewer:
@@ -93,10 +87,8 @@ class LockRenewer:
             self._progress[location] = progress
 
         until_ms = compute_lock_end_ms(self._context.clock(), repository.locking.days)
-        # Renew first, so that a deletion that cannot be examined does not let all other locks expire.
         if until_ms > progress.renewed_until_ms:
             await self._renew_locks(handle, repository, progress, until_ms)
-        await self._report_deletions(handle, repository, progress)
 
     async def _renew_locks(
         self, handle: RepositoryHandle, repository: Repository, progress: _Progress, until_ms: int
@@ -118,63 +110,9 @@ class LockRenewer:
             if new_names := renewal.replaced_names - progress.reported_names:
                 progress.reported_names |= new_names
                 self._context.incidents.report(_build_replacement_incident(handle.name, new_names))
-        progress.skipped |= renewal.deletions
         progress.renewal = None
         progress.renewed_until_ms = until_ms
         self._queue.request(WorkKind.CHECK, handle.location)
-
-    async def _report_deletions(self, handle: RepositoryHandle, repository: Repository, progress: _Progress) -> None:
-        """Report the snapshots that were deleted since the last run, unless retention has released them.
-
-        A tombstone proves nothing here, because a node has the repository's key.
-        """
-        from quiesce_core.repository.maintenance.locks import list_recent_deletions, read_deleted_snapshot
-
-        deletions = progress.skipped | await handle.run_blocking(partial(list_recent_deletions, repository))
-        new_histories = [history for marker_id, history in deletions.items() if marker_id not in progress.examined_ids]
-        if not new_histories:
-            progress.skipped.clear()
-            return
-        with postpone_on_error():
-            owners = await self._load_owners(handle.location)
-        now_ms = self._context.clock()
-
-        def find_unexplained() -> dict[str, int]:
-            window = compute_window(repository)
-            lock_ends_ms = {}
-            for history in new_histories:
-                deleted = read_deleted_snapshot(repository, history, now_ms)
-                if deleted is None:
-                    continue
-                is_expired = any(is_released(window, owner, deleted.manifest, now_ms) for owner in owners)
-                if deleted.was_pinned or not is_expired:
-                    lock_ends_ms[deleted.manifest.snapshot_id] = deleted.locked_until_ms
-            return lock_ends_ms
-
-        if lock_ends_ms := await handle.run_blocking(find_unexplained):
-            self._context.incidents.report(_build_deletion_incident(handle.name, lock_ends_ms))
-        progress.examined_ids = set(deletions)
-        progress.skipped.clear()
-
-    async def _load_owners(self, location: str) -> list[SnapshotOwner]:
-        """Return an owner for each policy that backs up or copies to a repository."""
-        context = self._context
-        decisions = await context.lineage_checker.load_decisions()
-        return [
-            SnapshotOwner(context.client.cluster_id or "", policy.spec, decisions)
-            for policy in await context.policies.load_policies()
-            if location in map(context.repositories.find_location, policy.repositories)
-        ]
-
-
-def _build_deletion_incident(repository: str, lock_ends_ms: dict[str, int]) -> Incident:
-    amount = format_amount(len(lock_ends_ms), "snapshots")
-    return Incident(
-        f"repository/{repository}",
-        f"Repository {repository} lost {amount} that retention would have kept, or that had a pin.",
-        f"If no operator deleted or unpinned them, recover them before their locks expire. See {_RUNBOOK}",
-        detail=f"Deleted: {_list_names(lock_ends_ms)}. The locks end on {format_time(min(lock_ends_ms.values()))}.",
-    )
 
 
 def _build_replacement_incident(repository: str, names: Collection[str]) -> Incident:

@@ -145,13 +145,6 @@ def plan_repository_retention(
     return _plan_from_manifests(window, owner, constraints, window.manifests, pins, now_ms, upcoming)
 
 
-def is_released(window: RecoveryWindow, owner: SnapshotOwner, manifest: Manifest, now_ms: int) -> bool:
-    """Return whether a policy's rules allow the deletion of a snapshot, which may no longer be in `window`."""
-    others = [other for other in window.manifests if other.snapshot_id != manifest.snapshot_id]
-    decisions = _plan_from_manifests(window, owner, CopyConstraints(), [*others, manifest], {}, now_ms)
-    return any(decision.snapshot_id == manifest.snapshot_id and not decision.keep for decision in decisions)
-
-
 def _plan_from_manifests(
     window: RecoveryWindow,
     owner: SnapshotOwner,

@@ -48,7 +48,12 @@ class RecordLoss(msgspec.Struct, frozen=True):
     @property
     def pin_reason(self) -> str:
         """Why retention keeps the snapshot."""
-        return f"the last good snapshot before database {self.database} lost records"
+        return format_pin_reason(self.database)
+
+
+def format_pin_reason(database: str) -> str:
+    """Return the reason of the pin for a loss of records. It is all that identifies such a pin in a copy."""
+    return f"the last good snapshot before database {database} lost records"
 
 
 class _Count(NamedTuple):

@@ -357,13 +357,9 @@ class RepositoryMonitor:
         await self.tamper_watch.compare(window, repository, all_policies, began_s)
 
         await self._repositories.known.store_protection(watch.location, window.repository.protection)
-        previous_ids = entry.value.present if entry else []
         await self._inventories.put(entry, inventory)
         self._missing_snapshots[watch.location] = inventory.missing
         watch.copied_ids -= copied_ids
-        if not set(previous_ids).issubset(inventory.present):
-            # The renewal reports a snapshot that was deleted too early.
-            self._queue.request(WorkKind.RENEW_LOCKS, watch.location)
         if requirement is not None:
             watch.timeline = window.timelines[history.timeline_id]
             watch.requirement = requirement

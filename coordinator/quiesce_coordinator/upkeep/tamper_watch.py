@@ -3,7 +3,7 @@
 The repository check trusts the inventory in the cluster and the tombstones in the repository. An intruder with the
 files of a node can forge both, and can keep a coordinator from leading. Every coordinator therefore also compares each
 repository with its own memory, and decides by itself whether retention would have deleted a snapshot that is gone.
-In a locked bucket, `lock_renewer.py` also finds the deletions that happened while no coordinator was watching.
+In a locked bucket, its first memory includes the recent deletions, because they may have happened while it was down.
 """
 
 from __future__ import annotations
@@ -13,14 +13,15 @@ import contextlib
 import math
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import msgspec
 import structlog
 
 from quiesce.errors import QuiesceError, RepositoryChanged
-from quiesce.text import format_amount, format_time
+from quiesce.text import format_amount
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.incidents import Incident
 from quiesce_coordinator.policies.policies import BackupPolicy
@@ -28,16 +29,21 @@ from quiesce_coordinator.policies.retention import RetentionCandidate, plan_rete
 from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.upkeep.queue import PLAN_INTERVAL_S, UpkeepContext
+from quiesce_coordinator.upkeep.record_loss import format_pin_reason
+from quiesce_core.base.event_log import warn_on_error
+from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
+from quiesce_core.repository.markers import Pin
 from quiesce_core.repository.removal import list_active_pins
-from quiesce_core.repository.repository import read_snapshot_lock_end_ms
-from quiesce_core.repository.storage.protection import Protection, compute_min_lock_ms
+from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.snapshot.containers import compute_digest
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Manifest
 
 log = structlog.get_logger("check")
 
 _REMEDY = "If this was not intended, follow docs/runbooks/ransomware.md before the locks expire."
+ReadingListener = Callable[[RecoveryWindow, RepositoryHandle, Sequence[BackupPolicy]], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,27 +51,41 @@ class _SeenSnapshot:
     """An intact snapshot. If its manifest is overwritten with other contents, it becomes a different value."""
 
     policy: str
-    timeline_id: str
+    # The cluster that took the snapshot, followed by its ancestors.
+    cluster_ids: tuple[str, ...]
     manifest_digest: bytes
     candidate: RetentionCandidate
 
     @classmethod
     def from_manifest(cls, manifest: Manifest) -> _SeenSnapshot:
         digest = compute_digest(msgspec.msgpack.encode(manifest))
-        return cls(manifest.policy, manifest.timeline_id, digest, RetentionCandidate.from_manifest(manifest))
+        cluster_ids = Lineage.from_manifest(manifest).cluster_ids
+        return cls(manifest.policy, cluster_ids, digest, RetentionCandidate.from_manifest(manifest))
 
     @property
     def id(self) -> str:
         return self.candidate.snapshot_id
 
 
+class _SeenPin(NamedTuple):
+    """A permanent pin. `is_for_loss` is set if it keeps the last good snapshot before a loss of records."""
+
+    snapshot_id: str
+    reason: str
+    is_for_loss: bool
+
+
 @dataclass(frozen=True, slots=True)
 class _Contents:
-    """The protection of a repository, its pins, and this cluster's intact snapshots in it."""
+    """The protection of a repository, its intact snapshots, and their pins."""
 
     protection: Protection
     snapshots: frozenset[_SeenSnapshot]
-    pinned_ids: frozenset[str]
+    pins: frozenset[_SeenPin]
+
+    @property
+    def pinned_ids(self) -> set[str]:
+        return {pin.snapshot_id for pin in self.pins}
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +93,7 @@ class _Memory:
     """What the last comparison found. The contents lack backdated snapshots. `ended_s` is on the monotonic clock."""
 
     contents: _Contents
-    kept: frozenset[_SeenSnapshot]
+    specs: Mapping[str, PolicySpec]
     ended_s: float
 
 
@@ -83,16 +103,18 @@ class TamperWatch:
     Args:
         context: the cluster and its repositories.
         interval_s: a repository is read again if no check has reported its contents for this long.
+
+    Attributes:
+        listeners: these are called with each reading of a repository, after it was compared.
     """
 
     def __init__(self, context: UpkeepContext, interval_s: float) -> None:
         self._context = context
-        self._interval_s = interval_s
+        self.interval_s = interval_s
+        self.listeners: list[ReadingListener] = []
         # Both are keyed by repository address.
         self._memories: dict[str, _Memory] = {}
         self._reported_refusals: dict[str, str] = {}
-        # The addresses of the repositories whose locks had been renewed in time at the last comparison.
-        self._renewed_locations: set[str] = set()
 
     async def run(self) -> None:
         """Watch the repositories until cancelled. This reads nothing while this coordinator's own checks succeed."""
@@ -101,11 +123,11 @@ class TamperWatch:
                 tasks.create_task(self._watch_repository(location))
 
     async def _watch_repository(self, location: str) -> None:
-        retry = RunRetry(first_ms=int(1000 * PLAN_INTERVAL_S), max_ms=int(1000 * self._interval_s))
+        retry = RunRetry(first_ms=int(1000 * PLAN_INTERVAL_S), max_ms=int(1000 * self.interval_s))
         failures = 0
         while True:
             memory = self._memories.get(location)
-            if memory and (wait_s := memory.ended_s + self._interval_s - time.monotonic()) > 0:
+            if memory and (wait_s := memory.ended_s + self.interval_s - time.monotonic()) > 0:
                 failures = 0
                 await asyncio.sleep(wait_s)
                 continue
@@ -131,18 +153,6 @@ class TamperWatch:
             window = await repository.run(compute_window)
         await self.compare(window, repository, policies, began_s)
 
-    def _read_contents(self, window: RecoveryWindow) -> _Contents:
-        # Other clusters delete their snapshots by rules that this coordinator does not know.
-        snapshots = frozenset(
-            _SeenSnapshot.from_manifest(manifest)
-            for manifest in window.manifests
-            if manifest.cluster_id == self._context.client.cluster_id and manifest.snapshot_id not in window.damaged_ids
-        )
-        pins = list_active_pins(window.repository, self._context.clock())
-        # The pins of readers expire, and come and go with each restore.
-        pinned_ids = frozenset(pin.subject for pin in pins if pin.value.until_ms is None)
-        return _Contents(window.repository.protection, snapshots, pinned_ids)
-
     @contextlib.contextmanager
     def report_refusal(self, location: str) -> Iterator[None]:
         """Report once if the block refuses a repository because it has changed. The error is raised again."""
@@ -162,40 +172,36 @@ class TamperWatch:
         `began_s` is when the caller began to compute `window`, on the monotonic clock.
 
         Raises:
-            RepositoryUnusable: the pins or the locks cannot be read.
+            RepositoryUnusable: the pins cannot be read.
         """
         location = repository.location
-        contents = await repository.run_blocking(lambda: self._read_contents(window))
-        specs = {policy.spec.name: policy.spec for policy in policies}
         now_ms = self._context.clock()
-        memory = self._memories.get(location)
-        if memory is not None:
-            if began_s < memory.ended_s:
-                # The two readings overlapped, so this one may lack a snapshot that is merely new.
-                return
-            contents = self._drop_backdated_snapshots(memory, contents, now_ms)
-            self._report_losses(location, memory, contents, specs, now_ms)
-        kept = _select_kept_snapshots(contents.snapshots, contents.pinned_ids, specs, now_ms)
-        self._memories[location] = _Memory(contents, kept, time.monotonic())
-        self._reported_refusals.pop(location, None)
-        await self._check_lock_renewal(window, repository, {snapshot.id for snapshot in contents.snapshots})
+        contents = await repository.run_blocking(lambda: _read_contents(window, now_ms))
+        specs = {policy.spec.name: policy.spec for policy in policies}
+        if location not in self._memories:
+            earlier = await repository.run_blocking(lambda: _add_recent_deletions(window.repository, contents))
+            self._memories.setdefault(location, _Memory(earlier, specs, began_s))
 
-    async def _check_lock_renewal(
-        self, window: RecoveryWindow, repository: RepositoryHandle, snapshot_ids: Collection[str]
-    ) -> None:
-        """Report if the renewal of the locks has stopped. The condition `locks-overdue` relies on the inventory."""
-        locking = window.repository.locking
-        oldest = next((manifest for manifest in window.manifests if manifest.snapshot_id in snapshot_ids), None)
-        if locking is None or oldest is None:
+        memory = self._memories[location]
+        if began_s < memory.ended_s:
+            # The two readings overlapped, so this one may lack a snapshot that is merely new.
             return
-        until_ms = await repository.run_blocking(lambda: read_snapshot_lock_end_ms(locking, oldest))
-        location = repository.location
-        if until_ms - self._context.clock() >= compute_min_lock_ms(locking.days):
-            self._renewed_locations.add(location)
-        elif location in self._renewed_locations:
-            self._renewed_locations.remove(location)
-            detail = f"Snapshot {oldest.snapshot_id} is locked until {format_time(until_ms)}"
-            self._report(location, "has locks that are not renewed", detail)
+        contents = self._drop_backdated_snapshots(memory, contents, now_ms)
+        self._report_losses(location, memory, contents, specs, now_ms)
+        self._memories[location] = _Memory(contents, specs, time.monotonic())
+        self._reported_refusals.pop(location, None)
+        for listener in self.listeners:
+            await listener(window, repository, policies)
+
+    def _select_own_snapshots(self, snapshots: Collection[_SeenSnapshot]) -> set[_SeenSnapshot]:
+        """Return the snapshots of this cluster, and of its ancestors once it has continued their backups.
+
+        Other clusters delete their snapshots by rules that this coordinator does not know.
+        """
+        own_id = self._context.client.cluster_id
+        lineages = (snapshot.cluster_ids for snapshot in snapshots if snapshot.cluster_ids[0] == own_id)
+        cluster_ids = set[str]().union(*lineages)
+        return {snapshot for snapshot in snapshots if snapshot.cluster_ids[0] in cluster_ids}
 
     def _drop_backdated_snapshots(self, memory: _Memory, contents: _Contents, now_ms: int) -> _Contents:
         """Leave out the new snapshots that claim to be older than a known snapshot of their policy.
@@ -205,7 +211,7 @@ class TamperWatch:
         """
         known = {snapshot.candidate for other in self._memories.values() for snapshot in other.contents.snapshots}
         newest_ms = defaultdict[str, float](lambda: -math.inf)
-        for snapshot in memory.contents.snapshots:
+        for snapshot in self._select_own_snapshots(memory.contents.snapshots):
             if snapshot.policy and snapshot.candidate.at_ms <= now_ms:
                 newest_ms[snapshot.policy] = max(newest_ms[snapshot.policy], snapshot.candidate.at_ms)
         snapshots = frozenset(
@@ -224,41 +230,90 @@ class TamperWatch:
             detail = f"It was {before.protection}, and is now {contents.protection}"
             self._report(location, "has changed its protection", detail)
 
-        own_ids = {snapshot.id for snapshot in before.snapshots}
-        if unpinned_ids := own_ids & (before.pinned_ids - contents.pinned_ids):
+        # Newer snapshots may have replaced the missing ones, so plan retention as if all of them were still there.
+        snapshots = self._select_own_snapshots(before.snapshots | contents.snapshots)
+        if unpinned_ids := _find_unpinned_ids(snapshots, before, contents):
             event = f"has lost the pins of {format_amount(len(unpinned_ids), 'snapshots')}"
             self._report(location, event, ", ".join(sorted(unpinned_ids)))
 
-        if gone := memory.kept - contents.snapshots:
-            # Newer snapshots may have replaced these in the meantime, so plan again as if they were still there.
-            still_kept = _select_kept_snapshots(contents.snapshots | gone, contents.pinned_ids, specs, now_ms)
-            if lost_ids := sorted(snapshot.id for snapshot in gone & still_kept):
-                event = f"has lost {format_amount(len(lost_ids), 'snapshots')} that retention would have kept"
-                self._report(location, event, f"Deleted, damaged or overwritten: {', '.join(lost_ids)}")
+        lost = snapshots - contents.snapshots
+        # If the rules have changed, retention may have run before or after that. `PolicyWatch` reports weaker rules.
+        for rules in (memory.specs, specs):
+            if lost:
+                lost &= self._select_kept_snapshots(snapshots, contents.pinned_ids, rules, now_ms)
+        if lost:
+            event = f"has lost {format_amount(len(lost), 'snapshots')} that retention would have kept"
+            lost_ids = sorted(snapshot.id for snapshot in lost)
+            self._report(location, event, f"Deleted, damaged or overwritten: {', '.join(lost_ids)}")
+
+    def _select_kept_snapshots(
+        self, snapshots: set[_SeenSnapshot], pinned_ids: set[str], specs: Mapping[str, PolicySpec], now_ms: int
+    ) -> set[_SeenSnapshot]:
+        """Return the snapshots that a retention rule or a pin keeps, and all snapshots without a policy.
+
+        Retention has further reasons to keep a snapshot, such as a pending copy, or an ancestor that has not handed it
+        over. Leaving them out ensures that nothing which retention deletes is reported.
+        """
+        candidates = defaultdict[str, list[RetentionCandidate]](list)
+        for snapshot in snapshots:
+            # As in retention, the log index of an ancestor's snapshot is not comparable with ours.
+            is_own = snapshot.cluster_ids[0] == self._context.client.cluster_id
+            candidate = snapshot.candidate if is_own else replace(snapshot.candidate, log_index=0)
+            candidates[snapshot.policy].append(candidate)
+
+        pins = dict.fromkeys(pinned_ids, "")
+        expired = set[tuple[str, str]]()
+        for policy, spec in specs.items():
+            decisions = plan_retention(candidates[policy], spec, pins, now_ms)
+            expired.update((policy, decision.snapshot_id) for decision in decisions if not decision.keep)
+        return {snapshot for snapshot in snapshots if (snapshot.policy, snapshot.id) not in expired}
 
     def _report(self, location: str, event: str, detail: str) -> None:
-        name = self._context.get_repository(location).name
-        summary = f"Repository {name} {event}."
-        self._context.incidents.report(Incident(f"repository/{name}", summary, _REMEDY, detail=detail))
+        self._context.incidents.report(build_incident(self._context.get_repository(location), event, detail))
 
 
-def _select_kept_snapshots(
-    snapshots: Collection[_SeenSnapshot], pinned_ids: Collection[str], specs: Mapping[str, PolicySpec], now_ms: int
-) -> frozenset[_SeenSnapshot]:
-    """Return the snapshots that a retention rule or a pin keeps, and all snapshots without a policy.
+def build_incident(repository: RepositoryHandle, event: str, detail: str) -> Incident:
+    """Return an incident about a repository. `event` completes the sentence "Repository NAME ..."."""
+    return Incident(f"repository/{repository.name}", f"Repository {repository.name} {event}.", _REMEDY, detail=detail)
 
-    Retention has further reasons to keep a snapshot, such as a pending copy. Leaving them out ensures that nothing
-    which retention deletes is reported.
-    """
-    groups = defaultdict[tuple[str, str], list[_SeenSnapshot]](list)
-    for snapshot in snapshots:
-        groups[snapshot.policy, snapshot.timeline_id].append(snapshot)
 
-    pins = dict.fromkeys(pinned_ids, "")
-    kept = set(snapshots)
-    for (policy, _), group in groups.items():
-        if policy in specs:
-            decisions = plan_retention([snapshot.candidate for snapshot in group], specs[policy], pins, now_ms)
-            expired_ids = {decision.snapshot_id for decision in decisions if not decision.keep}
-            kept.difference_update(snapshot for snapshot in group if snapshot.id in expired_ids)
-    return frozenset(kept)
+def _read_contents(window: RecoveryWindow, now_ms: int) -> _Contents:
+    manifests = [manifest for manifest in window.manifests if manifest.snapshot_id not in window.damaged_ids]
+    pins = [marker.value for marker in list_active_pins(window.repository, now_ms)]
+    snapshots = frozenset(map(_SeenSnapshot.from_manifest, manifests))
+    return _Contents(window.repository.protection, snapshots, _describe_pins(pins, window.manifests))
+
+
+def _add_recent_deletions(repository: Repository, contents: _Contents) -> _Contents:
+    """Return what a repository contained before its recent deletions. Only a locked bucket can tell."""
+    if repository.locking is None:
+        return contents
+    # Imported lazily, because the S3 library is slow to load.
+    from quiesce_core.repository.maintenance.locks import read_recent_deletions
+
+    # If the versions cannot be listed, the renewal fails too, and raises its own alarm.
+    with warn_on_error("could not read the recent deletions", QuiesceError, repository=repository.location):
+        manifests, pins = read_recent_deletions(repository)
+        snapshots = contents.snapshots.union(map(_SeenSnapshot.from_manifest, manifests))
+        return replace(contents, snapshots=snapshots, pins=contents.pins | _describe_pins(pins, manifests))
+    return contents
+
+
+def _describe_pins(pins: Collection[Pin], manifests: Collection[Manifest]) -> frozenset[_SeenPin]:
+    """Return the permanent pins. The pins of readers are left out, because they come and go with each restore."""
+    databases = {database.name for manifest in manifests for database in manifest.databases}
+    loss_reasons = set(map(format_pin_reason, databases))
+    permanent_pins = (pin for pin in pins if pin.until_ms is None)
+    return frozenset(_SeenPin(pin.snapshot_id, pin.reason, pin.reason in loss_reasons) for pin in permanent_pins)
+
+
+def _find_unpinned_ids(snapshots: Collection[_SeenSnapshot], before: _Contents, contents: _Contents) -> set[str]:
+    """Return the ids of those `snapshots` that have lost their last pin, unless `record_loss.py` has replaced it."""
+    times_ms = {snapshot.id: snapshot.candidate.at_ms for snapshot in snapshots}
+
+    def is_replaced(old: _SeenPin) -> bool:
+        successors = (pin for pin in contents.pins if pin.is_for_loss and pin.reason == old.reason)
+        return any(times_ms.get(pin.snapshot_id, 0) > times_ms[old.snapshot_id] for pin in successors)
+
+    unpinned_ids = times_ms.keys() - contents.pinned_ids
+    return {pin.snapshot_id for pin in before.pins if pin.snapshot_id in unpinned_ids and not is_replaced(pin)}

@@ -34,6 +34,7 @@ from quiesce_coordinator.health.webhook import ALERT_LOGS, AlertLog
 from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.policies.store import POLICIES
 from quiesce_coordinator.repositories.known_repositories import KnownRepository
+from quiesce_coordinator.upkeep.repository_monitor import RepositoryInventory
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.key_files import read_key_file
 from quiesce_core.repository.removal import remove_for_operator
@@ -64,6 +65,7 @@ MONTHLY_ID = "20200101T000000Z-000000"
 _FREQUENT_CHECKS = (
     "from quiesce_coordinator.upkeep import repository_monitor\nrepository_monitor.MAX_CHECK_INTERVAL_S = 3\n"
 )
+_INVENTORIES = define_json_class("Repository", RepositoryInventory, lambda inventory: inventory.location)
 _KNOWN_REPOSITORIES = define_json_class(PROTECTION, KnownRepository, lambda known: known.location, key=PROTECTION_KEY)
 
 
@@ -250,7 +252,9 @@ def test_intruder_is_refused_or_reported_and_both_sites_restore(site: Victim, in
     break_in_time = capture_time_between_changes()
     wait_for_first_locks_to_expire(LOCK_PERIOD_S)
     destroy_unlocked_versions_at_both_sites(site)
-    assert not any("has lost" in alert for alert in site.list_alerts())
+    assert not any(
+        alert.startswith(("Repository default has", "Repository offsite has")) for alert in site.list_alerts()
+    )
     intruder.forge_alert_log()
 
     with site.expect_alert("default", "pins", site.latest_id), site.expect_alert("offsite", "lost", MONTHLY_ID):
@@ -321,6 +325,8 @@ def test_intruder_who_holds_the_leadership_cannot_let_the_locks_expire_in_silenc
 
     def keep_leadership_until_reported() -> bool:
         intruder.write_documents(LEASES, lambda lease: replace(lease, holder="intruder", beats=lease.beats + 1))
+        # This hides the condition `locks-overdue`.
+        intruder.write_documents(_INVENTORIES, lambda inventory: msgspec.structs.replace(inventory, locked_until_ms=0))
         alerts = site.list_alerts(since)
         return all(any(f"{name} has locks that are not renewed" in alert for alert in alerts) for name in REPOSITORIES)
 

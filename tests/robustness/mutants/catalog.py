@@ -586,6 +586,13 @@ self.store.commit(self.pending.drain_to_batch(), state)
         changes={"name not in new_names": "False"},
     ),
     Mutant(
+        "a-lost-snapshot-is-always-explained",
+        breaks="an intruder on a node deletes the monthly snapshot in silence",
+        kill="pytest tests/e2e/security/test_intruder.py -k refused_or_reported",
+        where="quiesce_coordinator.upkeep.tamper_watch:TamperWatch._select_kept_snapshots",
+        changes={"not decision.keep": "True"},
+    ),
+    Mutant(
         "a-forged-alert-ends-an-incident",
         breaks="an intruder on a node marks the alert about a weaker policy as resolved",
         kill="pytest tests/integration/coordinator/monitoring/test_webhook.py -k forged",

@@ -22,6 +22,7 @@ from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import MAX_FILE_BYTES
 from quiesce_core.repository.archive.window import compute_window, get_snapshot_position
+from quiesce_core.repository.markers import Pin, open_pins
 from quiesce_core.repository.removal import has_snapshot, list_active_pins
 from quiesce_core.repository.repository import (
     ObjectLockSettings,
@@ -37,7 +38,7 @@ from quiesce_core.repository.storage.versions import ObjectVersion, VersionStore
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES, compute_digest
 from quiesce_core.snapshot.manifest import Manifest
 
-# A coordinator that starts or takes over examines the deletions of this period, in case its predecessor missed them.
+# A coordinator that starts examines the deletions of this period, which may have happened while it was down.
 _RECENT_DELETIONS = timedelta(days=1)
 # The versions and delete markers of one object, newest first.
 History = Sequence[ObjectVersion]
@@ -115,14 +116,11 @@ class LockRenewal:
 
     Attributes:
         replaced_names: the stored names of the objects whose current version does not have the original content.
-        deletions: what this round saw of `list_recent_deletions`. An intruder could hide a snapshot only while a round
-            runs, so a later listing may not show that the snapshot was skipped.
     """
 
     def __init__(self, until_ms: int, *, resumes: bool) -> None:
         self.until_ms = until_ms
         self.replaced_names: set[str] = set()
-        self.deletions: dict[str, History] = {}
         self._resumes = resumes
         # By stored name. A group of change files is represented by its folder, because the files are numerous.
         self._renewed_names: set[str] = set()
@@ -145,9 +143,7 @@ class LockRenewal:
         bucket = _LockedBucket(repository, self.replaced_names, on_progress=lambda: progress(next(steps), 0))
         # Read the manifests first. If one of them is a forgery, the listing then shows it as a second version.
         current_manifests = repository.list_snapshots(on_damage=lambda _: None)
-        histories = _list_manifest_histories(repository)
-        self.deletions |= _select_recent_deletions(histories)
-        snapshots = bucket.read_snapshots(histories, current_manifests, missing_ids)
+        snapshots = bucket.read_snapshots(bucket.list_manifest_histories(), current_manifests, missing_ids)
         if not snapshots:
             return
         manifests = [snapshot.manifest for snapshot in snapshots]
@@ -166,18 +162,10 @@ class LockRenewal:
 
         for manifest, version in reversed(unfinished):
             # A round can take hours, and retention may have released the snapshot in the meantime.
-            if manifest.snapshot_id not in missing_ids and self._confirm_deletion(repository, manifest.snapshot_id):
+            if manifest.snapshot_id not in missing_ids and not has_snapshot(repository, manifest.snapshot_id):
                 continue
             self._lock(bucket, (originals[name] for name in list_snapshot_objects(manifest) if name in originals))
             self._lock(bucket, [version])
-
-    def _confirm_deletion(self, repository: Repository, snapshot_id: str) -> bool:
-        """Return whether a snapshot was deleted since the round began. If so, it is now in `deletions`."""
-        if has_snapshot(repository, snapshot_id):
-            return False
-        deletions = list_recent_deletions(repository)
-        self.deletions |= deletions
-        return any(history[0].name == storage.format_manifest_name(snapshot_id) for history in deletions.values())
 
     def _renew_archive(self, bucket: _LockedBucket, archive: Archive) -> None:
         """Renew the change files that retention has not pruned, one group at a time."""
@@ -215,52 +203,31 @@ class LockRenewal:
         bucket.versions.lock_versions(due_versions, self.until_ms, record_lock)
 
 
-class DeletedSnapshot(NamedTuple):
-    """A snapshot behind a delete marker. It can be recovered until `locked_until_ms` (Unix time)."""
+class RecentDeletions(NamedTuple):
+    """The snapshots that were recently hidden behind delete markers, and their pins that were recently removed."""
 
-    manifest: Manifest
-    locked_until_ms: int
-    # Whether a user's pin of the snapshot is still locked, although it may have been removed.
-    was_pinned: bool
+    manifests: list[Manifest]
+    pins: list[Pin]
 
 
-def list_recent_deletions(repository: Repository) -> dict[str, History]:
-    """Return the histories of the recently deleted manifests, by the version id of their delete markers."""
-    return _select_recent_deletions(_list_manifest_histories(repository))
-
-
-def _list_manifest_histories(repository: Repository) -> Collection[History]:
-    versions = _get_locking(repository).open_versions()
-    return versions.list_histories(storage.SNAPSHOTS, storage.parse_manifest_name).values()
-
-
-def _select_recent_deletions(histories: Collection[History]) -> dict[str, History]:
+def read_recent_deletions(repository: Repository) -> RecentDeletions:
+    """Return what was deleted in the last day of activity in a locked repository. Raises RepositoryUnusable."""
+    bucket = _LockedBucket(repository, replaced_names=set())
+    histories = bucket.list_manifest_histories()
     if not histories:
-        return {}
+        return RecentDeletions([], [])
     # Compare only times from the bucket's clock.
     since = max(history[0].modified for history in histories) - _RECENT_DELETIONS
-    hidden = (history for history in histories if history[0].is_delete_marker)
-    return {history[0].id: history for history in hidden if history[0].modified >= since}
 
+    def is_recent_deletion(history: History) -> bool:
+        return history[0].is_delete_marker and history[0].modified >= since
 
-def read_deleted_snapshot(repository: Repository, history: History, now_ms: int) -> DeletedSnapshot | None:
-    """Return the snapshot of an entry of `list_recent_deletions`, or None if it is unreadable or no longer locked."""
-    bucket = _LockedBucket(repository, replaced_names=set())
-    snapshot = bucket.read_snapshot(history)
-    if snapshot is None:
-        return None
-
-    def read_lock_end_ms(version: ObjectVersion) -> int:
-        return 0 if version.is_delete_marker else bucket.versions.read_lock_end_ms(version.name, version.id)
-
-    locked_until_ms = read_lock_end_ms(snapshot.version)
-    if locked_until_ms <= now_ms:
-        return None
-    # The pins of readers are never locked.
-    pin_prefix = f"{storage.PINS}/{snapshot.manifest.snapshot_id}."
-    pins = bucket.versions.list_histories(storage.PINS, lambda name: name.startswith(pin_prefix))
-    was_pinned = any(read_lock_end_ms(version) > now_ms for pin_history in pins.values() for version in pin_history)
-    return DeletedSnapshot(snapshot.manifest, locked_until_ms, was_pinned)
+    snapshots = map(bucket.read_snapshot, filter(is_recent_deletion, histories))
+    manifests = [snapshot.manifest for snapshot in snapshots if snapshot is not None]
+    pin_prefixes = tuple(f"{storage.PINS}/{manifest.snapshot_id}." for manifest in manifests)
+    pin_histories = bucket.versions.list_histories(storage.PINS, lambda name: name.startswith(pin_prefixes))
+    pins = map(bucket.read_pin, filter(is_recent_deletion, pin_histories.values()))
+    return RecentDeletions(manifests, [pin for pin in pins if pin is not None])
 
 
 class _OriginalSnapshot(NamedTuple):
@@ -284,6 +251,10 @@ class _LockedBucket:
         self._locking = _get_locking(repository)
         self.versions = self._locking.open_versions()
         self.on_progress = on_progress
+
+    def list_manifest_histories(self) -> Collection[History]:
+        """Return the history of each manifest, including the deleted manifests."""
+        return self.versions.list_histories(storage.SNAPSHOTS, storage.parse_manifest_name).values()
 
     def read_snapshots(
         self, histories: Iterable[History], current_manifests: Iterable[Manifest], missing_ids: Collection[str]
@@ -312,6 +283,16 @@ class _LockedBucket:
         except (DamagedObject, UnknownSnapshot):
             return None
         return _OriginalSnapshot(manifest, version)
+
+    def read_pin(self, history: History) -> Pin | None:
+        """Return the original of a pin, or None if it is damaged."""
+        version = self._find_original(history[0].name, history)
+        if version is None:
+            return None
+        try:
+            return open_pins(self._open_version(version).objects).read(version.name)
+        except DamagedObject:
+            return None
 
     def list_small_objects(self) -> Iterator[ObjectVersion]:
         """Yield the format file, the keys, the users' pins, and the markers that say how to read the archives."""

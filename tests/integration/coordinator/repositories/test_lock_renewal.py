@@ -6,6 +6,7 @@ import os
 from collections import Counter
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -16,12 +17,15 @@ from quiesce.errors import RepositoryUnusable, SnapshotNotLocked, SnapshotObject
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.policies_pb2 import RetentionRules
 from quiesce_cli.terminal.main import run
-from quiesce_coordinator.health.conditions import ConditionKind, Severity
+from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
+from quiesce_coordinator.health.hidden_faults import HiddenFaultWatch
 from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.upkeep.lock_renewer import LockRenewer
 from quiesce_coordinator.upkeep.queue import WorkQueue
+from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
+from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
@@ -40,7 +44,7 @@ from quiesce_core.repository.storage.bucket_connection import BucketConnection
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.health import find_problems
-from tests.support.coordinator.parts import make_context, make_monitor
+from tests.support.coordinator.parts import make_context
 from tests.support.coordinator.specs import make_spec
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 
@@ -73,7 +77,10 @@ class LockedSite:
         client = self.cluster.async_client
         repositories = Repositories(client, {"default": self.address}, list_authority_fingerprints=list)
         self.context = make_context(self.cluster, repositories, lambda: self.now_ms)
-        self.monitor = make_monitor(self.cluster, repositories, lambda: self.now_ms)
+        self.monitor = RepositoryMonitor(self.context, WorkQueue(self.context), AsyncMock(), Throttle(0), 0)
+        self.conditions: list[Condition] = []
+        hidden_faults = HiddenFaultWatch(self.context, interval_s=1, list_conditions=lambda: self.conditions)
+        self.monitor.tamper_watch.listeners.append(hidden_faults.inspect_repository)
         self.queue = WorkQueue(self.context)
         self.renewer = LockRenewer(self.context, self.queue, self.monitor)
 
@@ -118,7 +125,7 @@ class LockedSite:
         return answers
 
     def describe_incidents(self) -> str:
-        return " ".join(incident.detail for incident in self.context.incidents.list_shown())
+        return " ".join(f"{incident.summary} {incident.detail}" for incident in self.context.incidents.list_shown())
 
 
 @pytest.fixture
@@ -164,9 +171,9 @@ async def test_each_kept_object_is_renewed_once_and_released_objects_are_not(sit
     assert not await site.run_upkeep(after_ms=PERIOD_MS // 4)
     counts = Counter(method for method, _ in site.requests)
     assert counts.pop("put_object_retention") == len(site.list_stored_names(first, last)) + len(other_names) + 1
-    assert counts == {"list_object_versions": 10 + len(archive.list_groups(1))}
+    assert counts == {"list_object_versions": 9 + len(archive.list_groups(1))}
     assert not await site.run_upkeep()
-    assert site.requests == [("list_object_versions", "")]
+    assert not site.requests
 
 
 async def test_backup_does_not_lock_the_packs_that_were_just_renewed(site: LockedSite) -> None:
@@ -252,7 +259,7 @@ async def test_snapshot_behind_a_delete_marker_is_still_renewed(site: LockedSite
         site.repository.objects.delete(name)
     assert not await site.run_upkeep(after_ms=PERIOD_MS)
     assert all(site.find_renewed_versions(name) == [True] for name in names)
-    assert "Deleted: s1." in site.describe_incidents()
+    assert site.describe_incidents().endswith(": s1")
 
 
 async def test_snapshot_that_is_hidden_only_during_a_renewal_is_reported(
@@ -261,6 +268,8 @@ async def test_snapshot_that_is_hidden_only_during_a_renewal_is_reported(
     site.back_up("s1")
     site.back_up("s2")
     await site.run_upkeep()
+    # The manifest's own lock proves nothing, because the intruder can extend it.
+    site.repository.lock_manifest("s2", since_ms=site.now_ms + 2 * PERIOD_MS)
     manifest = {"Bucket": LOCKED_BUCKET, "Key": f"{site.prefix}/{storage.format_manifest_name('s2')}"}
     renew = LockRenewal.run
 
@@ -270,8 +279,23 @@ async def test_snapshot_that_is_hidden_only_during_a_renewal_is_reported(
         site.bucket.delete_object(**manifest, VersionId=marker_id)
 
     monkeypatch.setattr(LockRenewal, "run", renew_while_hidden)
-    assert not await site.run_upkeep(after_ms=PERIOD_MS // 4)
-    assert "Deleted: s2." in site.describe_incidents()
+    first_end_ms = compute_lock_end_ms(site.now_ms, DAYS)
+    while "has locks that are not renewed" not in site.describe_incidents():
+        assert not await site.run_upkeep(after_ms=PERIOD_MS // 16)
+        assert first_end_ms - site.now_ms > PERIOD_MS // 4
+
+
+@pytest.mark.parametrize("has_condition", [False, True])
+async def test_stopped_renewal_is_an_incident_only_if_its_condition_is_hidden(
+    site: LockedSite, has_condition: bool
+) -> None:
+    site.back_up("s1")
+    if has_condition:
+        site.conditions.append(Condition(ConditionKind.LOCKS_OVERDUE, "default", Severity.WARNING, "", ""))
+    for _ in range(6):
+        site.now_ms += PERIOD_MS // 4
+        await site.monitor.check_repository(site.context.repositories.configured["default"])
+    assert site.describe_incidents().count("has locks that are not renewed") == (0 if has_condition else 1)
 
 
 @pytest.mark.promise("P30", fault="an intruder deletes kept snapshots, with valid tombstones")
@@ -294,11 +318,13 @@ async def test_deletion_is_reported_unless_retention_explains_it(site: LockedSit
     remove_for_operator(site.repository, "manual", force=True, now_ms=site.now_ms)
     site.restart_coordinator()
     assert not await site.run_upkeep()
-    assert "Deleted: manual, s2-pinned." in site.describe_incidents()
+    unpinned, deleted = site.context.incidents.list_shown()
+    assert unpinned.detail == "s2-pinned"
+    assert deleted.detail.endswith(": manual")
     remove_for_operator(site.repository, "s3-kept", force=True, now_ms=site.now_ms)
     for _ in range(2):
         assert not await site.run_upkeep()
-        assert site.describe_incidents().count("Deleted: s3-kept.") == 1
+        assert site.describe_incidents().count("s3-kept") == 1
 
 
 @pytest.mark.promise("P19", fault="the renewal of locks stops")
