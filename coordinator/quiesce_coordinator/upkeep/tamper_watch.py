@@ -20,7 +20,7 @@ from typing import NamedTuple
 import msgspec
 import structlog
 
-from quiesce.errors import QuiesceError, RepositoryChanged
+from quiesce.errors import QuiesceError, RepositoryChanged, RepositoryUnreachable, RepositoryUnusable
 from quiesce.text import format_amount
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.incidents import Incident
@@ -30,7 +30,6 @@ from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.upkeep.queue import PLAN_INTERVAL_S, UpkeepContext
 from quiesce_coordinator.upkeep.record_loss import format_pin_reason
-from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.repository.markers import Pin
@@ -291,12 +290,16 @@ def _add_recent_deletions(repository: Repository, contents: _Contents) -> _Conte
     # Imported lazily, because the S3 library is slow to load.
     from quiesce_core.repository.maintenance.locks import read_recent_deletions
 
-    # If the versions cannot be listed, the renewal fails too, and raises its own alarm.
-    with warn_on_error("could not read the recent deletions", QuiesceError, repository=repository.location):
+    try:
         manifests, pins = read_recent_deletions(repository)
-        snapshots = contents.snapshots.union(map(_SeenSnapshot.from_manifest, manifests))
-        return replace(contents, snapshots=snapshots, pins=contents.pins | _describe_pins(pins, manifests))
-    return contents
+    except RepositoryUnreachable:
+        raise
+    except RepositoryUnusable as error:
+        # A missing permission must not stop the checks. The renewal needs it too, and raises its own alarm.
+        log.warning("could not read the recent deletions", repository=repository.location, error=error.message())
+        return contents
+    snapshots = contents.snapshots.union(map(_SeenSnapshot.from_manifest, manifests))
+    return replace(contents, snapshots=snapshots, pins=contents.pins | _describe_pins(pins, manifests))
 
 
 def _describe_pins(pins: Collection[Pin], manifests: Collection[Manifest]) -> frozenset[_SeenPin]:
