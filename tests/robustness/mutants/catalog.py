@@ -597,7 +597,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="an intruder on a node marks the alert about a weaker policy as resolved",
         kill="pytest tests/integration/coordinator/monitoring/test_webhook.py -k forged",
         where="quiesce_coordinator.health.alerts:AlertTracker.adopt_alerts",
-        changes={"ConditionKind.PROTECTION_WEAKENED not in (alert.condition.kind, alert.labels.get('kind'))": "True"},
+        changes={"not is_incident": "True"},
     ),
     # P14: Closed by default.
     Mutant(
