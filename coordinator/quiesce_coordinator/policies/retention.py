@@ -11,14 +11,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import takewhile
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 from zoneinfo import ZoneInfo
 
 from quiesce.limits import COPY_WAIT_DAYS
 from quiesce.text import DAY_MS
 from quiesce.v1.policies_pb2 import PolicySpec, RetentionRules
 from quiesce.v1.retention_pb2 import RetentionDecision
-from quiesce_core.snapshot.manifest import Manifest
+
+if TYPE_CHECKING:
+    # `quiesce status` imports this module, and should not load the compression libraries.
+    from quiesce_core.snapshot.manifest import Manifest
 
 
 class PeriodRule(NamedTuple):
