@@ -182,12 +182,15 @@ def _make_field_adder(fields: dict[str, object]) -> structlog.typing.Processor:
     return add_fields
 
 
-# Each of gRPC's threads has a heap of its own, and a flood can fill one after the other within a second.
-_TRIM_CHECK_INTERVAL_S = 0.2
+_TRIM_CHECK_INTERVAL_S = 1.0
+# The first checks after growth are more frequent. Each of gRPC's threads has a heap of its own, and a flood can fill
+# one after the other within a second.
+_FAST_CHECKS = 16
+_FAST_CHECK_INTERVAL_S = 0.2
 # Trim only after this much growth. Releasing less is not worth the cost of allocating it again.
 _GROWTH_BYTES = 48 << 20
 # Memory that is still in use at that time, as during a flood, is freed later. So trim again after this many checks.
-_FOLLOW_UP_CHECKS = (2, 4, 8, 16, 32, 64, 128, 256, 512)
+_FOLLOW_UP_CHECKS = (2, 4, 8, 16, 32, 64, 128)
 _PROC_STATUS = Path("/proc/self/status")
 _RESIDENT_KIB = re.compile(rb"^RssAnon:\s*(\d+)", re.MULTILINE)
 
@@ -213,7 +216,8 @@ class HeapTrimmer:
         baseline_bytes = read_resident_bytes()
         checks_since_growth = _FOLLOW_UP_CHECKS[-1]
         while True:
-            await asyncio.sleep(_TRIM_CHECK_INTERVAL_S)
+            has_grown_recently = checks_since_growth < _FAST_CHECKS
+            await asyncio.sleep(_FAST_CHECK_INTERVAL_S if has_grown_recently else _TRIM_CHECK_INTERVAL_S)
             current_bytes = read_resident_bytes()
             has_grown = current_bytes > baseline_bytes + _GROWTH_BYTES
             checks_since_growth = 0 if has_grown else checks_since_growth + 1

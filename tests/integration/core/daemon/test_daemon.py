@@ -94,7 +94,7 @@ def test_fragmented_free_memory_is_released() -> None:
         ([100, 100, 140, 149, 100, 200, 190, 120, 180, 130], 3),
         ([100, *[140] * 300], 0),
         # The memory is still in use when it has grown, so it is released again at increasing intervals.
-        ([100, *[400] * 600], 10),
+        ([100, *[400] * 300], 8),
     ],
 )
 @in_virtual_time
