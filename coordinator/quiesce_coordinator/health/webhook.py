@@ -27,6 +27,7 @@ from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition, Con
 from quiesce_coordinator.health.monitor import HealthMonitor
 from quiesce_coordinator.health.receiver import AlarmReceiver
 from quiesce_coordinator.incidents import IncidentLog
+from quiesce_coordinator.policies.timetable import RunRetry
 
 log = structlog.get_logger("webhook")
 
@@ -38,9 +39,8 @@ _STOP_TIMEOUT_S = 3.0
 FOLLOWER_DELAY_MS = 15_000
 # If an alert log is not updated for this long, its coordinator is assumed to have stopped.
 ORPHANED_AFTER_MS = 30_000
-# The pause after a failed request. It doubles each time, up to the maximum.
-_PAUSE_MS = 5_000
-_MAX_PAUSE_MS = 60_000
+# The pauses after failed requests. A request is repeated until it succeeds.
+_RETRY = RunRetry(first_ms=5_000, max_ms=60_000)
 # The maximum number of alerts per request. The rest are sent after the next check.
 _MAX_ALERTS = 50
 
@@ -56,19 +56,19 @@ class AlertLog:
 ALERT_LOGS = define_json_class("AlertLog", AlertLog, get_key=lambda alert_log: alert_log.coordinator)
 
 
-class _Backoff:
+class _RetryTimer:
     """Delays the next request after a failure. Times are monotonic milliseconds."""
 
     def __init__(self) -> None:
         self.retry_at_ms = 0
-        self._pause_ms = _PAUSE_MS
+        self._failures = 0
 
     def record_failure(self, now_ms: int) -> None:
-        self.retry_at_ms = now_ms + self._pause_ms
-        self._pause_ms = min(2 * self._pause_ms, _MAX_PAUSE_MS)
+        self._failures += 1
+        self.retry_at_ms = now_ms + _RETRY.compute_backoff_ms(self._failures)
 
     def record_success(self) -> None:
-        self._pause_ms = _PAUSE_MS
+        self._failures = 0
 
 
 class Webhook:
@@ -93,9 +93,9 @@ class Webhook:
         self._peer_alerts: list[Alert] = []
         # When each version of a peer's log was first seen, in monotonic milliseconds.
         self._peer_writes_ms: dict[tuple[str, int], int] = {}
-        self._backoff = _Backoff()
+        self._backoff = _RetryTimer()
         # A forged alert that the receiver rejects must not delay the incidents.
-        self._incident_backoff = _Backoff()
+        self._incident_backoff = _RetryTimer()
         # The last known cluster id.
         self._cluster_id = ""
 
@@ -171,7 +171,7 @@ class Webhook:
         if await self._try_send(body, self._incident_backoff):
             self._incidents.mark_delivered(unsent, ended)
 
-    async def _try_send(self, body: dict[str, Any], backoff: _Backoff) -> bool:
+    async def _try_send(self, body: dict[str, Any], backoff: _RetryTimer) -> bool:
         """Post a request, and return whether the receiver accepted it."""
         try:
             await self._receiver.send(msgspec.json.encode(body))
