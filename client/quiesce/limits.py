@@ -314,6 +314,10 @@ HTTP_UNAUTHENTICATED_BYTES = 16 << 10
 # Size of the request headers, and of the request body.
 HTTP_HEADER_BYTES = 64 << 10
 HTTP_BODY_BYTES = RECORD_BYTES
+# Headers in a request. An empty header takes a few bytes on the wire, but about 170 in memory.
+HTTP_HEADERS = 100
+# Data that may already have arrived behind a request's headers when its turn comes, as with HTTP pipelining.
+HTTP_PIPELINED_BYTES = MEBIBYTE
 # Response size, except for exports.
 HTTP_RESPONSE_BYTES = 32 * MEBIBYTE
 # Total memory for the bodies and responses of open requests. A body counts as 32 times its size, because decoded JSON

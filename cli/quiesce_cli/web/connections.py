@@ -13,11 +13,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import h11
 import uvicorn
 from starlette.types import ASGIApp
+from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from quiesce.errors import FileUnusable, ServerOverloaded
-from quiesce.limits import HTTP_HEADER_BYTES, HTTP_HEADER_S
+from quiesce.limits import HTTP_HEADER_BYTES, HTTP_HEADER_S, HTTP_HEADERS, HTTP_PIPELINED_BYTES
 from quiesce_core.server.shares import Pool, Principal, Slot
 
 # How long open requests may continue when the server shuts down.
@@ -121,13 +123,36 @@ class CountingListener(socket.socket):
         return connection, client
 
 
+class _LimitedParser(h11.Connection):
+    """Refuses requests that would hold too much memory. uvicorn responds with 400, and closes the connection."""
+
+    def next_event(self) -> Any:
+        event = super().next_event()
+        if isinstance(event, h11.Request):
+            if len(event.headers) > HTTP_HEADERS:
+                raise h11.RemoteProtocolError("the request has too many headers")
+            # uvicorn reads from the socket again for each request, however many earlier ones are still in the buffer.
+            unparsed_data, _ = self.trailing_data
+            if len(unparsed_data) > HTTP_PIPELINED_BYTES:
+                raise h11.RemoteProtocolError("too many requests are pipelined")
+        return event
+
+
+class _LimitedProtocol(H11Protocol):
+    """uvicorn's HTTP/1.1 protocol with a `_LimitedParser`."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.conn = _LimitedParser(h11.SERVER, max_incomplete_event_size=HTTP_HEADER_BYTES)
+
+
 class HttpServer(uvicorn.Server):
     """Serves an ASGI application on a `CountingListener`. If `https` is None, connections are not encrypted."""
 
     def __init__(self, application: ASGIApp, https: ssl.SSLContext | None) -> None:
         config = uvicorn.Config(
             application,
-            http="h11",
+            http=_LimitedProtocol,
             ws="none",
             lifespan="off",
             log_config=None,
@@ -138,7 +163,6 @@ class HttpServer(uvicorn.Server):
             # Any client can forge `X-Forwarded-For`.
             proxy_headers=False,
             server_header=False,
-            h11_max_incomplete_event_size=HTTP_HEADER_BYTES,
             timeout_graceful_shutdown=SHUTDOWN_GRACE_S,
         )
         super().__init__(config)

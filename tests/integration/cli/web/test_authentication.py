@@ -14,7 +14,8 @@ from dev.harness.waiting import async_until
 from quiesce.client import AsyncClient
 from quiesce.client.access import AsyncUsers
 from quiesce.client.raw import AsyncRawClient
-from quiesce.limits import HTTP_UNAUTHENTICATED_BYTES
+from quiesce.errors import NoLeader
+from quiesce.limits import HTTP_HEADERS, HTTP_PIPELINED_BYTES, HTTP_UNAUTHENTICATED_BYTES
 from quiesce.rpc.conversion import to_model
 from quiesce.v1.access_pb2 import ROLE_READER
 from quiesce.v1.databases_pb2 import Database
@@ -102,3 +103,32 @@ async def test_idle_connections_evict_each_other_and_never_the_request_of_a_user
         monkeypatch.setattr(connections, "HTTP_HEADER_S", 0)
         assert await (await connect())[0].read() == b""
     await async_until(lambda: not server.capacity.connections.used and not server.connections)
+
+
+@pytest.mark.parametrize(("header_count", "status"), [(HTTP_HEADERS, b"200"), (HTTP_HEADERS + 1, b"400")])
+async def test_number_of_headers_is_limited(port: int, header_count: int, status: bytes) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    with contextlib.closing(writer):
+        writer.write(b"GET /ping HTTP/1.1\r\nHost: localhost\r\n" + b"a:\r\n" * (header_count - 1) + b"\r\n")
+        assert status in await reader.readline()
+
+
+async def test_pipelined_logins_cannot_fill_the_memory(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    log_ins = 0
+
+    async def fail_after_a_pause(*_: object) -> Token:
+        nonlocal log_ins
+        log_ins += 1
+        # Meanwhile, the server reads more requests.
+        await asyncio.sleep(0.001)
+        raise NoLeader
+
+    monkeypatch.setattr(AsyncUsers, "log_in", fail_after_a_pause)
+    body = b'{"user": "ada", "password": "guess"}'
+    request = b"POST /status/session HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+        writer.write(request * (20 * HTTP_PIPELINED_BYTES // len(request)))
+        while await reader.readline():
+            assert log_ins < 1_000, "the connection is still open"
+    assert log_ins
