@@ -139,13 +139,13 @@ class ServerPools:
         self.response_bytes = admission.create_pool("response_bytes", IN_FLIGHT_RESPONSES_BYTES)
         waiting_calls = admission.create_pool("unauthenticated_calls", UNAUTHENTICATED_CALLS, unauthenticated_share=1)
         self._turns = TurnQueue(waiting_calls)
-        self._closer = ConnectionCloser()
+        self.closer = ConnectionCloser()
 
     def check_headers(self, context: Context) -> None:
         """Raise InvalidRequest if a call's headers exceed the limits, and close the connection of a hostile caller."""
         headers = cast("Metadata", context.invocation_metadata() or ())
         if len(headers) > _HOSTILE_HEADERS:
-            self._closer.close_connection(context.peer())
+            self.closer.close_connection(context.peer())
         # gRPC enforces this limit itself only after the client has acknowledged the server's settings.
         if measure_headers(headers) > METADATA_BYTES:
             raise InvalidRequest(detail=f"the call's headers are larger than {METADATA_BYTES} bytes")
@@ -167,7 +167,7 @@ class ServerPools:
         """
 
         def close_connection_after(timeout_s: float) -> None:
-            timer = asyncio.get_running_loop().call_later(timeout_s, self._closer.close_connection, slot.connection)
+            timer = asyncio.get_running_loop().call_later(timeout_s, self.closer.close_connection, slot.connection)
             context.add_done_callback(cast("Any", lambda _: timer.cancel()))
 
         slot.evict = partial(close_connection_after, UNAUTHENTICATED_REQUEST_S)

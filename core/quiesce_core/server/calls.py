@@ -18,7 +18,7 @@ import contextlib
 import os
 import socket
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Container, Iterator
 from contextvars import ContextVar
 from ipaddress import ip_address
 from typing import Any, NamedTuple, Self, cast
@@ -103,11 +103,14 @@ class ConnectionCloser:
     """
 
     def __init__(self) -> None:
+        # The port that the server listens on. A caller's address alone does not identify a connection, because its host
+        # can use the same source port for a connection to the internal port.
+        self.server_port = 0
         self._peers: set[tuple[str, str]] = set()
 
     def close_connection(self, peer: str) -> None:
         """Close the connection of a context's `peer()` in the next iteration of the event loop."""
-        # One search serves all requests of an iteration, because it takes milliseconds if there are many connections.
+        # One search serves all requests of an iteration, because it takes about 13 ms with 2,000 connections.
         if not self._peers:
             asyncio.get_running_loop().call_soon(self._shut_down_sockets)
         host, port = _split_peer(peer)
@@ -116,21 +119,45 @@ class ConnectionCloser:
     def _shut_down_sockets(self) -> None:
         peers = self._peers
         self._peers = set()
-        for name in os.listdir("/dev/fd"):  # noqa: PTH208 - the names are numbers
-            # Most errors mean that the file is not a connected socket. It must not be duplicated, because closing the
-            # duplicate would release the process's locks on the file.
+        for descriptor in map(int, os.listdir("/dev/fd")):  # noqa: PTH208 - the names are numbers
+            # Most errors mean that the file is not a connected socket.
             with contextlib.suppress(OSError):
-                candidate = socket.socket(fileno=int(name))
-                try:
-                    if candidate.family in (socket.AF_INET, socket.AF_INET6):
-                        host, port, *_ = candidate.getpeername()
-                        if (_normalize_host(host), str(port)) in peers:
-                            candidate.shutdown(socket.SHUT_RDWR)
-                            # gRPC would still decode the calls that the kernel has received already.
-                            while candidate.recv(MEBIBYTE, socket.MSG_DONTWAIT):
-                                pass
-                finally:
-                    candidate.detach()
+                # Look before duplicating, because closing a duplicate releases the process's locks on a regular file.
+                if self._find_peer(descriptor) in peers:
+                    self._shut_down_socket(descriptor, peers)
+
+    def _shut_down_socket(self, descriptor: int, peers: Container[tuple[str, str]]) -> None:
+        # One of gRPC's threads may close the descriptor at any time, and reuse its number for an innocent connection.
+        # A duplicate always refers to the same socket.
+        duplicate = os.dup(descriptor)
+        try:
+            if self._find_peer(duplicate) in peers:
+                with _borrow_socket(duplicate) as connection:
+                    connection.shutdown(socket.SHUT_RDWR)
+                    # gRPC would still decode the calls that the kernel has received already.
+                    while connection.recv(MEBIBYTE, socket.MSG_DONTWAIT):
+                        pass
+        finally:
+            os.close(duplicate)
+
+    def _find_peer(self, descriptor: int) -> tuple[str, str] | None:
+        """Return the caller's host and port if a socket is a connection to this server. Raises OSError."""
+        with _borrow_socket(descriptor) as candidate:
+            is_ip = candidate.family in (socket.AF_INET, socket.AF_INET6)
+            if not is_ip or candidate.getsockname()[1] != self.server_port:
+                return None
+            host, port, *_ = candidate.getpeername()
+        return _normalize_host(host), str(port)
+
+
+@contextlib.contextmanager
+def _borrow_socket(descriptor: int) -> Iterator[socket.socket]:
+    """Yield a socket object that leaves its descriptor open. Raises OSError if the file is not a socket."""
+    borrowed = socket.socket(fileno=descriptor)
+    try:
+        yield borrowed
+    finally:
+        borrowed.detach()
 
 
 def _normalize_host(host: str) -> str:

@@ -210,6 +210,7 @@ class RpcServer:
         if port == 0:
             raise AddressInUse(address=self.address, detail="could not bind to the address")
         self._port = port
+        self.pools.closer.server_port = port
         return port
 
     async def start(self, services: Iterable[str], *, batched_methods: Collection[str] = ()) -> int:
