@@ -191,10 +191,7 @@ class RunningCoordinator:
         self._server = RpcServer(config.listen)
         # User accounts are stored in the cluster, so the coordinator asks the nodes and caches their answers.
         if (authorizer := self._server.authorizer) is not None:
-            callers = CallerCache(client.users)
-            authorizer.authenticate_user = callers.find_caller
-            authorizer.find_cached_user = callers.find_cached_caller
-            authorizer.reauthenticate_user = callers.refresh_caller
+            authorizer.users = CallerCache(client.users)
 
         self._leadership = Leadership(
             client, holder=config.own_name, address=config.own_address, clock_ms=lambda: read_clocks().mono_ms

@@ -692,9 +692,7 @@ class RunningNode:
         change_log_pb2_grpc.add_ChangeLogServicer_to_server(changes, clients)
 
         if server.authorizer is not None:
-            server.authorizer.authenticate_user = tokens.authenticate
-            server.authorizer.find_cached_user = tokens.find_cached_caller
-            server.authorizer.get_current_user = tokens.get_current_caller
+            server.authorizer.users = tokens
 
         # These calls use a separate pool, so that a client at its request limit can still discover the members.
         node_intake = server.create_intake(server.intake.calls, wrap_handler=self._forwarder.wrap_handler)

@@ -26,7 +26,7 @@ from quiesce.v1 import query_pb2, query_pb2_grpc, records_pb2
 from quiesce_cli.web.capacity import WebCapacity
 from quiesce_cli.web.record_json import convert_rid_strings, decode_submitted_document
 from quiesce_cli.web.sessions import WebSessions
-from quiesce_core.server.access import CALLER, Authorizer, Caller
+from quiesce_core.server.access import CALLER, Authorizer, Caller, UserDirectory
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context, get_peer_host
 from quiesce_core.server.server import RpcServer
@@ -41,7 +41,7 @@ _ROW_OVERHEAD_BYTES = 6
 _CALLER_TTL_S = 10.0
 
 
-class QueryService(query_pb2_grpc.QueryServicer):
+class QueryService(query_pb2_grpc.QueryServicer, UserDirectory):
     """Executes statements in this process, using the caller's token to access the cluster.
 
     Args:
@@ -67,11 +67,12 @@ class QueryService(query_pb2_grpc.QueryServicer):
         ca = self._credentials["ca"]
         # The system's authorities vouch for the ingress, and must never make a caller a daemon.
         authorizer = Authorizer(TrustedAuthorities(Path(ca)).load_certificates if ca else lambda: b"")
-        authorizer.authenticate_user = self._find_caller
+        authorizer.users = self
         return authorizer
 
-    async def _find_caller(self, token: str, _confirmed: bool) -> Caller:
-        # `_confirmed` can be ignored, because the nodes confirm the token on each of the statement's reads and writes.
+    async def authenticate(self, token: str, confirmed: bool) -> Caller:  # noqa: ARG002
+        """Return the user that a token belongs to. Raises NotAuthenticated."""
+        # `confirmed` can be ignored, because the nodes confirm the token on each of the statement's reads and writes.
         with self._use_client(token) as client:
             return await load_in_task((self, client), lambda: self._get_or_fetch_caller(client))
 

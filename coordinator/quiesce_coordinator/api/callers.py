@@ -6,14 +6,14 @@ import time
 
 from quiesce.caching import load_in_task
 from quiesce.client.access import AsyncUsers
-from quiesce_core.server.access import Caller
+from quiesce_core.server.access import Caller, UserDirectory
 
 # A revoked token can call the methods that need no confirmed token, such as monitoring, until its cache entry expires.
 _TOKEN_CACHE_TTL_S = 10.0
 _MAX_CACHED_TOKENS = 1_000
 
 
-class CallerCache:
+class CallerCache(UserDirectory):
     """Resolves tokens to users through the cluster, and caches each result for a few seconds."""
 
     def __init__(self, users: AsyncUsers) -> None:
@@ -26,7 +26,7 @@ class CallerCache:
         caller, expires_s = self._cache.get((token, confirmed), (None, 0.0))
         return caller if expires_s >= time.monotonic() else None
 
-    async def find_caller(self, token: str, confirmed: bool) -> Caller:
+    async def authenticate(self, token: str, confirmed: bool) -> Caller:
         """Return the user that a token belongs to.
 
         With `confirmed`, a response from a node that is partitioned from the cluster is not accepted.
@@ -37,10 +37,12 @@ class CallerCache:
         """
         return await load_in_task((self, token, confirmed), lambda: self._get_or_fetch_caller(token, confirmed))
 
-    async def refresh_caller(self, token: str, confirmed: bool) -> Caller:
-        """Like `find_caller`, but with `confirmed`, the result reflects every revocation before this call."""
+    async def reauthenticate(self, token: str, confirmed: bool) -> Caller:
+        """Like `authenticate`, but with `confirmed`, the result reflects every revocation before this call."""
+        if not confirmed:
+            return await self.authenticate(token, confirmed)
         # A lookup that is already running cannot be shared, because it may have begun before the revocation.
-        return await (self._fetch_caller if confirmed else self.find_caller)(token, confirmed)
+        return await self._fetch_caller(token, confirmed)
 
     async def _get_or_fetch_caller(self, token: str, confirmed: bool) -> Caller:
         return self.find_cached_caller(token, confirmed) or await self._fetch_caller(token, confirmed)

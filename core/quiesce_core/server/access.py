@@ -18,6 +18,7 @@ import hashlib
 import inspect
 import secrets
 import time
+from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -327,9 +328,11 @@ def check_not_revoked(*, has_started: bool = False) -> None:
     if the call may already have changed something.
     """
     for call in USER_CALLS.get():
-        get_current_user = call.authorizer.get_current_user
+        users = call.authorizer.users
+        if not isinstance(users, LocalUserDirectory):
+            continue
         try:
-            if get_current_user is not None and (user := get_current_user(call.token)) is not call.caller:
+            if (user := users.get_current_caller(call.token)) is not call.caller:
                 call.check_still_allowed(user)
         except QuiesceError:
             with call.wrap_late_refusal() if has_started else nullcontext():
@@ -367,6 +370,33 @@ class _VerifiedToken(NamedTuple):
     expires_s: float
 
 
+class UserDirectory(ABC):
+    """Resolves the tokens of users for an `Authorizer`.
+
+    If `confirmed` is true, a quorum must have confirmed the token recently.
+    """
+
+    @abstractmethod
+    async def authenticate(self, token: str, confirmed: bool) -> Caller:
+        """Return the user that a token belongs to. Raises NotAuthenticated, or QuiesceError during an outage."""
+
+    def find_cached_caller(self, _token: str, _confirmed: bool, /) -> Caller | None:
+        """Like `authenticate`, but return None instead of querying the cluster."""
+        return None
+
+    async def reauthenticate(self, token: str, confirmed: bool) -> Caller:
+        """Like `authenticate`, for a call that is already open. A directory whose cache may be stale bypasses it."""
+        return await self.authenticate(token, confirmed)
+
+
+class LocalUserDirectory(UserDirectory):
+    """The directory of a node, which has its own copy of the accounts."""
+
+    @abstractmethod
+    def get_current_caller(self, token: str) -> Caller:
+        """Return the user that a token belongs to, as far as this node has applied the log. Raises NotAuthenticated."""
+
+
 class Authorizer:
     """Authenticates a server's callers, and periodically rechecks their open streams.
 
@@ -374,23 +404,15 @@ class Authorizer:
         authorities: returns the certificates of the authorities that issue daemon certificates.
 
     Attributes:
-        authenticate_user: resolves a user's token, or raises NotAuthenticated. If its second argument is true, a quorum
-            must have confirmed the token recently. Until this attribute is set, only daemons can authenticate.
-        find_cached_user: like `authenticate_user`, but returns None instead of querying the cluster.
-        reauthenticate_user: replaces `authenticate_user` for open calls, on a server that has a cache to bypass.
-        get_current_user: resolves a token that was valid before, without waiting, or raises NotAuthenticated. Only
-            nodes can do this.
+        users: resolves the tokens of users. Until this attribute is set, only daemons can authenticate.
     """
 
     def __init__(self, authorities: Callable[[], bytes]) -> None:
         self._authorities = authorities
         # Buffers the first entries until the daemon starts `audit.run`.
         self.audit = AuditTrail()
-        self.authenticate_user: Callable[[str, bool], Awaitable[Caller]] | None = None
-        self.find_cached_user: Callable[[str, bool], Caller | None] | None = None
-        self.reauthenticate_user: Callable[[str, bool], Awaitable[Caller]] | None = None
-        self.get_current_user: Callable[[str], Caller] | None = None
-        # Builds the error that users get until `authenticate_user` is set.
+        self.users: UserDirectory | None = None
+        # Builds the error that users get until `users` is set.
         self.build_not_ready_error: Callable[[], QuiesceError] = NoLeader
         self._token_cache: dict[str, _VerifiedToken] = {}
         self.streams: set[UserStream] = set()
@@ -424,14 +446,14 @@ class Authorizer:
         # A token that was valid before is no forgery, so it is verified again without waiting behind a flood.
         if token in self._token_cache:
             return self._authenticate_daemon(token)
-        if self.find_cached_user and (caller := self.find_cached_user(token, confirmed)) is not None:
+        if self.users is not None and (caller := self.users.find_cached_caller(token, confirmed)) is not None:
             return caller
         async with limit(context):
             if is_daemon_token(token):
                 return self._authenticate_daemon(token)
-            if self.authenticate_user is None:
+            if self.users is None:
                 raise self.build_not_ready_error()
-            return await self.authenticate_user(token, confirmed)
+            return await self.users.authenticate(token, confirmed)
 
     def _authenticate_daemon(self, token: str) -> Caller:
         cached = self._token_cache.get(token)
@@ -476,10 +498,10 @@ class UserCall:
 
     async def confirm(self, context: Context) -> None:
         """Authenticate the user again, and update `CALLER`. Raises the same errors as `confirm_caller`."""
-        authenticate = self.authorizer.reauthenticate_user or self.authorizer.authenticate_user
-        assert authenticate is not None  # noqa: S101 - it has admitted the call
+        users = self.authorizer.users
+        assert users is not None  # noqa: S101 - it has admitted the call
         try:
-            user = await authenticate(self.token, self.access.needs_confirmed_token)
+            user = await users.reauthenticate(self.token, self.access.needs_confirmed_token)
             if user is not self.caller:
                 self.check_still_allowed(user)
                 CALLER.set(user)
@@ -626,7 +648,7 @@ class MethodAccess:
 
     def wrap_with_tracking(self, handler: Callable[[Any, Context], Any]) -> Callable[[Any, Context], Any]:
         """Wrap a unary handler so that it is tracked like a stream, unless the server can use `check_not_revoked`."""
-        if self._authorizer is None or self._authorizer.get_current_user is not None:
+        if self._authorizer is None or isinstance(self._authorizer.users, LocalUserDirectory):
             return handler
 
         async def track_unary_call(request: Any, context: Context) -> Any:

@@ -40,7 +40,16 @@ from quiesce.text import clock_ms
 from quiesce.v1 import records_pb2, users_pb2, users_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_USERS
 from quiesce.v1.users_pb2 import Token, TokenInfo, User
-from quiesce_core.server.access import CALLER, FIRST_ADMIN, KEY_HOLDER, ROLE_RIGHTS, Caller, generate_token, hash_token
+from quiesce_core.server.access import (
+    CALLER,
+    FIRST_ADMIN,
+    KEY_HOLDER,
+    ROLE_RIGHTS,
+    Caller,
+    LocalUserDirectory,
+    generate_token,
+    hash_token,
+)
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context, find_origin, get_remaining_timeout_s
 from quiesce_core.server.log_in_delays import LogInDelays, LogInSource
@@ -77,7 +86,7 @@ _TOKEN_REFRESH_TIMEOUT_S = 2.0
 TOKEN_TRUST_S = 10.0
 
 
-class UserTokens:
+class UserTokens(LocalUserDirectory):
     """Resolves tokens to users for the server's `Authorizer`, using an in-memory index of the replicated accounts."""
 
     def __init__(

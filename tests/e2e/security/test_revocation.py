@@ -62,7 +62,7 @@ def open_call(channel: grpc.Channel, method: str, token: str) -> tuple[Any, Call
     return call, send_request
 
 
-def is_of_coordinator(method: str) -> bool:
+def is_coordinator_method(method: str) -> bool:
     return method.split("/")[1].rpartition(".")[2] in COORDINATOR_SERVICES
 
 
@@ -70,10 +70,12 @@ def send_request_late(
     cluster: Cluster, method: str, token: str, revoke: Callable[[], object]
 ) -> grpc.StatusCode | None:
     """Open a call, run `revoke` once the call is admitted, and only then send the request. Return the refusal."""
-    if is_of_coordinator(method):
-        address, probe = cluster.coordinator_address, "/quiesce.v1.Snapshots/Delete"
+    if is_coordinator_method(method):
+        address = cluster.coordinator_address
+        probe = "/quiesce.v1.Snapshots/Delete"
     else:
-        address, probe = cluster.members[cluster.leader()], "/quiesce.v1.Users/WhoAmI"
+        address = cluster.members[cluster.leader()]
+        probe = "/quiesce.v1.Users/WhoAmI"
     with channel_to(address) as channel:
         call, send_request = open_call(channel, method, token)
         # The server admits the calls of a connection in order.
@@ -90,7 +92,7 @@ def test_every_method_refuses_a_request_that_arrives_after_the_revocation(
     for method in list_methods(PUBLIC_PACKAGE):
         access = MethodAccess(None, method)
         # A coordinator caches tokens for monitoring and repairs. `quiesce web` passes the token on to the nodes.
-        is_cached = is_of_coordinator(method) and not access.needs_confirmed_token
+        is_cached = is_coordinator_method(method) and not access.needs_confirmed_token
         if access.required_right == RIGHT_PUBLIC or is_cached or ".Query/" in method:
             continue
         token = people.users.create_token(user).token
@@ -112,9 +114,8 @@ def test_request_that_arrives_after_a_change_of_its_user_is_refused(
 ) -> None:
     for method in [*REQUESTS, "/quiesce.v1.Snapshots/Delete"]:
         token = people.users.create_token(user).token
-        assert send_request_late(cluster, method, token, lambda: people.users.update(user, **change)) is expected, (
-            method
-        )
+        code = send_request_late(cluster, method, token, lambda: people.users.update(user, **change))
+        assert code is expected, method
         people.users.update(user, roles=["admin"], databases=[], locked=False)
 
 
@@ -162,9 +163,8 @@ def test_queued_backups_of_a_deleted_user_are_cancelled(cluster: Cluster, people
         queued = {"keys": backups.create().id}
         for name in (user, "cron"):
             token = people.users.create_token(name).token
-            queued[name] = (
-                stack.enter_context(Coordinator(cluster.coordinator_address, token=token)).backups.create().id
-            )
+            coordinator = stack.enter_context(Coordinator(cluster.coordinator_address, token=token))
+            queued[name] = coordinator.backups.create().id
 
         # Logging out does not cancel a backup.
         people.users.revoke_tokens("cron")

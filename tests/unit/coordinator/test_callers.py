@@ -18,6 +18,6 @@ async def test_concurrent_calls_share_the_lookup_of_their_own_token() -> None:
     cache = CallerCache(SimpleNamespace(who_am_i=who_am_i))
     distinct_calls = [("a", False), ("a", True), ("b", False)]
     calls = distinct_calls * 10
-    callers = await asyncio.gather(*(cache.find_caller(token, confirmed) for token, confirmed in calls))
+    callers = await asyncio.gather(*(cache.authenticate(token, confirmed) for token, confirmed in calls))
     assert [caller.name for caller in callers] == [f"owner of {token}" for token, _ in calls]
     assert lookups == distinct_calls

@@ -227,9 +227,8 @@ def test_manifest_is_locked_after_publisher_crash(address: str, monkeypatch: pyt
         check_locks(repository, manifest, clock_ms(), lambda _done, _total: None)
     # The next coordinator finds out that the snapshot is published.
     assert not repository.withdraw_snapshot("s1", "test")
-    assert (
-        check_locks(repository, manifest, clock_ms(), lambda _done, _total: None) >= clock_ms() + DAYS * DAY_MS - 60_000
-    )
+    locked_until_ms = check_locks(repository, manifest, clock_ms(), lambda _done, _total: None)
+    assert locked_until_ms >= clock_ms() + DAYS * DAY_MS - 60_000
 
 
 def test_a_snapshot_that_cannot_be_locked_is_not_published(address: str, monkeypatch: pytest.MonkeyPatch) -> None:

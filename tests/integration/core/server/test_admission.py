@@ -37,6 +37,7 @@ from quiesce_core.server import access, admission, receiving
 from quiesce_core.server.access import Caller
 from quiesce_core.server.measurements import get_cancellation_code
 from quiesce_core.server.server import RpcServer
+from tests.support.core.user_directory import FakeUserDirectory
 
 MIB = 1 << 20
 
@@ -544,7 +545,7 @@ async def test_a_stream_ends_if_its_user_loses_the_right_to_it(monkeypatch: pyte
                 await asyncio.sleep(0.001)
 
     guard = access.Authorizer(lambda: b"")
-    guard.authenticate_user = find
+    guard.users = FakeUserDirectory(find)
     server = RpcServer("127.0.0.1:0", credentials=lambda: None, make_authorizer=lambda: guard)
     records_pb2_grpc.add_RecordsServicer_to_server(Endless(), server.grpc)
     async with open_channel(f"127.0.0.1:{await server.start([])}") as channel:
@@ -574,7 +575,7 @@ async def test_denied_calls_are_audited_with_their_request_if_it_arrives(batched
         return Caller.from_user(User(name="eve", roles=[ROLE_READER]))
 
     authorizer = access.Authorizer(lambda: b"")
-    authorizer.authenticate_user = find_reader
+    authorizer.users = FakeUserDirectory(find_reader)
     server = RpcServer("127.0.0.1:0", credentials=lambda: None, make_authorizer=lambda: authorizer)
     databases_pb2_grpc.add_DatabasesServicer_to_server(databases_pb2_grpc.DatabasesServicer(), server.grpc)
     metadata = ((AUTHORIZATION, f"{BEARER}token"),)

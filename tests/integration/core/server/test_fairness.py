@@ -1,9 +1,10 @@
 """Every method of the protocol is admitted by its caller's share, and no caller can take the share of another."""
 
 import asyncio
+import socket
 import time
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from typing import Any
 
 import grpc
@@ -23,6 +24,7 @@ from quiesce.v1.users_pb2 import User
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server import access, admission, receiving, server
 from quiesce_core.server.access import ALL_RIGHTS, Authorizer, Caller, get_required_right
+from quiesce_core.server.calls import ConnectionCloser
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import (
     OWN_WORK,
@@ -34,6 +36,7 @@ from quiesce_core.server.shares import (
     ProcessorBudget,
     TurnQueue,
 )
+from tests.support.core.user_directory import FakeUserDirectory
 from tests.support.e2e.frames import Connection, frame_message
 
 CHECK = "/grpc.health.v1.Health/Check"
@@ -52,8 +55,7 @@ class EndlessServer(grpc.GenericRpcHandler):
 
     def __init__(self, *, has_guard: bool = True, batched_methods: tuple[str, ...] = ()) -> None:
         guard = Authorizer(lambda: b"")
-        guard.find_cached_user = lambda token, _: CALLERS.get(token)
-        guard.authenticate_user = self._ask_cluster
+        guard.users = FakeUserDirectory(self._ask_cluster, CALLERS)
         self.rpc = RpcServer("127.0.0.1:0", lambda: None, lambda: guard if has_guard else None)
         self.rpc.grpc.add_generic_rpc_handlers([self])
         self.pools = {pool.name: pool for pool in self.rpc.admission}
@@ -91,8 +93,6 @@ class EndlessServer(grpc.GenericRpcHandler):
         await asyncio.Event().wait()
 
     async def _ask_cluster(self, token: str, _confirmed: bool) -> Caller:
-        if token in CALLERS:
-            return CALLERS[token]
         if token == "revoked":
             raise NotAuthenticated(detail="the token is revoked")
         await asyncio.Event().wait()
@@ -256,6 +256,29 @@ async def test_oversized_headers_close_only_their_connection(batched_methods: tu
         assert isinstance(await read_error(call), InvalidRequest)
         await endless.rpc.set_serving("", False)
         assert await watch.read()
+
+
+async def test_connection_from_the_same_address_to_another_port_stays_open() -> None:
+    with ExitStack() as cleanup:
+        source_port = 0
+        accepted = []
+        for _ in range(2):
+            listener = cleanup.enter_context(socket.create_server(("127.0.0.1", 0)))
+            client = cleanup.enter_context(socket.socket())
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            client.bind(("127.0.0.1", source_port))
+            client.connect(listener.getsockname())
+            _, source_port = client.getsockname()
+            accepted.append(cleanup.enter_context(listener.accept()[0]))
+        to_server, to_other_port = accepted
+
+        closer = ConnectionCloser()
+        _, closer.server_port = to_server.getsockname()
+        closer.close_connection(f"ipv4:127.0.0.1:{source_port}")
+        await asyncio.sleep(0)
+        with pytest.raises(BrokenPipeError):
+            to_server.send(b"x")
+        assert to_other_port.send(b"x") == 1
 
 
 @pytest.mark.parametrize(

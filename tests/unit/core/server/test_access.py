@@ -58,6 +58,7 @@ from quiesce_core.server.access import (
 )
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.daemon_certificate import ON_BEHALF_OF_VARIABLE, DaemonCertificate
+from tests.support.core.user_directory import FakeUserDirectory
 from tests.support.virtual_time import in_virtual_time
 
 
@@ -284,7 +285,7 @@ async def test_token_expiry_in_mutating_stream_is_not_reported_as_not_applied(
 ) -> None:
     guard = Authorizer(lambda: b"")
     expired = NotAuthenticated(detail="the token has expired")
-    guard.authenticate_user = AsyncMock(side_effect=[Caller("ada", ROLE_RIGHTS[ROLE_ADMIN]), expired])
+    guard.users = FakeUserDirectory(AsyncMock(side_effect=[Caller("ada", ROLE_RIGHTS[ROLE_ADMIN]), expired]))
     access = MethodAccess(guard, f"/quiesce.v1.{method}")
     await access.authorize_call(build_context_with_token())
     require_right(used_right)
@@ -312,7 +313,7 @@ async def test_running_export_survives_long_applies_but_not_a_lasting_partition(
         return ada
 
     guard = Authorizer(lambda: b"")
-    guard.authenticate_user = confirm_token
+    guard.users = FakeUserDirectory(confirm_token)
     access = MethodAccess(guard, "/quiesce.v1.OrientDbFiles/Export")
     await access.authorize_call(build_context_with_token())
     checks = asyncio.create_task(guard.reauthorize_streams())

@@ -355,8 +355,9 @@ async def test_node_that_is_cut_off_stops_trusting_its_tokens(monkeypatch: pytes
         return True
 
     monkeypatch.setattr(users, "time", SimpleNamespace(monotonic=lambda: now_s))
-    node.open_view, guard = open_view, Authorizer(lambda: b"")
-    guard.authenticate_user = users.UserTokens(node, node, barriers).authenticate
+    node.open_view = open_view
+    guard = Authorizer(lambda: b"")
+    guard.users = users.UserTokens(node, node, barriers)
     assert await is_admitted("Records/Scan")
     now_s = users.TOKEN_TRUST_S
     has_majority = False
