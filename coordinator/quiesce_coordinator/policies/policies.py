@@ -100,12 +100,14 @@ class BackupPolicy:
     copies: tuple[CopyState, ...] = ()
     # The lease epoch of the latest successful backup that is recorded here. Unlike times, epochs never go backwards.
     last_epoch: int = 0
+    # When the settings were created or last changed, in Unix milliseconds. 0 if version 0.6.0 has stored the policy.
+    changed_ms: int = 0
 
     @classmethod
     def from_spec(cls, spec: PolicySpec, now_ms: int) -> BackupPolicy:
         """Return a new policy whose schedules start at `now_ms`."""
         runs = PolicyRuns(Timetable(decided_ms=now_ms), since_ms=now_ms)
-        return cls(spec, runs, drills=runs if spec.HasField("drill") else None)
+        return cls(spec, runs, drills=runs if spec.HasField("drill") else None, changed_ms=now_ms)
 
     @property
     def paused(self) -> bool:
@@ -209,7 +211,9 @@ class BackupPolicy:
 
         # Drills use the newest snapshot in the first repository. A new first repository has none yet.
         last_snapshot_id = self.last_snapshot_id if spec.repository == self.spec.repository else ""
-        policy = replace(self, spec=spec, backups=backups, drills=drills, last_snapshot_id=last_snapshot_id)
+        policy = replace(
+            self, spec=spec, backups=backups, drills=drills, last_snapshot_id=last_snapshot_id, changed_ms=now_ms
+        )
         return policy.with_event(now_ms, f"changed: {', '.join(list_changed_fields(self.spec, spec))}")
 
     def with_paused(self, paused: bool, now_ms: int) -> BackupPolicy:

@@ -178,7 +178,9 @@ class TamperWatch:
         contents = await repository.run_blocking(lambda: _read_contents(window, now_ms))
         specs = {policy.spec.name: policy.spec for policy in policies}
         if location not in self._memories:
-            earlier = await repository.run_blocking(lambda: _add_recent_deletions(window.repository, contents))
+            earlier = await repository.run_blocking(
+                lambda: _add_recent_deletions(window.repository, contents, policies)
+            )
             self._memories.setdefault(location, _Memory(earlier, specs, began_s))
 
         memory = self._memories[location]
@@ -283,15 +285,21 @@ def _read_contents(window: RecoveryWindow, now_ms: int) -> _Contents:
     return _Contents(window.repository.protection, snapshots, _describe_pins(pins, window.manifests))
 
 
-def _add_recent_deletions(repository: Repository, contents: _Contents) -> _Contents:
+def _add_recent_deletions(repository: Repository, contents: _Contents, policies: Sequence[BackupPolicy]) -> _Contents:
     """Return what a repository contained before its recent deletions. Only a locked bucket can tell."""
     if repository.locking is None:
         return contents
     # Imported lazily, because the S3 library is slow to load.
     from quiesce_core.repository.maintenance.locks import read_recent_deletions
 
+    changes_ms = {policy.spec.name: policy.changed_ms for policy in policies}
+
+    def has_known_rules(manifest: Manifest, deleted_ms: int) -> bool:
+        # The rules from before a policy's last change, or of a deleted policy, may have allowed the deletion.
+        return not manifest.policy or deleted_ms >= changes_ms.get(manifest.policy, math.inf)
+
     try:
-        manifests, pins = read_recent_deletions(repository)
+        manifests, pins = read_recent_deletions(repository, has_known_rules)
     except RepositoryUnreachable:
         raise
     except RepositoryUnusable as error:

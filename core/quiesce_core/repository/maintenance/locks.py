@@ -210,8 +210,11 @@ class RecentDeletions(NamedTuple):
     pins: list[Pin]
 
 
-def read_recent_deletions(repository: Repository) -> RecentDeletions:
-    """Return what was deleted in the last day of activity in a locked repository. Raises RepositoryUnusable."""
+def read_recent_deletions(repository: Repository, is_relevant: Callable[[Manifest, int], bool]) -> RecentDeletions:
+    """Return what was deleted in the last day of activity in a locked repository. Raises RepositoryUnusable.
+
+    `is_relevant` selects snapshots, given the manifest and the bucket's time of the deletion in Unix milliseconds.
+    """
     bucket = _LockedBucket(repository, replaced_names=set())
     histories = bucket.list_manifest_histories()
     if not histories:
@@ -222,8 +225,12 @@ def read_recent_deletions(repository: Repository) -> RecentDeletions:
     def is_recent_deletion(history: History) -> bool:
         return history[0].is_delete_marker and history[0].modified >= since
 
-    snapshots = map(bucket.read_snapshot, filter(is_recent_deletion, histories))
-    manifests = [snapshot.manifest for snapshot in snapshots if snapshot is not None]
+    manifests = []
+    for history in filter(is_recent_deletion, histories):
+        snapshot = bucket.read_snapshot(history)
+        deleted_ms = int(1000 * history[0].modified.timestamp())
+        if snapshot is not None and is_relevant(snapshot.manifest, deleted_ms):
+            manifests.append(snapshot.manifest)
     pin_prefixes = tuple(f"{storage.PINS}/{manifest.snapshot_id}." for manifest in manifests)
     pin_histories = bucket.versions.list_histories(storage.PINS, lambda name: name.startswith(pin_prefixes))
     pins = map(bucket.read_pin, filter(is_recent_deletion, pin_histories.values()))

@@ -327,6 +327,24 @@ async def test_deletion_is_reported_unless_retention_explains_it(site: LockedSit
         assert site.describe_incidents().count("s3-kept") == 1
 
 
+@pytest.mark.parametrize("deletes_policy", [False, True])
+async def test_restart_does_not_judge_old_deletions_by_new_rules(site: LockedSite, deletes_policy: bool) -> None:
+    spec = make_spec("nightly", every_ms=DAY_MS)
+    spec.retention.keep_last = 1
+    policy = BackupPolicy.from_spec(spec, site.now_ms)
+    for name in ("s1-expired", "s2-kept"):
+        site.back_up(name, policy="nightly")
+    remove_for_operator(site.repository, "s1-expired", force=True, now_ms=site.now_ms)
+
+    if not deletes_policy:
+        longer_spec = make_spec("nightly", every_ms=DAY_MS)
+        longer_spec.retention.keep_last = 10
+        await site.context.policies.put(None, policy.with_spec(longer_spec, clock_ms() + 1_000))
+    site.restart_coordinator()
+    assert not await site.run_upkeep()
+    assert not site.describe_incidents()
+
+
 @pytest.mark.promise("P19", fault="the renewal of locks stops")
 async def test_overdue_renewal_is_a_condition_although_no_upkeep_runs(site: LockedSite) -> None:
     manifest = site.back_up("s1")
