@@ -2448,6 +2448,7 @@ class User(Model[users_pb2.User], message=users_pb2.User):
         locked: ``bool``. If true, the user cannot log in, and existing tokens are rejected.
         created: ``datetime | None``.
         tokens: ``list[TokenInfo]``.
+        has_password: ``bool``. Whether the user has a password. Set only in responses, and never by version 0.6.0.
     """
 
     name: str
@@ -2456,6 +2457,7 @@ class User(Model[users_pb2.User], message=users_pb2.User):
     locked: bool
     created: datetime | None
     tokens: list[TokenInfo]
+    has_password: bool
 
 
 class VerifyProgress(Model[snapshots_pb2.VerifyProgress], message=snapshots_pb2.VerifyProgress):

@@ -73,8 +73,9 @@ class LastAdministrator(NotApplied, status=Status.FAILED_PRECONDITION):
 
     template = (
         "User `{user}` is the last administrator of all databases who can log in, and cannot be deleted, demoted, "
-        "restricted or locked. First create another administrator: see `quiesce users create --help`. To "
-        "make the change anyway, use the cluster's keys: set QUIESCE_CERTIFICATES to a daemon's certificate directory."
+        "restricted or locked. First create another administrator with a password or a token that never expires: "
+        "see `quiesce users create --help`. To make the change anyway, use the cluster's keys: set "
+        "QUIESCE_CERTIFICATES to a daemon's certificate directory."
     )
 
 

@@ -30,10 +30,13 @@ class User(_message.Message):
     LOCKED_FIELD_NUMBER: _builtins.int
     CREATED_MS_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
+    HAS_PASSWORD_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     locked: _builtins.bool
     """If true, the user cannot log in, and existing tokens are rejected."""
     created_ms: _builtins.int
+    has_password: _builtins.bool
+    """Whether the user has a password. Set only in responses, and never by version 0.6.0."""
     @_builtins.property
     def roles(self) -> _containers.RepeatedScalarFieldContainer[_access_pb2.Role.ValueType]: ...
     @_builtins.property
@@ -51,10 +54,11 @@ class User(_message.Message):
         locked: _builtins.bool = ...,
         created_ms: _builtins.int = ...,
         tokens: _abc.Iterable[Global___TokenInfo] | None = ...,
+        has_password: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "databases", b"databases", "locked", b"locked", "name", b"name", "roles", b"roles", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "databases", b"databases", "has_password", b"has_password", "locked", b"locked", "name", b"name", "roles", b"roles", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -211,7 +211,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
             else:
                 caller = await self._tokens.authenticate(request.token, confirmed=False)
         account = self._state.store.state.accounts.get(caller.name)
-        return _hide_token_hashes(account.user) if account is not None else User(name=caller.name)
+        return _describe_account(account) if account is not None else User(name=caller.name)
 
     async def Create(self, request: users_pb2.CreateUserRequest, context: Context) -> User:
         """Create a user."""
@@ -298,7 +298,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
         # A coordinator cancels the backups of users who are missing here.
         await self._proposals.wait_for_earlier_leaders(get_remaining_timeout_s(context))
         accounts = self._state.store.state.accounts
-        all_users = (_hide_token_hashes(accounts[name].user) for name in sorted(accounts))
+        all_users = (_describe_account(accounts[name]) for name in sorted(accounts))
         users, token = paginate(request, filter(_may_manage, all_users), lambda user: user.name)
         return users_pb2.ListUsersResponse(users=users, next_page_token=token)
 
@@ -425,14 +425,15 @@ class UsersService(users_pb2_grpc.UsersServicer):
                 if not isinstance(error, UserChanged) or attempt == _MAX_CHANGE_ATTEMPTS - 1:
                     raise
                 continue
-            return _hide_token_hashes(changed.user)
+            return _describe_account(changed)
         raise AssertionError  # unreachable, because the last attempt returns or raises
 
 
-def _hide_token_hashes(stored_user: User) -> User:
-    """Return a copy of a user for a response, with each token hash shortened to its public id."""
+def _describe_account(account: Account) -> User:
+    """Return an account's user for a response, with each token hash shortened to its public id."""
     user = User()
-    user.CopyFrom(stored_user)
+    user.CopyFrom(account.user)
+    user.has_password = bool(account.password_hash)
     for info in user.tokens:
         info.id = info.id[:_TOKEN_ID_CHARACTERS]
     return user

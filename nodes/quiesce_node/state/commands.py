@@ -353,9 +353,8 @@ def check_administrator_remains(accounts: Mapping[str, Account], request: Change
     if account is None or not _is_administrator(account) or stays_administrator:
         return
     successors = [other for other in accounts.values() if other.user.name != name and _is_administrator(other)]
-    if _has_credentials(account):
-        # An account that has just been created with `--no-password` cannot be used yet.
-        successors = list(filter(_has_credentials, successors))
+    if account.password_hash or account.user.tokens:
+        successors = list(filter(_has_permanent_credentials, successors))
     if not successors:
         raise LastAdministrator(user=name)
 
@@ -365,8 +364,9 @@ def _is_administrator(account: Account) -> bool:
     return ROLE_ADMIN in user.roles and not user.databases and not user.locked
 
 
-def _has_credentials(account: Account) -> bool:
-    return bool(account.password_hash or account.user.tokens)
+def _has_permanent_credentials(account: Account) -> bool:
+    # A token with an expiry does not count even while it is valid, because it would only postpone the lockout.
+    return bool(account.password_hash) or any(not token.expires_ms for token in account.user.tokens)
 
 
 def _apply_index_build_step(working: WorkingState, request: BuildIndex, position: CommandPosition) -> None:

@@ -14,7 +14,7 @@ import pytest
 from dev.harness.cli import refused
 from dev.harness.protocol import INTERNAL_PACKAGE, list_methods
 from dev.harness.waiting import until
-from quiesce.errors import LastAdministrator, NotAuthenticated
+from quiesce.errors import ConfirmationRequired, LastAdministrator, NotAuthenticated
 from tests.support.e2e.production import NAME, Production, open_empty_site
 
 pytestmark = [pytest.mark.promise("P14"), pytest.mark.timeout(400)]
@@ -79,12 +79,30 @@ def test_first_admin_is_listed_is_no_daemon_and_stays_deleted(site: Production) 
     refused(site.try_run("users"), NotAuthenticated)
 
 
+def test_revocation_that_locks_everyone_out_needs_confirmation(site: Production) -> None:
+    [token] = site.run_json("users", "tokens")["tokens"]
+    revoke_all = ("users", "tokens", "revoke", "--user", "first-admin")
+    for command in (revoke_all, ("users", "tokens", "revoke", token["id"]), ("users", "logout")):
+        answer = site.try_run(*command)
+        refused(answer, ConfirmationRequired)
+        assert "QUIESCE_CERTIFICATES" in answer.error
+    site.run(*revoke_all, "--yes")
+    refused(site.try_run("users"), NotAuthenticated)
+
+    # Once an administrator has a password, no confirmation is needed.
+    password_file = site.operator / "password"
+    password_file.write_text("correct horse")
+    site.run("users", "create", "ada", "--role", "admin", "--password-file", str(password_file), **NODE_CERTIFICATE)
+    site.run("users", "login", "ada", "--password-file", str(password_file))
+    site.run("users", "tokens", "revoke", "--user", "ada")
+
+
 @pytest.mark.long
 def test_key_holder_restores_lost_disks_without_reviving_the_revoked_token(site: Production) -> None:
     revoked_token = read_context(site)["token"]
     site.wait_for_coordinator()
     site.run("backup")
-    site.run("users", "tokens", "revoke", "--user", "first-admin")
+    site.run("users", "tokens", "revoke", "--user", "first-admin", "--yes")
     site.kill()
     [host] = site.hosts.values()
     shutil.rmtree(host.data)

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 from blake3 import blake3
 
-from quiesce_core.base.paths import Bucket, parse_repository_address
+from quiesce_core.base.paths import Bucket, parse_repository_address, supports_versions
 from quiesce_core.repository.storage.format_file import FormatFile
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.snapshot.containers import DEFAULT_COMPRESSION, Compression
@@ -67,6 +67,11 @@ class KitRepository(msgspec.Struct, frozen=True, kw_only=True):
     def protection(self) -> Protection:
         """The repository's id, and its encryption and object lock settings."""
         return Protection(self.id, self.encrypted, self.lock_days)
+
+    @property
+    def effective_lock_days(self) -> int:
+        """The lock period at this address. It is 0 in a directory, where `lock_days` only mirrors the format file."""
+        return self.lock_days if self.lock_days and supports_versions(parse_repository_address(self.address)) else 0
 
     @property
     def format_file(self) -> FormatFile:
@@ -153,8 +158,10 @@ def format_kit(kit: RecoveryKit) -> str:
         "# To use it, set QUIESCE_KEY_FILE to this file. The guide: docs/runbooks/site-lost.md",
         *_format_table("", {"format": _FORMAT_NAME, "version": _VERSION, **document}),
     ]
-    for repository in repositories:
-        lines += _format_table("[[repositories]]", repository)
+    for repository, table in zip(kit.repositories, repositories, strict=True):
+        lines += _format_table("[[repositories]]", table)
+        if repository.lock_days and not repository.effective_lock_days:
+            lines.append("# NOT LOCKED: this address cannot lock objects. `lock_days` only mirrors the format file.")
     if authority is not None:
         lines += _format_table("[authority]", authority)
     lines += _format_table("[alarms]", {"webhook": kit.alarms.webhook})

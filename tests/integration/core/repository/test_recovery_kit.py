@@ -180,7 +180,9 @@ def test_kit_repairs_a_locked_bucket(s3: S3Server) -> None:
 
 
 @pytest.mark.xdist_group("s3")
-def test_init_requires_the_locks_of_its_repositories(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_init_requires_the_locks_of_its_repositories(
+    s3: S3Server, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
     def read_minimum(directory: str) -> object:
         return read_toml(Path(directory, "a", "coordinator.toml"), KEYS)["min_lock_days"]
 
@@ -201,6 +203,16 @@ def test_init_requires_the_locks_of_its_repositories(s3: S3Server, monkeypatch: 
     # A directory cannot lock anything.
     run_ok(f"init --from-kit {kit} --repositories offsite=./tape --directory rebuilt")
     assert read_minimum("rebuilt") == {"default": 2}
+    printed = capsys.readouterr()
+    assert "tape cannot lock objects" in printed.err
+    assert re.findall(r"quiesce repository accept (\w+)", printed.out) == ["offsite"]
+
+    new_kit = Path("rebuilt/recovery-kit.toml")
+    assert new_kit.read_text().count("NOT LOCKED") == 1
+    run_ok(f"repository kit show {new_kit}")
+    assert "tape (encrypted, not locked)" in capsys.readouterr().out
+    # The format file still has the lock period, as in a downloaded copy of the bucket, and the new kit accepts it.
+    run_ok("snapshots list --repository ./tape", new_kit)
 
 
 def test_kit_does_not_mistake_an_empty_directory_for_its_repository() -> None:

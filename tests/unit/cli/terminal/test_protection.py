@@ -11,7 +11,7 @@ from quiesce.client.blocking import coordinator as blocking
 from quiesce.errors import ExitCode
 from quiesce.rpc.conversion import to_model
 from quiesce.v1.changes_pb2 import ChangePosition
-from quiesce.v1.conditions_pb2 import ArchiveStatus, HealthReport
+from quiesce.v1.conditions_pb2 import CONDITION_SEVERITY_ERROR, ArchiveStatus, HealthReport
 from quiesce.v1.policies_pb2 import Policy, PolicySpec
 from quiesce_cli.terminal.commands.backups import protection
 from quiesce_cli.terminal.main import run
@@ -54,6 +54,16 @@ def test_wait_ends_when_new_writes_are_protected(monkeypatch: pytest.MonkeyPatch
     ask = answer_with(monkeypatch, reports, running=True)
     assert run(COMMAND) == ExitCode.SUCCESS
     assert ask.await_count == len(reports)
+
+
+def test_wait_shows_each_error_once_with_its_remedy(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    blocked = make_report()
+    blocked.conditions.add(severity=CONDITION_SEVERITY_ERROR, summary="It cannot be used.", remedy="Accept it.")
+    answer_with(monkeypatch, [blocked, blocked, make_report(5)], running=True)
+    assert run(COMMAND) == ExitCode.SUCCESS
+    assert capsys.readouterr().err.count("It cannot be used. Accept it.") == 1
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -72,6 +73,15 @@ def test_pausing_or_rescheduling_does_not_clear_snapshot_too_old() -> None:
         "quiesce policies update p --resume"
     )
     assert [*find_problems(policies=[old.reset_for_restored_cluster()])] == [ConditionKind.POLICY_PAUSED]
+
+
+def test_backup_that_runs_for_weeks_does_not_hide_snapshot_too_old() -> None:
+    """This is why a low `rate_limit` needs no confirmation."""
+    old = make_policy(NOW_MS - 21 * DAY_MS)
+    running = old.with_runs(RunKind.BACKUP, table=replace(old.backups.table, running=True))
+    condition = find_problems(policies=[running])[ConditionKind.SNAPSHOT_TOO_OLD]
+    assert condition.severity is Severity.ERROR
+    assert "A backup is running" in condition.remedy
 
 
 def test_success_in_the_future_is_not_recent() -> None:

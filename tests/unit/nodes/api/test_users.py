@@ -43,6 +43,7 @@ from quiesce.v1.users_pb2 import (
     LogInRequest,
     RevokeTokensRequest,
     SetPasswordRequest,
+    TokenInfo,
     UpdateUserRequest,
     User,
     WhoAmIRequest,
@@ -112,6 +113,26 @@ def test_second_of_two_concurrent_changes_cannot_remove_the_last_administrator(t
     # Below level 5, the command lacks the field, and must have the same effect as in version 0.6.0.
     deletions[1].change_account.keeps_administrator = False
     replica.apply_ok(deletions[1])
+
+
+@pytest.mark.parametrize(
+    ("password_hash", "expires_ms", "is_refused"),
+    [("", 1, True), ("", 1 << 60, True), ("", 0, False), ("hash", 1, False)],
+    ids=["expired token", "expiring token", "permanent token", "password"],
+)
+def test_successor_of_the_last_administrator_needs_credentials_that_never_expire(
+    tmp_path: Path, password_hash: str, expires_ms: int, is_refused: bool
+) -> None:
+    replica = Replica(tmp_path)
+    last = Account(user=User(name="ada", roles=[ROLE_ADMIN], tokens=[TokenInfo(id="2")]))
+    successor = User(name="bob", roles=[ROLE_ADMIN], tokens=[TokenInfo(id="1", expires_ms=expires_ms)])
+    for account in (last, Account(user=successor, password_hash=password_hash)):
+        replica.apply_ok(command(change_account={"account": account}))
+
+    version = replica.state.store.state.accounts["ada"].version
+    deletion = ChangeAccount(account=last, expected_version=version, delete=True, keeps_administrator=True)
+    [outcome] = replica(command(change_account=deletion))
+    assert outcome.failure.reason == ("LAST_ADMINISTRATOR" if is_refused else "")
 
 
 def test_first_admin_is_created_only_once(tmp_path: Path) -> None:

@@ -8,10 +8,11 @@ from quiesce.client import Client
 from quiesce.errors import NotAllowed, UnknownTokenId, UnknownUser
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms, format_time
+from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.users_pb2 import TokenInfo, User
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.clients import connect_cluster
-from quiesce_cli.terminal.options import DURATION, MutatingCommand, cluster_option
+from quiesce_cli.terminal.options import DURATION, MutatingCommand, add_yes_option, cluster_option
 from quiesce_cli.terminal.output import Column, Output, pass_output
 
 _SHOWN_ID_CHARACTERS = 12
@@ -88,6 +89,7 @@ def create_token(output: Output, name: str, description: str, ttl_ms: int, clust
 @tokens_group.command("revoke", cls=MutatingCommand)
 @click.argument("token_id", metavar="[ID]", default="")
 @click.option("--user", "user_name", default="", metavar="NAME", help="Revoke all of this user's tokens.")
+@add_yes_option
 @cluster_option
 @pass_output
 def revoke_token(output: Output, token_id: str, user_name: str, cluster: str) -> None:
@@ -95,12 +97,15 @@ def revoke_token(output: Output, token_id: str, user_name: str, cluster: str) ->
 
     $ quiesce users tokens revoke 3fa9c1d2e8b0
 
-    To find the id of a token, run `quiesce users tokens`.
+    To find the id of a token, run `quiesce users tokens`. The command asks for confirmation only if it could lock out
+    all administrators.
     """
     if bool(token_id) == bool(user_name):
         raise click.UsageError("Specify either a token ID or --user, but not both.")
     if user_name:
-        connect_cluster(cluster).users.revoke_tokens(user_name)
+        client = connect_cluster(cluster)
+        output.confirm_change(lambda: describe_lockout(client, user_name, token_id=""))
+        client.users.revoke_tokens(user_name)
         output.print_result({"user": user_name}, f"All tokens of `{user_name}` revoked.")
         return
 
@@ -124,8 +129,36 @@ def revoke_token(output: Output, token_id: str, user_name: str, cluster: str) ->
     if len(matches) != 1:
         raise UnknownTokenId(token=token_id, count=len(matches))
     [(name, full_id)] = matches
+    output.confirm_change(lambda: describe_lockout(client, name, full_id))
     client.users.revoke_tokens(name, full_id)
     output.print_result({"user": name, "id": full_id}, f"Token {token_id} of `{name}` revoked.")
+
+
+def describe_lockout(client: Client, user_name: str, token_id: str) -> str:
+    """Return a warning if a revocation would leave no administrator with a password or a token that never expires.
+
+    `token_id` is a token's id or its whole hash. If it is empty, all tokens of the user are revoked. The cluster
+    itself never refuses a revocation, because the token may have leaked.
+    """
+    users = _fetch_users(client, user_name="")
+    administrators = [user for user in users if ROLE_ADMIN in user.roles and not user.databases and not user.locked]
+    revokes_valid_token = False
+    for user in administrators:
+        if user.has_password:
+            return ""
+        for token in user.tokens:
+            is_selected = not token_id or token_id.startswith(token.id)
+            if user.name == user_name and is_selected:
+                revokes_valid_token |= not 0 < token.expires_ms <= clock_ms()
+            elif not token.expires_ms:
+                return ""
+    if not revokes_valid_token:
+        return ""
+    return (
+        f"This can lock everyone out, because afterwards neither `{user_name}` nor any other administrator has a "
+        "password or a token that never expires. To get back in, use the cluster's keys: set QUIESCE_CERTIFICATES to "
+        "a daemon's certificate directory, and create a new administrator."
+    )
 
 
 def _fetch_users(client: Client, user_name: str) -> list[User]:

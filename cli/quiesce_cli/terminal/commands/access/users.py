@@ -12,13 +12,13 @@ from quiesce.contexts import ClusterContext, find_context_by_address
 from quiesce.errors import NotAuthenticated, UnknownToken, UnknownUser
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import format_time
-from quiesce.v1.access_pb2 import Role
+from quiesce.v1.access_pb2 import ROLE_ADMIN, Role
 from quiesce.v1.users_pb2 import TokenInfo, User
 from quiesce_cli.context_file import store_token
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.commands.access.audit import show_audit_log
-from quiesce_cli.terminal.commands.access.tokens import tokens_group
+from quiesce_cli.terminal.commands.access.tokens import describe_lockout, tokens_group
 from quiesce_cli.terminal.options import (
     Decorated,
     MutatingCommand,
@@ -250,12 +250,15 @@ def login(output: Output, user: str | None, password_file: TextIO | None, cluste
 
 
 @users_group.command("logout")
+@add_yes_option
 @cluster_option
 @pass_output
 def logout(output: Output, cluster: str) -> None:
     """Log out, and remove the login token from the context.
 
     $ quiesce users logout
+
+    This revokes the token, so the command asks for confirmation if that could lock out all administrators.
     """
     name, context = _find_tls_context(cluster)
     if context.token:
@@ -264,10 +267,21 @@ def logout(output: Output, cluster: str) -> None:
             _connect_with_token(cluster, context.token) as client,
             contextlib.suppress(NotAuthenticated, UnknownToken, UnknownUser),
         ):
+            output.confirm_change(lambda: _describe_logout_lockout(client, context.token))
             client.users.revoke_tokens()
     if context.token or context.uses_ca_key:
         store_token(name, "")
     output.print_result({"context": name}, f"Logged out of context `{name}`.")
+
+
+def _describe_logout_lockout(client: Client, token: str) -> str:
+    # Imported here, so that the other commands need not load the server's code.
+    from quiesce_core.server.access import hash_token
+
+    user = client.users.who_am_i().proto
+    if ROLE_ADMIN not in user.roles:
+        return ""
+    return describe_lockout(client, user.name, hash_token(token))
 
 
 def _connect_with_token(cluster: str, token: str) -> Client:

@@ -217,7 +217,11 @@ def _describe_kit(kit: RecoveryKit) -> tuple[dict[str, Any], str]:
         "webhook": bool(kit.alarms.webhook),
         "heartbeats": list(kit.alarms.heartbeats),
         "repositories": [
-            {"name": repository.name, "address": repository.address, **repository.protection._asdict()}
+            {
+                "name": repository.name,
+                "address": repository.address,
+                **repository.protection._replace(lock_days=repository.effective_lock_days)._asdict(),
+            }
             for repository in kit.repositories
         ],
     }
@@ -228,6 +232,6 @@ def _describe_kit(kit: RecoveryKit) -> tuple[dict[str, Any], str]:
         properties["Authority"] += " (external, without its key)"
     properties["Alarms"] = kit.alarms.describe()
     for repository in kit.repositories:
-        protection = format_protection(repository.encrypted, repository.lock_days)
+        protection = format_protection(repository.encrypted, repository.effective_lock_days)
         properties[f"Repository {repository.name}"] = f"{repository.address} ({protection})"
     return json_form, format_properties(properties)

@@ -14,7 +14,13 @@ import click
 from quiesce.errors import ProtectionNotStarted, QuiesceError, Unavailable, wrap_errors_after_change
 from quiesce.records.changes import ChangePosition
 from quiesce.text import escape_to_single_line, format_duration, format_exact_time
-from quiesce.v1.conditions_pb2 import CONDITION_SEVERITY_ERROR, ArchiveStatus, GetHealthRequest, HealthReport
+from quiesce.v1.conditions_pb2 import (
+    CONDITION_SEVERITY_ERROR,
+    ArchiveStatus,
+    GetHealthRequest,
+    HealthCondition,
+    HealthReport,
+)
 from quiesce.v1.policies_pb2 import Policy
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.options import find_credentials
@@ -68,6 +74,7 @@ def _wait_for_protection(output: Output, coordinator: str, saved: Policy) -> int
     started_s = time.monotonic()
     deadline_s = started_s + STALL_TIMEOUT_S
     previous: ArchiveStatus | None = None
+    shown_errors: set[tuple[str, str]] = set()
 
     while True:
         report = _fetch_report(coordinator)
@@ -79,6 +86,13 @@ def _wait_for_protection(output: Output, coordinator: str, saved: Policy) -> int
             return archive.protected_since_ms
         if not archive.protected_since_ms and policy.failures > saved.failures:
             raise ProtectionNotStarted(policy=name, cause=f"its backup failed: {_quote(policy.last_error)}")
+
+        # An error does not end the wait, because it may be temporary or unrelated to this policy.
+        for condition in report.conditions:
+            key = (condition.kind, condition.subject)
+            if condition.severity == CONDITION_SEVERITY_ERROR and key not in shown_errors:
+                shown_errors.add(key)
+                output.print_message(_describe_condition(condition))
 
         # A backup has its own timeouts. Only the first one counts, because a frequent schedule would never time out.
         is_backing_up = policy.running and policy.last_success_ms == saved.last_success_ms
@@ -129,8 +143,13 @@ def _explain_stall(report: HealthReport) -> str:
     cause = f"there was no progress for {format_duration(STALL_TIMEOUT_S)}"
     for condition in report.conditions:
         if condition.severity == CONDITION_SEVERITY_ERROR:
-            return f"{cause}. The status reports: {_quote(f'{condition.summary} {condition.detail}')}"
+            return f"{cause}. {_describe_condition(condition)}"
     return cause
+
+
+def _describe_condition(condition: HealthCondition) -> str:
+    parts = filter(None, (condition.summary, condition.detail, condition.remedy))
+    return f"The status reports: {_quote(' '.join(parts))}"
 
 
 def _quote(message: str) -> str:

@@ -55,7 +55,6 @@ from quiesce_core.base.paths import (
     DEFAULT_REPOSITORY,
     parse_named_repositories,
     parse_repository_address,
-    supports_versions,
 )
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_kit
@@ -113,11 +112,12 @@ class PreparedRepositories:
     @property
     def lock_days(self) -> dict[str, int]:
         """The lock period of each locked repository, by name. A copy in a directory has no locks."""
-        return {
-            entry.name: entry.lock_days
-            for entry in self.kit_entries
-            if entry.lock_days and supports_versions(parse_repository_address(entry.address))
-        }
+        return {entry.name: entry.lock_days for entry in self.kit_entries if entry.effective_lock_days}
+
+    @property
+    def names_with_lost_locks(self) -> list[str]:
+        """The repositories that were created with locks, but are now in a directory."""
+        return [entry.name for entry in self.kit_entries if entry.lock_days and not entry.effective_lock_days]
 
     def choose_source(self, plan: ClusterPlan) -> tuple[str, Manifest | None]:
         """Return the name and newest snapshot of the repository to restore from. The first repository wins a tie."""
@@ -383,7 +383,7 @@ def _print_init_result(
         "warnings": prepared.warnings,
         "next_command": next_command,
     }
-    output.print_result(result_json, _format_next_steps(directory, context, plan, prepared.report, next_command))
+    output.print_result(result_json, _format_next_steps(directory, context, plan, prepared, next_command))
     # A structured result already contains the warnings, and must remain the last line.
     if not output.structured:
         for warning in prepared.warnings:
@@ -556,10 +556,21 @@ def _recover_repositories(
                 f"Repository {name} is not encrypted. To allow the daemons to use it, set "
                 f"{PLAIN_VARIABLE}={shlex.quote(address)}."
             )
+        if entry.lock_days and not entry.effective_lock_days:
+            prepared.warnings.append(_format_lost_locks(entry))
         prepared.addresses[name] = address
         prepared.keys.append(entry.cluster_key)
         prepared.kit_entries.append(entry)
     _check_restorable(prepared)
+
+
+def _format_lost_locks(entry: KitRepository) -> str:
+    return (
+        f"Repository {entry.name} was {format_protection(entry.encrypted, entry.lock_days)}, but {entry.address} "
+        "cannot lock objects. Anyone who can write there can delete its backups, and the coordinators' configuration "
+        f"has no `min_lock_days.{entry.name}`. The cluster does not write to the repository until you run "
+        f"`quiesce repository accept {entry.name}`. To keep the locks, use a bucket with object lock instead."
+    )
 
 
 def _format_unusable_repository(entry: KitRepository, error: QuiesceError, directory: Path) -> str:
@@ -727,10 +738,10 @@ def _format_policy_command(plan: ClusterPlan) -> str:
 
 
 def _format_next_steps(
-    directory: Path, context: str, plan: ClusterPlan, report: Sequence[str], next_command: str
+    directory: Path, context: str, plan: ClusterPlan, prepared: PreparedRepositories, next_command: str
 ) -> str:
     """Format the summary, followed by the numbered steps that the operator must take to start the cluster."""
-    lines = [*report, f"Alarms: {plan.alarms.describe()}.", f"Cluster {plan.name} is prepared in {directory}."]
+    lines = [*prepared.report, f"Alarms: {plan.alarms.describe()}.", f"Cluster {plan.name} is prepared in {directory}."]
     if plan.hosts:
         if plan.await_restore:
             access = f"Until it has a user's token, it authenticates with {directory / CERTIFICATES_DIRECTORY}/ca.key."
@@ -749,6 +760,9 @@ def _format_next_steps(
     if plan.standby and not plan.staging:
         lines.append("   The standby must follow a repository that would survive the loss of the primary's site.")
     if plan.await_restore and not (plan.staging or plan.standby):
+        if prepared.names_with_lost_locks:
+            lines.append("   Then accept that backups are no longer locked. Until you do, they fail:")
+            lines += [f"     quiesce repository accept {name}" for name in prepared.names_with_lost_locks]
         lines.append("4. Resume the policies, which are paused after a restore. The restore prints the command.")
         lines.append("5. Restart the applications, because running clients reject the new cluster.")
     return "\n".join(lines)
