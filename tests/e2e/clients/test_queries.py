@@ -121,16 +121,20 @@ def test_sum_is_constant_during_concurrent_transfers(cluster: Cluster) -> None:
 async def test_abandoned_query_leaves_no_view_open(cluster: Cluster) -> None:
     async with AsyncClient(cluster.addresses) as client:
         bank = client.database("bank")
-        for _ in range(6):
+        for delay_s in (0, 0.005, 0.01, 0.02, 0.05, 0.1):
             # Abandon one query after its first row, and cancel another before its first row.
             rows = bank.query("SELECT FROM Person")
             assert (await anext(rows))["number"] == 0
             await rows.aclose()
-            sorting = asyncio.create_task(anext(bank.query("SELECT FROM Person ORDER BY number DESC")))
-            await asyncio.sleep(0.1)
-            sorting.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await sorting
+            sorted_rows = bank.query("SELECT FROM Person ORDER BY number DESC")
+            sorting = asyncio.create_task(anext(sorted_rows))
+            await asyncio.sleep(delay_s)
+            if sorting.cancel():
+                with pytest.raises(asyncio.CancelledError):
+                    await sorting
+            else:
+                # A fast machine has finished the sort already.
+                await sorted_rows.aclose()
         found = [row["number"] async for row in bank.query("SELECT FROM Person WHERE number > ?", [PEOPLE - 3])]
     assert found == [PEOPLE - 2, PEOPLE - 1]
 
