@@ -2419,10 +2419,14 @@ class UnpinSnapshotResponse(Model[snapshots_pb2.UnpinSnapshotResponse], message=
     Attributes:
         pins: ``int``. The number of removed pins.
         snapshot_id: ``str``. The full id, even if the request contained a short id.
+        reasons: ``list[str]``. The reason and owner of each removed pin.
+        accepted_losses: ``list[str]``. The database and policy of each loss of records that was accepted, for display.
     """
 
     pins: int
     snapshot_id: str
+    reasons: list[str]
+    accepted_losses: list[str]
 
 
 class UploadResponse(Model[recoveries_pb2.UploadResponse], message=recoveries_pb2.UploadResponse):

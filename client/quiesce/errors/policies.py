@@ -39,7 +39,7 @@ class InvalidPolicy(InvalidRequest):
 
 
 class RetentionNotConfirmed(NotApplied, status=Status.FAILED_PRECONDITION):
-    """A change of a policy would weaken it or delete snapshots, and was not confirmed."""
+    """A change would weaken a policy, delete snapshots or remove several pins, and was not confirmed."""
 
     template = (
         "{loss} Nothing was changed, because this requires confirmation. If it is intended, add `--yes` to the "

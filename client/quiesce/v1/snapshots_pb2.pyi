@@ -818,19 +818,27 @@ class UnpinSnapshotRequest(_message.Message):
 
     REPOSITORY_FIELD_NUMBER: _builtins.int
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    CONFIRM_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
+    confirm: _builtins.bool
+    """If false, and the snapshot has several pins, the call fails with RETENTION_NOT_CONFIRMED and lists them. If unset,
+    all pins are removed, because clients of version 0.6.0 cannot confirm.
+    """
     def __init__(
         self,
         *,
         repository: _builtins.str = ...,
         snapshot_id: _builtins.str = ...,
+        confirm: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_confirm", b"_confirm", "confirm", b"confirm"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_confirm", b"_confirm", "confirm", b"confirm", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__confirm: _TypeAlias = _typing.Literal["confirm"]  # noqa: Y015
+    _WhichOneofArgType__confirm: _TypeAlias = _typing.Literal["_confirm", b"_confirm"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__confirm) -> _WhichOneofReturnType__confirm | None: ...
 
 Global___UnpinSnapshotRequest: _TypeAlias = UnpinSnapshotRequest  # noqa: Y015
 
@@ -840,19 +848,31 @@ class UnpinSnapshotResponse(_message.Message):
 
     PINS_FIELD_NUMBER: _builtins.int
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    REASONS_FIELD_NUMBER: _builtins.int
+    ACCEPTED_LOSSES_FIELD_NUMBER: _builtins.int
     pins: _builtins.int
     """The number of removed pins."""
     snapshot_id: _builtins.str
     """The full id, even if the request contained a short id."""
+    @_builtins.property
+    def reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The reason and owner of each removed pin."""
+
+    @_builtins.property
+    def accepted_losses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The database and policy of each loss of records that was accepted, for display."""
+
     def __init__(
         self,
         *,
         pins: _builtins.int = ...,
         snapshot_id: _builtins.str = ...,
+        reasons: _abc.Iterable[_builtins.str] | None = ...,
+        accepted_losses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["pins", b"pins", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_losses", b"accepted_losses", "pins", b"pins", "reasons", b"reasons", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

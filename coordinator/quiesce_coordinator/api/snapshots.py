@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import copy
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 
 import msgspec
@@ -47,7 +47,7 @@ from quiesce_coordinator.repositories.access import Lane, RepositoryHandle, requ
 from quiesce_coordinator.upkeep.pruner import Pruner
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
-from quiesce_coordinator.upkeep.results import WorkKind
+from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.maintenance.summary import read_snapshot_details
 from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_for_operator, unpin_snapshot
@@ -58,7 +58,7 @@ from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.admission import paginate
-from quiesce_core.server.calls import Context
+from quiesce_core.server.calls import Context, get_caller_timeout_s
 from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
 from quiesce_core.snapshot.manifest import LATEST, Manifest, PolicyDocument, decode_manifest, encode_manifest
 
@@ -67,6 +67,8 @@ RETENTION_SERVICE = retention_pb2.DESCRIPTOR.services_by_name["Retention"].full_
 MAX_REASON_CHARACTERS = 1_000
 # The maximum number of cluster ids, and of policy names, in a response about the snapshots of other clusters.
 MAX_LISTED_OTHERS = 100
+# The share of the caller's time for which Unpin waits for a repository check. A slower check finishes afterwards.
+_CHECK_SHARE = 0.25
 _VERIFY_REPORT_INTERVAL_S = 0.25
 
 
@@ -393,14 +395,22 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     async def Unpin(
         self, request: snapshots_pb2.UnpinSnapshotRequest, context: Context
     ) -> snapshots_pb2.UnpinSnapshotResponse:
-        """Unpin a snapshot, and return the number of pins that were removed."""
+        """Unpin a snapshot, and return the pins that were removed."""
         repository = self._repositories.get(request.repository)
         snapshot_id = await self._find_id_for_removal(repository, request.snapshot_id)
-        count = await repository.run(lambda opened: unpin_snapshot(opened, snapshot_id))
+        confirm = request.confirm or not request.HasField("confirm")
+        removed = await repository.run(lambda opened: unpin_snapshot(opened, snapshot_id, confirm=confirm))
         # Unpinning may have accepted a loss of records, which the check reports.
         self._queue.request(WorkKind.CHECK, repository.location)
         await self._pruner.copy_pins(repository.location)
-        return snapshots_pb2.UnpinSnapshotResponse(pins=count, snapshot_id=snapshot_id)
+        if removed.accepted_losses:
+            # Otherwise the caller's next status would still show the loss, with a command that replaces the database.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(get_caller_timeout_s(_CHECK_SHARE)):
+                    await self._queue.wait_idle([WorkKey(WorkKind.CHECK, repository.location)])
+        return snapshots_pb2.UnpinSnapshotResponse(
+            snapshot_id=snapshot_id, pins=len(removed.reasons), **asdict(removed)
+        )
 
     async def ListRepositories(
         self, request: snapshots_pb2.ListRepositoriesRequest, context: Context

@@ -7,7 +7,7 @@ debounces conditions and suppresses duplicates between coordinators. `webhook.py
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -110,6 +110,7 @@ class AlertTracker:
         *,
         cluster_id: str,
         peer_alerts: Iterable[Alert] = (),
+        unchecked_policies: Collection[str] = (),
         delay_ms: int = 0,
     ) -> list[Alert]:
         """Record the current conditions, and return the alerts that must be sent now.
@@ -123,6 +124,7 @@ class AlertTracker:
             now: the current time.
             cluster_id: goes into the labels. Empty if unknown.
             peer_alerts: the alerts that other coordinators have sent, which are not sent again for MAX_PEER_TRUST_MS.
+            unchecked_policies: the policies whose losses of records are unknown, and therefore not resolved.
             delay_ms: extra hold time for new alerts, which lets another coordinator send them first.
         """
         self._record_sightings(conditions, now.mono_ms)
@@ -155,7 +157,7 @@ class AlertTracker:
                 due_alerts.append(Alert(condition, labels, started_ms=started_ms, sent_ms=now.unix_ms))
             elif self._has_severity_changed(alert, condition) or abs(now.unix_ms - alert.sent_ms) >= REPEAT_MS:
                 due_alerts.append(replace(alert, condition=condition, sent_ms=now.unix_ms))
-        return due_alerts + self._find_resolved_alerts(now.unix_ms)
+        return due_alerts + self._find_resolved_alerts(now.unix_ms, unchecked_policies)
 
     def build_incident_alert(self, incident: Incident, now_ms: int, *, is_resolved: bool) -> Alert:
         """Return the alert for an incident. It is not tracked here, because `IncidentLog` knows what was sent."""
@@ -192,11 +194,17 @@ class AlertTracker:
             return (condition.key, Severity.ERROR) not in self._sightings
         return condition.severity is Severity.ERROR
 
-    def _find_resolved_alerts(self, now_ms: int) -> list[Alert]:
+    def _find_resolved_alerts(self, now_ms: int, unchecked_policies: Collection[str]) -> list[Alert]:
         present_keys = {key for key, _ in self._sightings}
         if any(kind in BLINDING_KINDS for kind, _ in present_keys):
             # The state is unknown, so the absence of a condition does not mean that it is resolved.
             return []
+        # A loss of records is unknown until the policy's repository has been checked, for example after a move.
+        present_keys.update(
+            (kind, subject)
+            for kind, subject in self._firing
+            if kind == ConditionKind.RECORDS_LOST and subject.partition("/")[0] in unchecked_policies
+        )
         # Likewise, keep the disk and certificate alerts of a node while that node is down.
         return [
             replace(alert, is_resolved=True, sent_ms=now_ms)

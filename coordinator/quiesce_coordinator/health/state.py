@@ -132,6 +132,12 @@ class HealthState:
         return {member.node_id: status for member, status in self.nodes if isinstance(status, NodeStatus)}
 
     @property
+    def unchecked_policies(self) -> set[str]:
+        """The policies whose first repository has never been checked at its present address."""
+        checked_names = {name for name, inventory in self.inventories.items() if inventory.repository_id}
+        return {policy.spec.name for policy in self.policies or () if policy.repositories[0] not in checked_names}
+
+    @property
     def is_standby(self) -> bool:
         """Whether the cluster follows another cluster's archive."""
         return self.replication.role == CLUSTER_ROLE_STANDBY

@@ -103,7 +103,10 @@ class Webhook:
         """Send alerts until cancelled. On cancellation, a report in progress gets a few seconds to finish."""
         await monitor.refreshed.wait()
         while True:
-            report = asyncio.create_task(self.report_conditions(monitor.conditions, client, is_leader=is_leader()))
+            unchecked = monitor.state.unchecked_policies
+            report = asyncio.create_task(
+                self.report_conditions(monitor.conditions, client, is_leader=is_leader(), unchecked_policies=unchecked)
+            )
             try:
                 await asyncio.shield(report)
             except asyncio.CancelledError:
@@ -114,7 +117,14 @@ class Webhook:
                 raise
             await asyncio.sleep(_CHECK_INTERVAL_S)
 
-    async def report_conditions(self, conditions: Sequence[Condition], client: AsyncClient, *, is_leader: bool) -> None:
+    async def report_conditions(
+        self,
+        conditions: Sequence[Condition],
+        client: AsyncClient,
+        *,
+        is_leader: bool,
+        unchecked_policies: Collection[str] = (),
+    ) -> None:
         """Send the new incidents, and then the alerts that are due for the current conditions.
 
         Firing alerts are shared with the other coordinators through alert logs in the cluster, to avoid duplicates.
@@ -134,6 +144,7 @@ class Webhook:
             now,
             cluster_id=client.cluster_id or "",
             peer_alerts=self._peer_alerts,
+            unchecked_policies=unchecked_policies,
             delay_ms=FOLLOWER_DELAY_MS if is_synced and not is_leader else 0,
         )[:_MAX_ALERTS]
         if now.mono_ms < self._backoff.retry_at_ms:

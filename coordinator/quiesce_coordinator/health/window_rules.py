@@ -164,21 +164,27 @@ def check_record_losses(state: HealthState) -> Iterator[Condition]:
         for loss in inventory.record_losses if inventory else ():
             if loss.policy != policy.spec.name:
                 continue
-            recover = ["quiesce", "recover", loss.snapshot_id, "--database", loss.database, "--replace", *options]
+            recover = ["quiesce", "recover", loss.snapshot_id, "--database", loss.database, *options]
+            remedy = f"If this was a mistake, recover the database, and then run `{format_run_command(policy)}`."
+            if loss.is_dropped:
+                change = f"had {loss.records_before:,} records, but is missing from the newest snapshot"
+            else:
+                change = f"has shrunk from {loss.records_before:,} to {loss.records_now:,} records in the snapshots"
+                recover.append("--replace")
+                remedy += " Later writes stay in the replaced database, which is renamed."
+                if policy.spec.continuous_ms:
+                    remedy += " An undo can bring deleted records back and keep later writes."
             unpin = shlex.join(["quiesce", "snapshots", "unpin", loss.snapshot_id, *options])
-            remedy = (
-                f"Recover the database, and then run `{format_run_command(policy)}`. Later writes stay in the replaced "
-                f"database, which is renamed. Afterwards, or to accept the loss now, run `{unpin}`."
+            remedy += (
+                f" If it was intended, accept the loss with `{unpin}`, which needs the `purger` role and lets "
+                "retention delete the snapshot."
             )
-            if policy.spec.continuous_ms:
-                remedy += " An undo can bring deleted records back and keep later writes."
             protection = "is pinned" if loss.is_pinned else "could not be pinned yet, so retention is suspended"
             yield Condition(
                 Kind.RECORDS_LOST,
                 f"{loss.policy}/{loss.database}",
                 _ERROR,
-                f"Database {loss.database} has shrunk from {loss.records_before:,} to {loss.records_now:,} records in "
-                f"the snapshots of policy {loss.policy}.",
+                f"Database {loss.database} {change} of policy {loss.policy}.",
                 f"{remedy} See docs/runbooks/wrong-data.md",
                 command=shlex.join(recover),
                 detail=f"The last good snapshot, {loss.snapshot_id}, {protection}",

@@ -44,6 +44,8 @@ class RecordLoss(msgspec.Struct, frozen=True):
     records_before: int
     records_now: int
     is_pinned: bool
+    # The newest snapshot does not contain the database.
+    is_dropped: bool = False
 
     @property
     def pin_reason(self) -> str:
@@ -61,6 +63,7 @@ class _Count(NamedTuple):
 
     manifest: Manifest
     records: int
+    is_dropped: bool
 
 
 class _LossPin(NamedTuple):
@@ -128,8 +131,7 @@ class LossDetector:
             repaired = self._find_repair(pin)
             if repaired is None:
                 newest = list(self._count_records(self._manifests, database))[-1]
-                snapshot_id = pin.manifest.snapshot_id
-                return RecordLoss(self._policy, database, snapshot_id, pin.loss.records, newest.records, is_pinned=True)
+                return self._build_loss(database, pin.manifest.snapshot_id, pin.loss.records, newest, is_pinned=True)
             start = self._locate_snapshot(repaired)
 
         compared = [manifest for manifest in self._recent_manifests if self._locate_snapshot(manifest) >= start]
@@ -141,7 +143,10 @@ class LossDetector:
         intact_ids = [snapshot_id for snapshot_id in good_ids if snapshot_id not in self._damaged_ids]
         # A damaged snapshot is better than none, because it may be repaired from a copy.
         snapshot_id = (intact_ids or good_ids)[-1]
-        return RecordLoss(self._policy, database, snapshot_id, largest, counts[-1].records, is_pinned=False)
+        return self._build_loss(database, snapshot_id, largest, counts[-1], is_pinned=False)
+
+    def _build_loss(self, database: str, good_id: str, before: int, newest: _Count, *, is_pinned: bool) -> RecordLoss:
+        return RecordLoss(self._policy, database, good_id, before, newest.records, is_pinned, newest.is_dropped)
 
     def _count_records(self, manifests: Sequence[Manifest], database: str) -> Iterator[_Count]:
         """Yield a database's count in each snapshot that covers it. A dropped database has no records."""
@@ -150,7 +155,7 @@ class LossDetector:
                 self._records[manifest.snapshot_id] = {summary.name: summary.records for summary in manifest.databases}
             records = self._records[manifest.snapshot_id]
             if manifest.complete or database in records:
-                yield _Count(manifest, records.get(database, 0))
+                yield _Count(manifest, records.get(database, 0), is_dropped=database not in records)
 
     def _is_good(self, count: _Count, largest: int) -> bool:
         return not _has_lost(largest, count.records, self._max_loss_percent * _GOOD_SHARE)

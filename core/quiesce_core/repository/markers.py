@@ -182,6 +182,15 @@ class MarkerStore(Generic[Marker]):
                 stored_markers.append(StoredMarker(name, marker_subject, marker))
         return stored_markers
 
+    def read_intact(self, subject: str = "") -> list[StoredMarker[Marker]]:
+        """Like `read_all`, but skip the markers that cannot be read."""
+        stored_markers = []
+        for name, marker_subject in self.list_names(subject):
+            with contextlib.suppress(DamagedObject):
+                if (marker := self.read(name)) is not None:
+                    stored_markers.append(StoredMarker(name, marker_subject, marker))
+        return stored_markers
+
     def iter_oldest_first(self) -> Iterator[tuple[str, Marker]]:
         """Yield (name, marker) in order of the storage's modification time, reading each marker lazily.
 
@@ -235,13 +244,7 @@ def open_baselines(objects: ObjectStore) -> MarkerStore[Baseline]:
 
 def read_baselines(objects: ObjectStore, policy: str) -> list[Baseline]:
     """Return a policy's baselines. Unreadable markers are ignored, which at worst reports a loss again."""
-    store = open_baselines(objects)
-    baselines = []
-    for name, _ in store.list_names(policy):
-        with contextlib.suppress(DamagedObject):
-            if (baseline := store.read(name)) is not None:
-                baselines.append(baseline)
-    return baselines
+    return [marker.value for marker in open_baselines(objects).read_intact(policy)]
 
 
 def open_writers(objects: ObjectStore) -> MarkerStore[WriterMarker]:
@@ -302,12 +305,7 @@ def find_unusable_objects(objects: ObjectStore) -> set[str]:
 def read_damaged_objects(objects: ObjectStore) -> set[str]:
     """Return the objects that are marked as damaged. Unreadable markers are ignored."""
     store = MarkerStore(objects, DamageMarker, storage.DAMAGED)
-    damaged_names: set[str] = set()
-    for name, _ in store.list_names():
-        with contextlib.suppress(DamagedObject):
-            marker = store.read(name)
-            damaged_names.update(marker.objects if marker else ())
-    return damaged_names
+    return {name for marker in store.read_intact() for name in marker.value.objects}
 
 
 def add_damaged_objects(objects: ObjectStore, damaged_names: set[str], now_ms: int) -> None:

@@ -20,6 +20,7 @@ from quiesce.errors import (
     QuiesceError,
     RepositoryFull,
     RepositoryUnusable,
+    RetentionNotConfirmed,
     SnapshotBeingRemoved,
     SnapshotPinned,
     UnknownSnapshot,
@@ -196,34 +197,60 @@ def pin_snapshot(
     return name
 
 
-def unpin_snapshot(repository: Repository, snapshot_id: str) -> int:
-    """Remove the user pins from a snapshot, and return how many there were. Reader pins are kept.
+@dataclass(frozen=True)
+class RemovedPins:
+    """The reason and owner of each removed pin, and a description of each loss of records that was accepted."""
+
+    reasons: list[str]
+    accepted_losses: list[str]
+
+
+def unpin_snapshot(repository: Repository, snapshot_id: str, *, confirm: bool = True) -> RemovedPins:
+    """Remove the user pins from a snapshot. Reader pins are kept.
 
     If the snapshot was pinned because of a loss of records, this accepts the loss.
 
     Raises:
         UnknownSnapshot: `snapshot_id` is not a valid id. `latest` is not accepted, because it may have referred to a
             different snapshot when the pin was set.
+        RetentionNotConfirmed: `confirm` is false and the snapshot has several pins. Nothing was changed.
     """
     if not is_snapshot_id(snapshot_id):
         raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
     pins = markers.open_pins(repository.objects)
     # This includes pins that cannot be read, because the user has decided to remove them all.
     user_pins = [pin for pin in list_active_pins(repository, 0, snapshot_id) if pin.value.until_ms is None]
+    losses = [pin.value.loss for pin in user_pins if pin.value.loss is not None]
+    # A new baseline for a closed loss would accept another loss that nobody has seen yet.
+    open_losses = [loss for loss in losses if not _is_loss_closed(repository, snapshot_id, loss)]
+    removed = RemovedPins(
+        reasons=sorted(_describe_pin(pin.value) for pin in user_pins),
+        accepted_losses=sorted(f"database {loss.database} (policy {loss.policy})" for loss in open_losses),
+    )
+    if len(user_pins) > 1 and not confirm:
+        text = f"This removes all {len(user_pins)} pins of snapshot {snapshot_id}: {'; '.join(removed.reasons)}."
+        if open_losses:
+            text += f" It accepts the loss of records in {' and '.join(removed.accepted_losses)}."
+        raise RetentionNotConfirmed(loss=text)
+
+    # Accept the losses first, or a coordinator would pin the snapshot again.
+    for loss in open_losses:
+        _accept_loss(repository, snapshot_id, loss)
     for pin in user_pins:
-        # Accept the loss first, or a coordinator would pin the snapshot again.
-        if pin.value.loss is not None:
-            _accept_loss(repository, snapshot_id, pin.value.loss)
         pins.remove(pin.name)
-    return len(user_pins)
+    return removed
+
+
+def _is_loss_closed(repository: Repository, snapshot_id: str, loss: PinnedLoss) -> bool:
+    for baseline in markers.read_baselines(repository.objects, loss.policy):
+        is_later = baseline.timeline_id == loss.timeline_id and baseline.log_index >= loss.log_index
+        if baseline.database == loss.database and (baseline.snapshot_id == snapshot_id or is_later):
+            return True
+    return False
 
 
 def _accept_loss(repository: Repository, snapshot_id: str, loss: PinnedLoss) -> None:
     """Make the policy's newest snapshot the first one with which the database's record count is compared."""
-    for baseline in markers.read_baselines(repository.objects, loss.policy):
-        if (baseline.database, baseline.snapshot_id) == (loss.database, snapshot_id):
-            # The loss is closed already. A later baseline would accept another loss that nobody has seen yet.
-            return
     indexes = [
         manifest.log_position.index
         for manifest in repository.list_snapshots(lambda _: None)
@@ -233,10 +260,51 @@ def _accept_loss(repository: Repository, snapshot_id: str, loss: PinnedLoss) -> 
     markers.open_baselines(repository.objects).add(loss.policy, baseline)
 
 
+def _select_needed_baselines(
+    repository: Repository, baselines: list[StoredMarker[Baseline]]
+) -> list[StoredMarker[Baseline]]:
+    """Return the latest baseline of each policy, database and timeline, if a snapshot in `repository` needs it."""
+    latest = {
+        (marker.subject, marker.value.database, marker.value.timeline_id): marker
+        for marker in sorted(baselines, key=lambda marker: (marker.value.log_index, marker.name))
+    }
+    manifests = repository.list_snapshots(lambda _: None) if latest else []
+    needed = []
+    for (policy, _, timeline_id), marker in latest.items():
+        snapshots = [manifest for manifest in manifests if manifest.policy == policy]
+        indexes = [manifest.log_position.index for manifest in snapshots if manifest.timeline_id == timeline_id]
+        # The snapshots of another timeline may precede the baseline, if they were handed over.
+        has_other_timelines = len(indexes) < len(snapshots)
+        if indexes and (min(indexes) < marker.value.log_index or has_other_timelines):
+            needed.append(marker)
+    return needed
+
+
+def list_obsolete_baselines(repository: Repository) -> list[str]:
+    """Return the names of the baselines that a later baseline has replaced, or whose earlier snapshots are deleted."""
+    baselines = markers.open_baselines(repository.objects).read_intact()
+    needed = _select_needed_baselines(repository, baselines)
+    return [marker.name for marker in baselines if marker not in needed]
+
+
+def copy_baselines(source: Repository, target: Repository) -> None:
+    """Copy the baselines that the snapshots in `target` need, so that a closed loss of records stays closed there."""
+    baselines = markers.open_baselines(source.objects).read_intact()
+    if not baselines:
+        return
+    store = markers.open_baselines(target.objects)
+    present = store.read_intact()
+    present_values = {(marker.subject, marker.value) for marker in present}
+    for marker in _select_needed_baselines(target, [*baselines, *present]):
+        if (marker.subject, marker.value) not in present_values:
+            store.add(marker.subject, marker.value)
+
+
 def copy_pins(source: Repository, target: Repository, now_ms: int) -> None:
     """Mirror the user pins of `source` to the snapshot copies in `target`, adding and removing pins as needed.
 
     If the original snapshot was lost rather than deleted, its copy stays pinned, because it may be the last one.
+    The baselines are copied too, because they record which of the removed pins accepted a loss of records.
     """
     owner = f"repository {source.id}"
     # Read the target first, so that a pin that another process is copying right now is not mistaken for a removed one.
@@ -257,6 +325,7 @@ def copy_pins(source: Repository, target: Repository, now_ms: int) -> None:
             continue
         if has_snapshot(source, marker.subject) or markers.find_deleted_snapshots(source.objects, {marker.subject}):
             markers.open_pins(target.objects).remove(marker.name)
+    copy_baselines(source, target)
 
 
 def list_active_pins(repository: Repository, now_ms: int, snapshot_id: str = "") -> list[StoredMarker[Pin]]:
@@ -277,8 +346,12 @@ def read_pin_reasons(repository: Repository, now_ms: int, snapshot_id: str = "")
     """Return why snapshots are pinned, by snapshot id."""
     pin_reasons: dict[str, list[str]] = {}
     for marker in list_active_pins(repository, now_ms, snapshot_id):
-        pin_reasons.setdefault(marker.subject, []).append(f"{marker.value.reason} ({marker.value.by})")
+        pin_reasons.setdefault(marker.subject, []).append(_describe_pin(marker.value))
     return {pinned_id: "; ".join(texts) for pinned_id, texts in pin_reasons.items()}
+
+
+def _describe_pin(pin: Pin) -> str:
+    return f"{pin.reason} ({pin.by})"
 
 
 def has_snapshot(repository: Repository, snapshot_id: str) -> bool:

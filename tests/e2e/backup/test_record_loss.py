@@ -86,8 +86,13 @@ def test_last_good_snapshot_survives_and_brings_the_records_back(tmp_path: Path,
         client.drop_database(DATABASE)
         back_up(cluster)
         [loss] = until(lambda: read_losses(cluster), 30, "the dropped database is reported")
+        assert "had 1,000 records, but is missing" in loss["summary"]
+        assert "--replace" not in loss["command"]
         assert list_pinned(cluster.repository) == {repaired_id}
-        run(cluster, "snapshots", "unpin", repaired_id)
-        until(lambda: not read_losses(cluster), 30, "unpinning accepts the loss")
+        run(cluster, "snapshots", "pin", repaired_id, "--reason", "audit")
+        refusal = quiesce("snapshots", "unpin", repaired_id, "--coordinator", cluster.coordinator_address)
+        assert "This removes all 2 pins" in refusal.error
+        assert "Accepted the loss" in run(cluster, "snapshots", "unpin", repaired_id, "--yes")
+        assert not read_losses(cluster)
         run(cluster, *shlex.split(loss["command"])[1:], "--yes")
         assert contents(client).keys() == set(rids)

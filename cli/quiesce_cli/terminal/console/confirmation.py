@@ -72,10 +72,10 @@ def describe_statement_loss(statement: Statement, session: ConsoleSession) -> st
             # The statement specifies node addresses, which may belong to a different cluster than the session's.
             with Client(address.cluster, timeout=get_long_timeout_s(), **find_credentials(address.cluster)) as client:
                 loss = describe_database_loss(client.raw.get_definition(address.name))
-                return f"{loss} Its cluster is {address.cluster}."
+                return f"{loss} The database is in cluster {address.cluster}."
         case DropDatabase(address):
             database = session.client.raw.get_definition(address.name if address else session.database_name)
-            return f"{describe_database_loss(database)} Its cluster is {session.cluster}."
+            return f"{describe_database_loss(database)} The database is in cluster {session.cluster}."
 
     schema = session.fetch_schema()
     if isinstance(statement, DropClass | DropCluster | DropIndex | DropProperty):

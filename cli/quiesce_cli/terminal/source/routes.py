@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import asdict
 from datetime import datetime
 from typing import Any
 
@@ -147,10 +148,11 @@ class DirectRoute:
         """Keep a snapshot until it is unpinned."""
         removal.pin_snapshot(self.repository, snapshot_id, reason, owner=owner, now_ms=clock_ms())
 
-    def unpin(self, snapshot_id: str) -> UnpinSnapshotResponse:
-        """Remove all pins from a snapshot, and return its full id and the number of pins."""
+    def unpin(self, snapshot_id: str, *, confirm: bool) -> UnpinSnapshotResponse:
+        """Remove all pins from a snapshot. Several pins need `confirm`, or RetentionNotConfirmed is raised."""
         full_id = self.find_id(snapshot_id)
-        return UnpinSnapshotResponse(snapshot_id=full_id, pins=removal.unpin_snapshot(self.repository, full_id))
+        removed = removal.unpin_snapshot(self.repository, full_id, confirm=confirm)
+        return UnpinSnapshotResponse(snapshot_id=full_id, pins=len(removed.reasons), **asdict(removed))
 
     def collect_garbage(self, grace_ms: int | None, *, dry_run: bool) -> CollectGarbageResponse:
         """Delete objects that have been unused for the whole grace period."""
@@ -216,9 +218,9 @@ class CoordinatorRoute:
         """Keep a snapshot and its copies until it is unpinned."""
         self._client.snapshots.pin(snapshot_id, reason, by=owner, repository=self._name)
 
-    def unpin(self, snapshot_id: str) -> UnpinSnapshotResponse:
-        """Remove all pins from a snapshot, and return its full id and the number of pins."""
-        return self._client.snapshots.unpin(snapshot_id, repository=self._name).proto
+    def unpin(self, snapshot_id: str, *, confirm: bool) -> UnpinSnapshotResponse:
+        """Remove all pins from a snapshot. Several pins need `confirm`, or RetentionNotConfirmed is raised."""
+        return self._client.snapshots.unpin(snapshot_id, repository=self._name, confirm=confirm).proto
 
     def collect_garbage(self, grace_ms: int | None, *, dry_run: bool) -> CollectGarbageResponse:
         """Delete objects that have been unused for the whole grace period."""

@@ -663,25 +663,29 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """
         return self._thread.run(self._async_client.pin(snapshot_id, reason, by=by, repository=repository))
 
-    def unpin(self, snapshot_id: str, *, repository: str = "") -> models.UnpinSnapshotResponse:
-        """Remove all pins that `pin` added to a snapshot. Requires the `purge` right.
+    def unpin(self, snapshot_id: str, *, repository: str = "", confirm: bool = False) -> models.UnpinSnapshotResponse:
+        """Remove all pins from a snapshot. Requires the `purge` right.
+
+        If the coordinator pinned the snapshot because a database lost records, this accepts the loss.
 
         Args:
             snapshot_id: the snapshot id, a short id, or a label.
             repository: the repository name (default: the main repository).
+            confirm: allow removing more than one pin.
 
         Returns:
-            The number of removed `pins`, and the full `snapshot_id`.
+            The number of removed `pins`, their `reasons`, the `accepted_losses`, and the full `snapshot_id`.
 
         Raises:
+            RetentionNotConfirmed: the snapshot has several pins, and `confirm` is not set.
             NotAllowed: the caller does not have the `purge` right.
 
         Example:
             >>> snapshot_id = coordinator.snapshots.pin("latest", "before the upgrade")
-            >>> coordinator.snapshots.unpin(snapshot_id).pins > 0
+            >>> coordinator.snapshots.unpin(snapshot_id, confirm=True).pins > 0
             True
         """
-        return self._thread.run(self._async_client.unpin(snapshot_id, repository=repository))
+        return self._thread.run(self._async_client.unpin(snapshot_id, repository=repository, confirm=confirm))
 
     def list_repositories(
         self, repository: str = "", *, measure: bool = False

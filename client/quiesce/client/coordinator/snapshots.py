@@ -390,25 +390,33 @@ class AsyncSnapshots(ServiceClient):
         call = rpc.Snapshots.Pin(repository=repository, snapshot_id=snapshot_id, reason=reason, by=by)
         return (await self._call(call)).snapshot_id
 
-    async def unpin(self, snapshot_id: str, *, repository: str = "") -> models.UnpinSnapshotResponse:
-        """Remove all pins that `pin` added to a snapshot. Requires the `purge` right.
+    async def unpin(
+        self, snapshot_id: str, *, repository: str = "", confirm: bool = False
+    ) -> models.UnpinSnapshotResponse:
+        """Remove all pins from a snapshot. Requires the `purge` right.
+
+        If the coordinator pinned the snapshot because a database lost records, this accepts the loss.
 
         Args:
             snapshot_id: the snapshot id, a short id, or a label.
             repository: the repository name (default: the main repository).
+            confirm: allow removing more than one pin.
 
         Returns:
-            The number of removed `pins`, and the full `snapshot_id`.
+            The number of removed `pins`, their `reasons`, the `accepted_losses`, and the full `snapshot_id`.
 
         Raises:
+            RetentionNotConfirmed: the snapshot has several pins, and `confirm` is not set.
             NotAllowed: the caller does not have the `purge` right.
 
         Example:
             >>> snapshot_id = coordinator.snapshots.pin("latest", "before the upgrade")
-            >>> coordinator.snapshots.unpin(snapshot_id).pins > 0
+            >>> coordinator.snapshots.unpin(snapshot_id, confirm=True).pins > 0
             True
         """
-        response = await self._call(rpc.Snapshots.Unpin(repository=repository, snapshot_id=snapshot_id))
+        response = await self._call(
+            rpc.Snapshots.Unpin(repository=repository, snapshot_id=snapshot_id, confirm=confirm)
+        )
         return models.UnpinSnapshotResponse.from_proto(response)
 
     async def list_repositories(

@@ -28,6 +28,7 @@ from quiesce.v1.retention_pb2 import CollectGarbageResponse
 from quiesce_core.base import event_log
 from quiesce_core.repository import markers
 from quiesce_core.repository.markers import Claim, DeletionMarker, MarkerStore, Sweep
+from quiesce_core.repository.removal import list_obsolete_baselines
 from quiesce_core.repository.repository import NONCE_BYTES, Repository, list_objects_of_snapshots
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.deletion import Deleter
@@ -180,17 +181,18 @@ def _sweep_objects(repository: Repository, due_names: set[str], now_ms: int, del
 
 
 def _remove_stale_markers(repository: Repository, now_ms: int, deleter: Deleter) -> None:
-    for name in _iter_stale_markers(repository.objects, now_ms):
+    for name in _iter_stale_markers(repository, now_ms):
         event_log.debug("removing a stale marker", repository=repository.location, marker=name)
         deleter.delete(name)
 
 
-def _iter_stale_markers(objects: ObjectStore, now_ms: int) -> Iterator[str]:
-    """Yield the names of superseded garbage lists, expired or abandoned markers, and old tombstones.
+def _iter_stale_markers(repository: Repository, now_ms: int) -> Iterator[str]:
+    """Yield the names of superseded garbage lists, expired or abandoned markers, old tombstones and baselines.
 
     Markers are small objects that announce work in progress, and a crash leaves them behind: a backup or copy
     (writer), the publishing of a snapshot (claim), and the deletion of garbage (sweep) or a snapshot (delete intent).
     """
+    objects = repository.objects
     for replaced_list in list_garbage_lists(objects)[:-1]:
         yield replaced_list.name
 
@@ -214,6 +216,7 @@ def _iter_stale_markers(objects: ObjectStore, now_ms: int) -> Iterator[str]:
     yield from _list_markers_until(markers.open_sweeps(objects), now_ms - ABANDONED_MS)
     yield from _list_markers_until(markers.open_delete_intents(objects), now_ms - DELETE_INTENT_TTL_MS)
     yield from _iter_expired_tombstones(objects, now_ms)
+    yield from list_obsolete_baselines(repository)
 
 
 def _iter_expired_tombstones(objects: ObjectStore, now_ms: int) -> Iterator[str]:

@@ -18,10 +18,14 @@ from quiesce_coordinator.health import receiver as receiver_module
 from quiesce_coordinator.health import webhook as webhook_module
 from quiesce_coordinator.health.alerts import HOLD_MS, MAX_PEER_TRUST_MS, REPEAT_MS, Alert, AlertTracker, ClockReading
 from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
+from quiesce_coordinator.health.state import HealthState
 from quiesce_coordinator.health.webhook import ALERT_LOGS, FOLLOWER_DELAY_MS, AlertLog, Webhook
 from quiesce_coordinator.incidents import MAX_INCIDENTS, SHOWN_MS, Incident, IncidentLog
+from quiesce_coordinator.policies.policies import BackupPolicy
+from quiesce_coordinator.upkeep.repository_monitor import RepositoryInventory
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.faults import hang
+from tests.support.coordinator.specs import make_spec
 from tests.support.http_receiver import HttpReceiver, running_receiver
 
 pytestmark = pytest.mark.extended
@@ -96,7 +100,7 @@ async def test_alert_that_is_sent_during_a_stop_ends_after_the_restart(site: Sit
         asyncio.get_running_loop().call_soon(task.cancel)
         return True
 
-    monitor: Any = SimpleNamespace(refreshed=asyncio.Event(), conditions=[TOO_OLD])
+    monitor: Any = SimpleNamespace(refreshed=asyncio.Event(), conditions=[TOO_OLD], state=HealthState(now_ms=0))
     monitor.refreshed.set()
     task = asyncio.create_task(site.webhooks["a"].run(monitor, site.cluster.async_client, is_leader=stop_coordinator))
     await asyncio.wait([task])
@@ -104,6 +108,20 @@ async def test_alert_that_is_sent_during_a_stop_ends_after_the_restart(site: Sit
     site.restart("a")
     await site.run(a=[])
     assert [report["status"] for report in site.receiver.reports] == ["firing", "resolved"]
+
+
+async def test_loss_of_records_is_not_resolved_before_a_new_repository_is_checked(site: Site) -> None:
+    loss = Condition(ConditionKind.RECORDS_LOST, "nightly/shop", Severity.ERROR, "It has shrunk.", "Recover it.")
+    assert await site.run(a=[loss]) == ["a firing records-lost"]
+    site.restart("a")
+    policy = BackupPolicy.from_spec(make_spec("nightly", every_ms=REPEAT_MS), site.time_ms)
+    for repository_id, status in (("", "firing"), ("checked", "resolved")):
+        inventory = RepositoryInventory("/new", repository_id, present=[], missing={})
+        state = HealthState(now_ms=0, policies=[policy], inventories={"default": inventory})
+        await site.webhooks["a"].report_conditions(
+            [], site.cluster.async_client, is_leader=True, unchecked_policies=state.unchecked_policies
+        )
+        assert site.receiver.reports[-1]["status"] == status
 
 
 async def test_lasting_condition_is_repeated_daily(site: Site) -> None:

@@ -147,7 +147,7 @@ def test_unreadable_pin_still_protects_snapshot(repository: Repository) -> None:
     assert "cannot be read" in read_pin_reasons(repository, NOW)["s1"]
     collect_garbage(repository, NOW)
     assert len(list_active_pins(repository, NOW)) == 1
-    assert unpin_snapshot(repository, "s1") == 1
+    assert len(unpin_snapshot(repository, "s1").reasons) == 1
     assert list_active_pins(repository, NOW) == []
 
 

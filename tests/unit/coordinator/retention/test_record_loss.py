@@ -11,6 +11,7 @@ import pytest
 
 from quiesce.errors import InvalidRequest, RepositoryFull
 from quiesce.text import DAY_MS
+from quiesce_cli.terminal.main import run
 from quiesce_coordinator.policies.policies import BackupPolicy, CopyState
 from quiesce_coordinator.policies.spec import check_new_spec
 from quiesce_coordinator.policies.weakening import describe_weakening
@@ -18,7 +19,8 @@ from quiesce_coordinator.repositories.lineage import LineageDecisions
 from quiesce_coordinator.upkeep import record_loss
 from quiesce_coordinator.upkeep.pruner import SnapshotOwner
 from quiesce_core.repository import markers, open_repository
-from quiesce_core.repository.removal import list_active_pins, unpin_snapshot
+from quiesce_core.repository.maintenance.garbage import collect_garbage
+from quiesce_core.repository.removal import list_active_pins, pin_snapshot, unpin_snapshot
 from quiesce_core.snapshot.manifest import DatabaseSummary, ManifestPosition, decode_manifest
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_draft, new_repository
@@ -134,7 +136,7 @@ def test_higher_threshold_is_weaker(old: int | None, new: int | None, *, is_weak
 async def test_unpinning_accepts_the_loss_but_not_a_later_one(site: Site) -> None:
     await site.create_policy(keep_last=10)
     await site.back_up(10_000, 2400, 500)
-    assert unpin_snapshot(site.repository, "s0") == 1
+    assert unpin_snapshot(site.repository, "s0").accepted_losses == ["database shop (policy nightly)"]
     await site.back_up(500)
     assert (site.list_pinned(), site.list_losses()) == ([], [])
     await site.back_up(100)
@@ -148,6 +150,57 @@ async def test_unpinning_after_a_repair_does_not_accept_a_new_loss(site: Site) -
     unpin_snapshot(site.repository, "s0")
     await site.back_up(10)
     assert site.list_pinned() == ["s2"]
+
+
+async def test_unpinning_several_pins_needs_confirmation(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
+    await site.create_policy()
+    await site.back_up(1000, 240)
+    pin_snapshot(site.repository, "s0", "audit", owner="ann", now_ms=START)
+    unpin = ["snapshots", "unpin", "s0", "--repository", site.repository.location]
+    assert run(unpin) != 0
+    refusal = capsys.readouterr().err
+    assert "audit (ann)" in refusal
+    assert "accepts the loss of records in database shop" in refusal
+    assert (site.list_pinned(), site.list_losses()) == (["s0", "s0"], [(1000, 240)])
+
+    assert run([*unpin, "--yes"]) == 0
+    output = capsys.readouterr().out
+    assert "Removed the pin: audit (ann)" in output
+    assert "Accepted the loss of records in database shop (policy nightly)." in output
+    assert (site.list_pinned(), site.list_losses()) == ([], [])
+
+
+@pytest.mark.parametrize("copier", ["coordinator", "command"])
+async def test_accepted_loss_stays_accepted_in_a_copy(site: Site, tmp_path: Path, copier: str) -> None:
+    offsite = new_repository(tmp_path / "offsite")
+    if copier == "coordinator":
+        site.copies.append(offsite)
+    await site.create_policy(keep_last=10)
+    await site.back_up(1000, 240)
+    unpin_snapshot(site.repository, "s0")
+    for _ in range(2):
+        if copier == "coordinator":
+            await site.coordinator.keeper.copy_pins(site.coordinator.repository)
+        else:
+            assert run(["repository", "copy", site.repository.location, offsite]) == 0
+    site.repository = open_repository(offsite)
+    assert site.repository.list_snapshot_ids() == {"s0", "s1"}
+    assert site.list_losses() == []
+    assert len(markers.read_baselines(site.repository.objects, "nightly")) == 1
+
+
+async def test_baseline_is_removed_when_it_is_no_longer_needed(site: Site) -> None:
+    await site.create_policy(keep_last=3)
+    await site.back_up(10_000, 2400)
+    unpin_snapshot(site.repository, "s0")
+    await site.back_up(500)
+    unpin_snapshot(site.repository, "s1")
+    collect_garbage(site.repository, site.coordinator.time_ms)
+    assert [baseline.snapshot_id for baseline in markers.read_baselines(site.repository.objects, "nightly")] == ["s1"]
+    assert site.list_losses() == []
+    await site.back_up(500, 500)
+    assert markers.read_baselines(site.repository.objects, "nightly") == []
+    assert site.list_losses() == []
 
 
 async def test_only_recent_snapshots_and_the_previous_one_are_compared(site: Site) -> None:

@@ -167,7 +167,7 @@ _SPEC_OPTIONS = (
     _advanced_option(
         "--keep-at-least", COUNT, "Keep at least COUNT snapshots, regardless of other rules.  [default: 1]"
     ),
-    _advanced_option(
+    _spec_option(
         "--max-loss-percent",
         COUNT,
         "If a database loses more than this percentage of its records, raise an alarm and pin the last good snapshot. "

@@ -321,10 +321,12 @@ def describe_result(job: Job) -> str:
     lines = [f"Recovered {_describe_source(job)} as database `{report.database}`."]
     if replaced := report.whole_database.replaced_database:
         lines.append(f"The replaced database was kept. To delete it: quiesce databases drop {shlex.quote(replaced)}")
+        lines.append("If a policy backs it up first, deleting it can raise `records-lost` until you accept that loss.")
     lines += _describe_missing_indexes(report)
     lines.append(
         "Take a new snapshot now, so that you can recover individual records into this database later: quiesce backup"
     )
+    lines.append("To end a `records-lost` error, add `--policy` with the name of the policy that reports it.")
     return "\n".join(lines)
 
 

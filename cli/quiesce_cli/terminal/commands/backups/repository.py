@@ -53,6 +53,7 @@ from quiesce_core.repository.keys.kit_file import RecoveryKit
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive, fill_holes
 from quiesce_core.repository.maintenance.copying import SNAPSHOT_ERRORS, copy_snapshot, open_copy_target
 from quiesce_core.repository.maintenance.recovery_kit import format_write_command, has_current_master_keys
+from quiesce_core.repository.removal import copy_baselines
 from quiesce_core.repository.repository import compute_lock_end_ms
 from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
@@ -219,6 +220,7 @@ def copy_repository_snapshots(
         with output.show_progress(f"Copy {manifest.snapshot_id}", unit="objects") as bar, _collect_damage(damages):
             if copy_snapshot(source, destination, manifest, bar.update, throttle):
                 copied_ids.append(manifest.snapshot_id)
+    copy_baselines(source, destination)
 
     # Unless one snapshot was requested, also copy each timeline's archive: the numbered change files that record one
     # cluster's writes. A hole is a range of missing file numbers. Fill the target's holes, then append new files.

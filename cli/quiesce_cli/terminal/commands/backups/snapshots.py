@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 import click
 
-from quiesce.errors import DamagedObject, QuiesceError, UnknownSnapshot
+from quiesce.errors import DamagedObject, QuiesceError, RetentionNotConfirmed, UnknownSnapshot
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount, format_size, format_time
 from quiesce.v1.retention_pb2 import ApplyRetentionResponse, RetentionDecision
@@ -308,6 +308,7 @@ def pin_snapshot_command(output: Output, snapshot_id: str, reason: str, source: 
 
 @snapshots_group.command(name="unpin", cls=MutatingCommand)
 @click.argument("snapshot_id", shell_complete=complete_snapshots)
+@add_yes_option
 @add_source_options
 @pass_output
 def unpin_snapshot_command(output: Output, snapshot_id: str, source: Source) -> None:
@@ -315,14 +316,33 @@ def unpin_snapshot_command(output: Output, snapshot_id: str, source: Source) -> 
 
     $ quiesce snapshots unpin 20261218T183000Z-3fa9c1
 
-    If the coordinator pinned the snapshot because a database lost records, this accepts the loss. A snapshot that is
-    being restored stays protected until the restore finishes. This command requires the `purge` right, which only the
-    `purger` role grants.
+    If the coordinator pinned the snapshot because a database lost records, this accepts the loss. All pins of the
+    snapshot are removed, so the command asks for confirmation if there are several. A snapshot that is being restored
+    stays protected until the restore finishes. This command requires the `purge` right, which only the `purger` role
+    grants.
     """
     _refuse_latest(snapshot_id)
-    result = open_route(source).unpin(snapshot_id)
+    route = open_route(source)
+    # Resolve the name only once, so that the snapshot that the user confirms is the one that is unpinned.
+    snapshot_id = route.find_id(snapshot_id)
+    try:
+        result = route.unpin(snapshot_id, confirm=output.confirmed)
+    except RetentionNotConfirmed as error:
+        loss = error.fields["loss"]
+        output.confirm_change(lambda: loss)
+        result = route.unpin(snapshot_id, confirm=True)
+
     outcome = "is no longer pinned" if result.pins else "was not pinned"
-    output.print_result({"id": result.snapshot_id, "pins": result.pins}, f"Snapshot {result.snapshot_id} {outcome}.")
+    lines = [f"Snapshot {snapshot_id} {outcome}."]
+    lines += [f"Removed the pin: {escape_to_single_line(reason)}" for reason in result.reasons]
+    lines += [f"Accepted the loss of records in {database}." for database in result.accepted_losses]
+    json_form = {
+        "id": snapshot_id,
+        "pins": result.pins,
+        "reasons": list(result.reasons),
+        "accepted_losses": list(result.accepted_losses),
+    }
+    output.print_result(json_form, "\n".join(lines))
 
 
 @snapshots_group.command("forget", cls=MutatingCommand)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from quiesce.errors import DatabaseNotImporting
+from quiesce.limits import LOSS_MIN_RECORDS
 from quiesce.text import format_amount
 from quiesce.v1.databases_pb2 import Database, DatabaseState, SchemaChange
 from quiesce_cli.json_forms import format_enum
@@ -94,9 +95,13 @@ def drop_database(output: Output, name: str, cluster: str) -> None:
 
 def describe_database_loss(database: Database) -> str:
     """Return the confirmation prompt for dropping a database."""
-    records = format_amount(_count_records(database), "records")
+    count = _count_records(database)
+    records = format_amount(count, "records")
     classes = format_amount(len(database.classes), "classes")
-    return f"This deletes database `{database.name}` with {records} in {classes}."
+    text = f"This deletes database `{database.name}` with {records} in {classes}."
+    if count >= LOSS_MIN_RECORDS:
+        text += " If a policy backs it up, the status will report `records-lost` until you accept the loss."
+    return text
 
 
 # Not an option of `drop`, because a forgotten option would delete the whole database.

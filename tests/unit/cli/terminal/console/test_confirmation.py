@@ -49,7 +49,13 @@ def session() -> ConsoleSession:
 @pytest.mark.parametrize(
     ("statement", "text"),
     [
-        ("DROP DATABASE", "This deletes database `shop` with 1,234 records in 2 classes. Its cluster is here:1."),
+        (
+            "DROP DATABASE",
+            (
+                "This deletes database `shop` with 1,234 records in 2 classes. If a policy backs it up, the status "
+                "will report `records-lost` until you accept the loss. The database is in cluster here:1."
+            ),
+        ),
         ("DROP CLASS Town", "This deletes class `Town` with 34 records."),
         ("DROP CLASS Village IF EXISTS", ""),
         ("DROP CLUSTER town", "This deletes record cluster `town` with 34 records."),
