@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -26,7 +27,9 @@ from quiesce_coordinator.upkeep.queue import UpkeepContext
 from quiesce_coordinator.upkeep.tamper_watch import build_incident
 from quiesce_coordinator.upkeep.window import WindowRequirement, WindowState, assess_window
 from quiesce_core.base.event_log import warn_on_error
+from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.window import RecoveryWindow
+from quiesce_core.repository.removal import list_active_pins
 from quiesce_core.repository.repository import list_format_and_key_objects, list_objects_of_snapshots
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import compute_min_lock_ms
@@ -108,6 +111,8 @@ class _FaultFinder:
         # Since when each fault has lacked a condition, by its `event`.
         self._hidden_since_ms: dict[str, int] = {}
         self._reported_events: set[str] = set()
+        # An intruder must not know which change files are sampled, or it could renew only their locks.
+        self._sample_offset = secrets.randbelow(archive_format.GROUP_FILES)
 
     async def find_new_faults(
         self,
@@ -193,15 +198,18 @@ class _FaultFinder:
             )
 
     def _check_locks(self, window: RecoveryWindow, manifests: Sequence[Manifest], now_ms: int) -> Iterator[_Fault]:
-        """Yield a fault if the lock of any manifest, pack, table or key has not been renewed in time."""
+        """Yield a fault if the lock of a snapshot, key, pin or sampled change file has not been renewed in time."""
         repository = window.repository
         locking = repository.locking
         if locking is None or not any(manifest.cluster_id == self.cluster_id for manifest in manifests):
             return
         to_stored_name = repository.objects.to_stored_name
-        key_names = set(map(to_stored_name, list_format_and_key_objects(repository)))
+        pin_names = (pin.name for pin in list_active_pins(repository, now_ms) if pin.value.until_ms is None)
+        other_names = (*list_format_and_key_objects(repository), *pin_names, *self._sample_changes(window, manifests))
+        # Unlike a snapshot, these objects may get their first lock only from the next backup or renewal.
+        late_locked_names = set(map(to_stored_name, other_names))
         manifest_names = (storage.format_manifest_name(manifest.snapshot_id) for manifest in manifests)
-        names = key_names.union(map(to_stored_name, (*manifest_names, *list_objects_of_snapshots(manifests))))
+        names = late_locked_names.union(map(to_stored_name, (*manifest_names, *list_objects_of_snapshots(manifests))))
         ends_ms = {name: self._lock_ends_ms.get(name, 0) for name in names}
         self._lock_ends_ms = ends_ms
 
@@ -215,8 +223,7 @@ class _FaultFinder:
         ):
             for name, until_ms in lock_ends:
                 ends_ms[name] = until_ms
-                # A new key gets its first lock only from the next backup or renewal.
-                if until_ms < required_ms and (until_ms or name not in key_names):
+                if until_ms < required_ms and (until_ms or name not in late_locked_names):
                     overdue_names.append(name)
         if overdue_names:
             first = min(overdue_names, key=ends_ms.__getitem__)
@@ -226,6 +233,18 @@ class _FaultFinder:
                 f"{format_time(ends_ms[first]) if ends_ms[first] else 'now'}",
                 {(ConditionKind.LOCKS_OVERDUE, self._repository.name)},
             )
+
+    def _sample_changes(self, window: RecoveryWindow, manifests: Sequence[Manifest]) -> Iterator[str]:
+        """Yield the name of one change file in each group, because there are too many files to read all their locks."""
+        for timeline_id in {manifest.timeline_id for manifest in manifests}:
+            timeline = window.get_timeline(timeline_id)
+            coverage = timeline.coverage
+            if not coverage.numbers:
+                continue
+            offset = self._sample_offset % len(coverage.numbers)
+            for number in coverage.numbers[offset :: archive_format.GROUP_FILES]:
+                if not any(number in lost_numbers for lost_numbers in coverage.lost_numbers):
+                    yield timeline.archive.format_name(number)
 
 
 def _check_newest_snapshot(

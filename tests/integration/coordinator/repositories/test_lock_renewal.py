@@ -41,6 +41,7 @@ from quiesce_core.repository.repository import (
 )
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.bucket_connection import BucketConnection
+from quiesce_core.repository.storage.versions import BucketVersions, ObjectVersion
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.health import find_problems
@@ -283,6 +284,29 @@ async def test_snapshot_that_is_hidden_only_during_a_renewal_is_reported(
     while "has locks that are not renewed" not in site.describe_incidents():
         assert not await site.run_upkeep(after_ms=PERIOD_MS // 16)
         assert first_end_ms - site.now_ms > PERIOD_MS // 4
+
+
+@pytest.mark.parametrize("folder", [storage.PINS, storage.CHANGES, storage.PACKS])
+async def test_renewal_that_skips_one_kind_of_object_is_reported(
+    site: LockedSite, monkeypatch: pytest.MonkeyPatch, folder: str
+) -> None:
+    """An intruder who has taken the leadership can renew all other locks."""
+    manifest = site.back_up("s1")
+    pin_snapshot(site.repository, "s1", "audit", owner="ada", now_ms=site.now_ms)
+    write_archive(site.repository, manifest.timeline_id, [make_change(index) for index in range(1, 6)])
+    for _ in range(4):
+        assert not await site.run_upkeep(after_ms=PERIOD_MS // 4)
+    assert not site.describe_incidents()
+
+    lock_versions = BucketVersions.lock_versions
+
+    def lock_other_versions(bucket: BucketVersions, versions: list[ObjectVersion], *arguments: Any) -> None:
+        lock_versions(bucket, [version for version in versions if not version.name.startswith(folder)], *arguments)
+
+    monkeypatch.setattr(BucketVersions, "lock_versions", lock_other_versions)
+    for _ in range(7):
+        assert not await site.run_upkeep(after_ms=PERIOD_MS // 7)
+    assert f"such as {folder}/" in site.describe_incidents()
 
 
 @pytest.mark.parametrize("has_condition", [False, True])
