@@ -81,7 +81,9 @@ class Daemon:
         """Run Python `code` in the daemon at every start, replacing any earlier code. It is stored in `directory`."""
         directory.mkdir(exist_ok=True)
         (directory / "sitecustomize.py").write_text(code)
-        self._through += ["env", f"PYTHONPATH={directory}"]
+        # Keep the inherited path, or the daemon would not load the copy of the project that contains a mutant.
+        search_path = os.pathsep.join(filter(None, (str(directory), os.environ.get("PYTHONPATH"))))
+        self._through += ["env", f"PYTHONPATH={search_path}"]
         self._is_plain = False
 
     def start(self) -> None:
