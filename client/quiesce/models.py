@@ -2419,8 +2419,9 @@ class UnpinSnapshotResponse(Model[snapshots_pb2.UnpinSnapshotResponse], message=
     Attributes:
         pins: ``int``. The number of removed pins.
         snapshot_id: ``str``. The full id, even if the request contained a short id.
-        reasons: ``list[str]``. The reason and owner of each removed pin.
+        reasons: ``list[str]``. The reason and owner of each removed pin, for at most 20 pins.
         accepted_losses: ``list[str]``. The database and policy of each loss of records that was accepted, for display.
+            At most 20 are listed.
     """
 
     pins: int

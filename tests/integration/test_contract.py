@@ -32,7 +32,7 @@ from quiesce.v1.access_pb2 import RIGHT_COORDINATE
 from quiesce.v1.databases_pb2 import GetDatabaseRequest
 from quiesce_coordinator.api import policies as service
 from quiesce_coordinator.api.orientdb import CHUNK_BYTES
-from quiesce_coordinator.api.snapshots import MAX_LISTED_OTHERS
+from quiesce_coordinator.api.snapshots import MAX_LISTED_OTHERS, MAX_LISTED_PINS
 from quiesce_coordinator.jobs import runner
 from quiesce_coordinator.jobs.backup import impact as impact_module
 from quiesce_coordinator.policies import policies
@@ -130,6 +130,8 @@ LIMITS = {
     "RestoreNodeRequest.members": NODES,
     "RetentionDecision.reasons": 100,
     "ScanIndexResponse.entries": 40,
+    "UnpinSnapshotResponse.accepted_losses": MAX_LISTED_PINS,
+    "UnpinSnapshotResponse.reasons": MAX_LISTED_PINS,
     "User.databases": USER_DATABASES,
     "User.roles": len(ROLE_RIGHTS),
     "User.tokens": TOKENS,

@@ -856,11 +856,11 @@ class UnpinSnapshotResponse(_message.Message):
     """The full id, even if the request contained a short id."""
     @_builtins.property
     def reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The reason and owner of each removed pin."""
+        """The reason and owner of each removed pin, for at most 20 pins."""
 
     @_builtins.property
     def accepted_losses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The database and policy of each loss of records that was accepted, for display."""
+        """The database and policy of each loss of records that was accepted, for display. At most 20 are listed."""
 
     def __init__(
         self,

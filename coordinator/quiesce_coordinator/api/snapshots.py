@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import copy
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import partial
 
 import msgspec
@@ -67,6 +67,8 @@ RETENTION_SERVICE = retention_pb2.DESCRIPTOR.services_by_name["Retention"].full_
 MAX_REASON_CHARACTERS = 1_000
 # The maximum number of cluster ids, and of policy names, in a response about the snapshots of other clusters.
 MAX_LISTED_OTHERS = 100
+# A snapshot can have any number of pins, but the response to an unpin must fit into gRPC's default limit.
+MAX_LISTED_PINS = 20
 # The share of the caller's time for which Unpin waits for a repository check. A slower check finishes afterwards.
 _CHECK_SHARE = 0.25
 _VERIFY_REPORT_INTERVAL_S = 0.25
@@ -409,7 +411,10 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
                 async with asyncio.timeout(get_caller_timeout_s(_CHECK_SHARE)):
                     await self._queue.wait_idle([WorkKey(WorkKind.CHECK, repository.location)])
         return snapshots_pb2.UnpinSnapshotResponse(
-            snapshot_id=snapshot_id, pins=len(removed.reasons), **asdict(removed)
+            snapshot_id=snapshot_id,
+            pins=len(removed.reasons),
+            reasons=removed.reasons[:MAX_LISTED_PINS],
+            accepted_losses=removed.accepted_losses[:MAX_LISTED_PINS],
         )
 
     async def ListRepositories(

@@ -335,6 +335,8 @@ def unpin_snapshot_command(output: Output, snapshot_id: str, source: Source) -> 
     outcome = "is no longer pinned" if result.pins else "was not pinned"
     lines = [f"Snapshot {snapshot_id} {outcome}."]
     lines += [f"Removed the pin: {escape_to_single_line(reason)}" for reason in result.reasons]
+    if result.reasons and result.pins > len(result.reasons):
+        lines.append(f"Removed {result.pins} pins in total.")
     lines += [f"Accepted the loss of records in {database}." for database in result.accepted_losses]
     json_form = {
         "id": snapshot_id,
