@@ -32,7 +32,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, aclosing, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar, cast
 
@@ -81,11 +81,11 @@ from quiesce_core.server.calls import (
     CallScope,
     ConnectionCloser,
     Context,
+    ResponseStream,
     find_origin,
     get_peer_host,
     get_remaining_timeout_s,
     measure_headers,
-    send_keepalives,
 )
 from quiesce_core.server.measurements import (
     IS_CLIENT_CALL,
@@ -354,19 +354,22 @@ class Intake:
         is_evictable = access.is_public or not access.is_mutating
 
         async def handle_server_stream(_: object, context: Context) -> None:
-            responses = slot = None
+            responses = slot = status = None
+            stream = ResponseStream(context)
             try:
                 with CallScope(context, is_read_only=access.has_no_side_effects) as scope:
                     slot = await self._admit_call(context, access, self.calls, self._read_denied_request)
                     request = await self._read_request(context, access, admit, slot)
                     scope.is_read_only = scope.is_read_only or _is_dry_run(request)
                     limit = get_max_response_bytes(request)
-                    with access.track_stream(context), EvictableBlock(slot) if is_evictable else nullcontext():
-                        async with _open_response_stream(context, access) as stream:
-                            responses = handler(request, stream)
-                            del request  # do not keep it in memory for the life of the stream
-                            await _send_responses(stream, responses, limit)
-                return
+                    with (
+                        access.track_stream(context),
+                        EvictableBlock(slot) if is_evictable else nullcontext(),
+                        _keep_alive(stream, access),
+                    ):
+                        responses = handler(request, cast("Context", stream))
+                        del request  # do not keep it in memory for the life of the stream
+                        await _send_responses(stream, responses, limit)
             except QuiesceError as error:
                 status = to_grpc_status(await self._translate(error))
             finally:
@@ -374,7 +377,9 @@ class Intake:
                     self._pools.limit_unread_response(context, slot)
             # Free the handler's generator before the error is sent.
             del responses
-            await abort_call(context, status)
+            await stream.finish_first_write()
+            if status is not None:
+                await abort_call(context, status)
 
         return handle_server_stream
 
@@ -387,16 +392,21 @@ class Intake:
         """
 
         async def handle_client_stream(requests: Any, context: Context) -> Any:
+            status = None
+            stream = ResponseStream(context)
             try:
                 slot = await self._admit_call(context, access, self._pools.request_streams)
                 with slot, CallScope(context, is_read_only=False), access.track_stream(context), EvictableBlock(slot):
                     if not streams_responses:
                         return await handler(requests, context)
-                    async with _open_response_stream(context, access) as stream:
-                        return await _send_responses(stream, handler(requests, stream), RESPONSE_BYTES)
+                    with _keep_alive(stream, access):
+                        await _send_responses(stream, handler(requests, cast("Context", stream)), RESPONSE_BYTES)
             except QuiesceError as error:
                 status = to_grpc_status(await self._translate(error))
-            return await abort_call(context, status)
+            await stream.finish_first_write()
+            if status is not None:
+                await abort_call(context, status)
+            return None
 
         return handle_client_stream
 
@@ -502,9 +512,9 @@ def _is_dry_run(request: object) -> bool:
     return getattr(request, "dry_run", False)
 
 
-def _open_response_stream(context: Context, access: MethodAccess) -> AbstractAsyncContextManager[Context]:
+def _keep_alive(stream: ResponseStream, access: MethodAccess) -> AbstractContextManager[None]:
     # An unauthenticated caller must not be able to order work, however little.
-    return nullcontext(context) if access.is_public else send_keepalives(context, STALL_S)
+    return nullcontext() if access.is_public else stream.send_keepalives()
 
 
 def _reserve_message_memory(pool: Pool, context: Context, size_bytes: int) -> None:
@@ -512,7 +522,7 @@ def _reserve_message_memory(pool: Pool, context: Context, size_bytes: int) -> No
     context.add_done_callback(cast("Any", pool.acquire(PRINCIPAL.get(), size_bytes).release))
 
 
-async def _send_responses(context: Context, responses: Any, max_bytes: int) -> None:
+async def _send_responses(stream: ResponseStream, responses: Any, max_bytes: int) -> None:
     """Send the responses from an async generator, or await a coroutine handler that writes its own responses.
 
     Raises:
@@ -526,7 +536,7 @@ async def _send_responses(context: Context, responses: Any, max_bytes: int) -> N
                 check_not_revoked(has_started=True)
                 try:
                     async with asyncio.timeout(STALL_S):
-                        await context.write(response)
+                        await stream.write(response)
                 except TimeoutError:
                     raise DeadlineExceeded(operation="Sending a response", seconds=f"{STALL_S:g}") from None
     else:

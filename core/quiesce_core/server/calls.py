@@ -1,7 +1,7 @@
 """What a handler knows about its call: where it came from, and how long its caller waits.
 
 A unary call has a gRPC deadline. A stream usually has none, and its caller limits the silence between two messages
-instead. A caller that sends this limit in the `quiesce-silence-ms` header receives keepalives (`send_keepalives`).
+instead. A caller that sends this limit in the `quiesce-silence-ms` header receives keepalives (`ResponseStream`).
 
 Handlers take their waits from the caller, with `get_caller_timeout_s`. An optional step gets a share of that time.
 gRPC cancels a handler when its caller leaves, and a read-only call then also stops its threads (`is_read_only_call`).
@@ -18,10 +18,10 @@ import contextlib
 import os
 import socket
 import time
-from collections.abc import AsyncIterator, Container, Iterator
+from collections.abc import Container, Iterator
 from contextvars import ContextVar
 from ipaddress import ip_address
-from typing import Any, NamedTuple, Self, cast
+from typing import Any, NamedTuple, Self
 from urllib.parse import unquote
 
 import grpc.aio
@@ -249,24 +249,65 @@ def is_read_only_call() -> bool:
     return scope is not None and scope.context is not None and scope.is_read_only
 
 
-class _KeepaliveContext:
-    """A context in which a handler's responses and the keepalives take turns, because gRPC allows only one write."""
+class ResponseStream:
+    """The context of a call with many responses. Any write can be cancelled, and keepalives can run beside the writes.
+
+    The first write also sends the response's headers. If grpcio is interrupted in that write, it sends the headers
+    again with the status, which fails, and the call never ends. The first write therefore runs in a task of its own.
+    Await `finish_first_write` before the call's status is sent.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._clock = asyncio.get_running_loop().time
         self._written_s = self._clock()
-        self.write_lock = asyncio.Lock()
+        # gRPC allows only one write at a time.
+        self._write_lock = asyncio.Lock()
+        self._first_write: asyncio.Task[None] | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._context, name)
 
     async def write(self, message: Any) -> None:
-        async with self.write_lock:
+        """Send a response, and wait until gRPC's flow control has accepted it."""
+        if self._first_write is not None:
+            await self._write_in_turn(message)
+            return
+        self._first_write = asyncio.create_task(self._write_in_turn(message))
+        # If this task is cancelled, nothing else retrieves the error of the write.
+        self._first_write.add_done_callback(lambda write: write.cancelled() or write.exception())
+        await self.finish_first_write()
+        self._first_write.result()
+
+    async def finish_first_write(self) -> None:
+        """Wait until the first write has ended. A timeout would not help, because gRPC sends the status after it."""
+        if self._first_write is not None and not self._first_write.done():
+            await asyncio.wait([self._first_write])
+
+    @contextlib.contextmanager
+    def send_keepalives(self) -> Iterator[None]:
+        """Send an empty message whenever the block is silent for a second, if the caller has asked for keepalives.
+
+        A keepalive only shows that the handler is running, so each step of the handler must still detect by itself
+        that it hangs.
+        """
+        silence_s = read_silence_limit_s(self._context)
+        if silence_s is None:
+            yield
+            return
+        interval_s = min(max(silence_s / _KEEPALIVES_PER_SILENCE, _MIN_KEEPALIVE_INTERVAL_S), _MAX_KEEPALIVE_INTERVAL_S)
+        sender = asyncio.create_task(self._fill_silence(interval_s))
+        try:
+            yield
+        finally:
+            sender.cancel()
+
+    async def _write_in_turn(self, message: Any) -> None:
+        async with self._write_lock:
             await self._context.write(message)
             self._written_s = self._clock()
 
-    async def fill_silence(self, interval_s: float) -> None:
+    async def _fill_silence(self, interval_s: float) -> None:
         # These errors mean that the call has ended, which the handler learns by itself.
         with contextlib.suppress(grpc.aio.BaseError):
             while True:
@@ -274,36 +315,6 @@ class _KeepaliveContext:
                 await asyncio.sleep(written_s + interval_s - self._clock())
                 if self._written_s == written_s:
                     await self.write(KEEPALIVE)
-
-
-@contextlib.asynccontextmanager
-async def send_keepalives(context: Context, stall_s: float) -> AsyncIterator[Context]:
-    """Send an empty message whenever the block is silent for a second, if the caller has asked for keepalives.
-
-    The block must send its responses through the yielded context. A keepalive only shows that the handler is running,
-    so each step of the handler must still detect by itself that it hangs. At the end of the block, a caller that has
-    stopped reading gets `stall_s` seconds to receive the last keepalive.
-    """
-    silence_s = read_silence_limit_s(context)
-    if silence_s is None:
-        yield context
-        return
-    interval_s = min(max(silence_s / _KEEPALIVES_PER_SILENCE, _MIN_KEEPALIVE_INTERVAL_S), _MAX_KEEPALIVE_INTERVAL_S)
-    shared_context = _KeepaliveContext(context)
-    sender = asyncio.create_task(shared_context.fill_silence(interval_s))
-    try:
-        yield cast("Context", shared_context)
-    except asyncio.CancelledError:
-        sender.cancel()
-        raise
-    finally:
-        try:
-            # gRPC fails to send the status if the first write of a call was interrupted.
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(stall_s):
-                    await shared_context.write_lock.acquire()
-        finally:
-            sender.cancel()
 
 
 def _list_forwarded_hosts(context: Context) -> list[str]:

@@ -495,10 +495,13 @@ async def _first(stream: Any) -> Any:
     return await stream.read()
 
 
-async def test_a_stream_ends_if_its_caller_reads_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+# The large response does not fit into the caller's window, so the stream ends in the middle of its first write.
+@pytest.mark.parametrize("response_bytes", [40 << 10, 2 * MIB])
+@pytest.mark.timeout(60)
+async def test_a_stream_ends_if_its_caller_reads_nothing(monkeypatch: pytest.MonkeyPatch, response_bytes: int) -> None:
     monkeypatch.setattr(admission, "STALL_S", 0.1)
     async with ServerFixture() as served, served.reluctant_channel() as channel:
-        served.records.answer_bytes = 40 << 10
+        served.records.answer_bytes = response_bytes
         stream: Any = channel.unary_stream(
             "/quiesce.v1.Records/ScanIndex", request_serializer=records_pb2.ScanIndexRequest.SerializeToString
         )
