@@ -43,9 +43,9 @@ from quiesce.internal.v1.peer_pb2 import (
 )
 from quiesce.limits import USERS
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel
 from quiesce.v1.records_pb2 import WriteRequest
+from quiesce_core.schema.accounts import is_administrator
 from quiesce_core.schema.write_budget import WriteBudget, price_repeated_outcome
 from quiesce_node import levels
 from quiesce_node.state import audit, change_log, databases, divergence, leases, membership, recovery, roles, standby
@@ -349,19 +349,14 @@ def check_administrator_remains(accounts: Mapping[str, Account], request: Change
     """Raise LastAdministrator if a change would delete, demote, restrict or lock the last administrator."""
     name = request.account.user.name
     account = accounts.get(name)
-    stays_administrator = not request.delete and _is_administrator(request.account)
-    if account is None or not _is_administrator(account) or stays_administrator:
+    stays_administrator = not request.delete and is_administrator(request.account.user)
+    if account is None or not is_administrator(account.user) or stays_administrator:
         return
-    successors = [other for other in accounts.values() if other.user.name != name and _is_administrator(other)]
+    successors = [other for other in accounts.values() if other.user.name != name and is_administrator(other.user)]
     if account.password_hash or account.user.tokens:
         successors = list(filter(_has_permanent_credentials, successors))
     if not successors:
         raise LastAdministrator(user=name)
-
-
-def _is_administrator(account: Account) -> bool:
-    user = account.user
-    return ROLE_ADMIN in user.roles and not user.databases and not user.locked
 
 
 def _has_permanent_credentials(account: Account) -> bool:

@@ -8,12 +8,12 @@ from quiesce.client import Client
 from quiesce.errors import NotAllowed, UnknownTokenId, UnknownUser
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms, format_time
-from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.users_pb2 import TokenInfo, User
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.options import DURATION, MutatingCommand, add_yes_option, cluster_option
 from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_core.schema.accounts import is_administrator
 
 _SHOWN_ID_CHARACTERS = 12
 # A shorter id is probably a mistake, and could match a token by chance.
@@ -141,7 +141,7 @@ def describe_lockout(client: Client, user_name: str, token_id: str) -> str:
     itself never refuses a revocation, because the token may have leaked.
     """
     users = _fetch_users(client, user_name="")
-    administrators = [user for user in users if ROLE_ADMIN in user.roles and not user.databases and not user.locked]
+    administrators = filter(is_administrator, users)
     revokes_valid_token = False
     for user in administrators:
         if user.has_password:
