@@ -1,4 +1,4 @@
-"""`make test-all`: all unit, integration and e2e tests and 40 crashes, in shards of at most 20 minutes.
+"""`make test-all`: all unit, integration and e2e tests and 40 crashes, in shards of at most 30 minutes.
 
 After a failure or an interruption, the next run skips the shards that have passed. After success, it runs all again.
 """

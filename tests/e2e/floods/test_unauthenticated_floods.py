@@ -61,6 +61,17 @@ class Target:
         return read_resident_bytes(Path(f"/proc/{self.daemon.pid}/status")) // MEBIBYTE
 
 
+@contextlib.contextmanager
+def ignore_disconnection() -> Iterator[None]:
+    """The server may close a hostile connection at any time. But a flood that cannot connect would prove nothing."""
+    try:
+        yield
+    except (ConnectionRefusedError, ssl.SSLCertVerificationError):
+        raise
+    except OSError:
+        pass
+
+
 def sign_daemon_token() -> str:
     """Return a valid token that no server has seen before."""
     directory = Path(os.environ["QUIESCE_CERTIFICATES"])
@@ -139,7 +150,7 @@ async def send_and_disconnect(address: str, data: bytes, *, with_tls: bool = Fal
 
     async def connect_repeatedly() -> None:
         while True:
-            with contextlib.suppress(OSError):
+            with ignore_disconnection():
                 reader, writer = await asyncio.open_connection(*split_address(address), ssl=context)
                 with contextlib.closing(writer):
                     if data:
@@ -228,7 +239,7 @@ class FloodedCluster:
 
         async def flood() -> None:
             while True:
-                with contextlib.suppress(OSError):
+                with ignore_disconnection():
                     await FLOODS[kind](target)
                 if not reconnects:
                     return

@@ -275,7 +275,9 @@ def test_intruder_is_refused_or_reported_and_both_sites_restore(site: Victim, in
         refused(intruder.try_run("repository", "accept", "default", "--yes"), LockPeriodTooShort)
         intruder.write_documents(_KNOWN_REPOSITORIES, lambda known: msgspec.structs.replace(known, lock_days=0))
         refused(intruder.try_run("backup"), LockPeriodTooShort)
-    assert "kit is up to date" not in site.try_run("doctor").output
+    diagnosis = site.try_run("doctor").output
+    assert "min_lock_days" in diagnosis
+    assert "kit is up to date" not in diagnosis
 
     site.kill()
     site.check_restores(break_in_time)

@@ -108,7 +108,7 @@ def list_restorable_snapshots(location: str) -> set[str]:
 
 
 def change_repository(location: str, generator: random.Random) -> str:
-    """Remove a random file or directory, or replace the whole repository. Return what was done."""
+    """Remove a random file or directory, overwrite a file, or replace the whole repository. Return what was done."""
     root = Path(location)
     if generator.random() < 0.1:
         shutil.rmtree(root)
@@ -117,8 +117,12 @@ def change_repository(location: str, generator: random.Random) -> str:
     path = generator.choice([root, *sorted(root.rglob("*"))])
     if path.is_dir():
         shutil.rmtree(path)
-    else:
+    elif generator.random() < 0.5:
         path.unlink()
+    else:
+        # The size changes, because other content of the same size in a pack is found only by the periodic scrub.
+        path.write_bytes(generator.randbytes(path.stat().st_size // 2))
+        return f"{path} was overwritten"
     return f"{path} was removed"
 
 

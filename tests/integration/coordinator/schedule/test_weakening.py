@@ -20,7 +20,7 @@ from quiesce.v1.policies_pb2 import PolicySpec, Schedule
 from quiesce_coordinator.cluster_state.documents import DocumentStore
 from quiesce_coordinator.incidents import IncidentLog
 from quiesce_coordinator.policies.policies import BackupPolicy
-from quiesce_coordinator.policies.retention import RetentionCandidate, plan_retention
+from quiesce_coordinator.policies.retention import RetentionCandidate, keeps_all, plan_retention
 from quiesce_coordinator.policies.spec import build_schedule, normalize_spec
 from quiesce_coordinator.policies.store import POLICIES
 from quiesce_coordinator.policies.watch import PolicyWatch
@@ -106,6 +106,25 @@ def test_equivalent_schedules_are_not_weaker(first: dict[str, Any], second: dict
     rules = {"keep_last": 3, "hourly": 24, "daily": 7, "monthly": 12}
     old, new = (make_spec(retention=rules, drill=schedule, **schedule) for schedule in (first, second))
     assert describe_weakening(old, new) == describe_weakening(new, old) == []
+
+
+@pytest.mark.parametrize("rule", ["monthly", "yearly"])
+def test_rule_that_outlasts_the_simulation_is_compared(rule: str) -> None:
+    longer, shorter = (make_spec(cron="@daily", retention={rule: count}) for count in (3, 2))
+    assert describe_weakening(shorter, longer) == []
+    assert describe_weakening(longer, shorter) == [
+        f"The retention of policy `nightly` is reduced: `{rule}` from 3 to 2."
+    ]
+
+
+async def test_new_time_zone_is_reported_if_a_rule_counts_days(site: Site) -> None:
+    spec = make_spec(cron="30 2 * * *", retention={"keep_last": 7, "daily": 7}, copy_to=["offsite"])
+    await site.forge(spec=spec)
+    assert await site.read_new_reports() == []
+    spec.schedule.zone = "Asia/Tokyo"
+    await site.forge(spec=spec)
+    [report] = await site.read_new_reports()
+    assert "changes from UTC to Asia/Tokyo" in report
 
 
 async def test_weakening_is_reported_even_if_it_was_undone(site: Site) -> None:
@@ -231,7 +250,7 @@ def change_settings(old: PolicySpec, generator: random.Random) -> PolicySpec:
             case 0 | 1 | 2:
                 change_schedule(spec.schedule, generator)
             case 3 | 4:
-                rule = generator.choice(("keep_last", "hourly", "daily", "weekly"))
+                rule = generator.choice(("keep_last", "minimum", "hourly", "daily", "weekly"))
                 setattr(spec.retention, rule, generator.choice((0, 0, 2, 4) if rule == "weekly" else (0, 2, 5, 8)))
             case 5:
                 spec.retention.within_ms = generator.choice((0, 0, 2, 5)) * DAY_MS
@@ -254,6 +273,9 @@ def change_settings(old: PolicySpec, generator: random.Random) -> PolicySpec:
                     database=(spec.databases or _DATABASES)[0], query=f"SELECT {generator.random()} > 0"
                 )
                 spec.schedule.jitter_ms = generator.randrange(HOUR)
+    if keeps_all(spec.retention):
+        # A minimum is refused without another rule.
+        spec.retention.minimum = 0
     return normalize_spec(spec)
 
 
