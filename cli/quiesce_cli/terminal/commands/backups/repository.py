@@ -154,7 +154,8 @@ def init_repository(
     repository_keys.create_repository(repository, keys, clock_ms(), lock_days or 0, compression)
     if lock_days:
         lines.append(
-            f"Snapshots cannot be deleted from the bucket for {format_amount(lock_days, 'days')} after they are taken."
+            f"Snapshots cannot be deleted from the bucket for {format_amount(lock_days, 'days')}. "
+            "Coordinators renew the locks of the snapshots that are kept."
         )
     settings = {"encrypted": bool(keys), "lock_days": lock_days or 0, "compression": compression}
     output.print_result(settings, "\n".join(lines), repository=repository)
