@@ -154,13 +154,14 @@ class TamperWatch:
 
     @contextlib.contextmanager
     def report_refusal(self, location: str) -> Iterator[None]:
-        """Report once if the block refuses a repository because it has changed. The error is raised again."""
+        """Report once if the block refuses a repository because of its protection. The error is raised again."""
         try:
             yield
         except RepositoryChanged as error:
             if self._reported_refusals.get(location) != error.message():
                 self._reported_refusals[location] = error.message()
-                self._report(location, "has changed its protection", error.message())
+                # The operator may have raised `min_lock_days`, so do not claim that the repository has changed.
+                self._report(location, "does not have the expected protection", error.message())
             raise
 
     async def compare(

@@ -252,7 +252,7 @@ def test_intruder_is_refused_or_reported_and_both_sites_restore(site: Victim, in
     break_in_time = capture_time_between_changes()
     wait_for_first_locks_to_expire(LOCK_PERIOD_S)
     destroy_unlocked_versions_at_both_sites(site)
-    false_alarms = ("has lost", "has changed its protection", "no longer receives")
+    false_alarms = ("has lost", "has changed its protection", "expected protection", "no longer receives")
     assert not [alert for alert in site.list_alerts() if any(words in alert for words in false_alarms)]
     intruder.forge_alert_log()
 

@@ -8,7 +8,6 @@ from quiesce import __version__
 from quiesce.text import format_duration, format_protection
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.conditions_pb2 import HealthReport
-from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_cli.terminal.doctor import Diagnosis
 from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity, Topic
 from quiesce_coordinator.health.rules import find_conditions
@@ -107,7 +106,7 @@ def _diagnose_lock_settings(report: HealthReport) -> Iterator[Diagnosis]:
     # Version 0.6.0 does not start with this setting, so it must not be added while a rollback is possible.
     if any(condition.kind == ConditionKind.UPGRADE_UNFINISHED for condition in report.conditions):
         return
-    lock_days = {status.name: status.actual.lock_days for status in report.repositories if not _is_foreign(status)}
+    lock_days = {status.name: status.actual.lock_days for status in report.repositories}
     for coordinator in report.coordinators:
         settings = [
             f"`min_lock_days.{name} = {lock_days[name]}`"
@@ -122,11 +121,6 @@ def _diagnose_lock_settings(report: HealthReport) -> Iterator[Diagnosis]:
                 f"Set {' and '.join(settings)} in its configuration file, and restart it. With Helm, set the value "
                 "`minLockDays`. See docs/guide/repositories.md",
             )
-
-
-def _is_foreign(status: RepositoryStatus) -> bool:
-    """Return whether only other clusters have a repository in their kits, as with the source of a staging cluster."""
-    return bool(status.kits.receipts) and not any(receipt.has_authority for receipt in status.kits.receipts)
 
 
 def _condition_to_diagnosis(topic: Topic, condition: Condition) -> Diagnosis:

@@ -195,6 +195,8 @@ def test_init_requires_the_locks_of_its_repositories(
     repository = open_repository(main, key=read_key_file(kit))
     draft, _ = take_snapshot(build_sample_store(pages=1, per_page=3), repository, "s1", publish=False)
     repository.publish_manifest(msgspec.structs.replace(draft, cluster_name="shop"))
+    run_ok(f"init trial --from-kit {kit} --staging --host a --repository ./trial-backups")
+    assert read_minimum("trial") == {"source": 2}
     # The minimum comes from the kit, even if an intruder has removed the locks from a format file.
     weakened = FormatFile(open_repository(copy, key=read_key_file(kit)).protection._replace(lock_days=0))
     s3.client().put_object(Bucket=LOCKED_BUCKET, Key="required-copy/format.json", Body=encode_format_file(weakened))

@@ -186,7 +186,8 @@ async def test_changed_repository_is_reported_once(site: Site, is_seen_before_it
             await site.list_new_incidents()
     await handle.accept(Protection("replaced"))
     [incident] = await site.list_new_incidents()
-    assert incident.startswith("Repository default has changed its protection.")
+    event = "does not have the expected protection" if is_seen_before_it_is_accepted else "has changed its protection"
+    assert incident.startswith(f"Repository default {event}.")
 
 
 async def test_forged_snapshot_that_is_the_newest_replaces_the_one_of_its_own_day_in_silence(site: Site) -> None:

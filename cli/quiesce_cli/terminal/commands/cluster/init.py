@@ -90,6 +90,7 @@ class PreparedRepositories:
         addresses: the repository addresses by name, for the coordinator configuration.
         keys: the repository keys to install on the hosts.
         kit_entries: the entries for the new recovery kit.
+        source_lock_days: in a staging cluster, the lock period of production's repository, which is not in that kit.
         latest_snapshots: the newest snapshot in each restorable repository, by repository name. The value is None if
             damage or multiple lineages make it impossible to determine.
         manifests: all snapshots with the cluster's name, across repositories and lineages.
@@ -100,6 +101,7 @@ class PreparedRepositories:
     addresses: dict[str, str] = field(default_factory=dict)
     keys: list[str] = field(default_factory=list)
     kit_entries: list[KitRepository] = field(default_factory=list)
+    source_lock_days: int = 0
     latest_snapshots: dict[str, Manifest | None] = field(default_factory=dict)
     manifests: list[Manifest] = field(default_factory=list)
     report: list[str] = field(default_factory=list)
@@ -108,7 +110,9 @@ class PreparedRepositories:
     @property
     def lock_days(self) -> dict[str, int]:
         """The lock period of each locked repository, by name. A copy in a directory has no locks."""
-        return {entry.name: entry.lock_days for entry in self.kit_entries if entry.effective_lock_days}
+        days_by_name = {entry.name: entry.effective_lock_days for entry in self.kit_entries}
+        days_by_name.setdefault(_SOURCE_REPOSITORY, self.source_lock_days)
+        return {name: days for name, days in days_by_name.items() if days}
 
     @property
     def names_with_lost_locks(self) -> list[str]:
@@ -630,12 +634,14 @@ def _add_source_repository(prepared: PreparedRepositories, kit: RecoveryKit, add
         The errors of `open_repository`.
     """
     address = address or next((entry.address for entry in kit.repositories if entry.name == DEFAULT_REPOSITORY), "")
-    entry = kit.find_repository(open_repository(address, key=KeyFile.from_kit(kit)).id)
+    repository = open_repository(address, key=KeyFile.from_kit(kit))
+    entry = kit.find_repository(repository.id)
     keys = (entry.cluster_key,) if entry and entry.cluster_key else ()
     key_file = KeyFile(keys, problem="" if keys else "the kit has no cluster key")
     _record_latest_snapshot(prepared, _SOURCE_REPOSITORY, address, key_file, kit.cluster_name)
     _check_restorable(prepared)
     prepared.addresses[_SOURCE_REPOSITORY] = address
+    prepared.source_lock_days = repository.protection.lock_days
     prepared.keys += key_file.keys
 
 
