@@ -13,6 +13,7 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
+from dev.harness.archives import make_change, publish_empty_snapshot, write_archive
 from quiesce.contexts import read_contexts
 from quiesce.errors import FileUnusable, InvalidConfiguration, RepositoryKeyRequired, RepositoryMissing
 from quiesce_cli.host_directories import parse_hosts
@@ -375,3 +376,20 @@ def test_kit_from_before_alarms_still_recovers(capsys: pytest.CaptureFixture[str
     capsys.readouterr()
     assert run(RECOVER) == 0
     assert "Alarms: none" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("first_end", "second_end", "option"), [(5, 8, " --repository offsite"), (8, 5, ""), (8, 8, "")]
+)
+def test_restore_command_names_the_repository_whose_archive_reaches_furthest(
+    first_end: int, second_end: int, option: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run(INIT) == 0
+    kit = read_kit(Path("shop/recovery-kit.toml").rename(KIT))
+    shutil.rmtree("shop")
+    for address, end in (("./first", first_end), ("./second", second_end)):
+        repository = open_repository(address, key=KeyFile.from_kit(kit))
+        publish_empty_snapshot(repository, "shop", 2)
+        write_archive(repository, "shop", [make_change(index) for index in range(1, end + 1)])
+    assert run(RECOVER) == 0
+    assert f"quiesce restore --at end{option} --source-cluster shop" in capsys.readouterr().out

@@ -34,6 +34,7 @@ from quiesce.errors import (
     SeveralClusters,
     UnknownSnapshot,
 )
+from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms, format_protection, format_time
 from quiesce_cli.context_file import write_contexts
 from quiesce_cli.helm_release import SECRETS_FILE, VALUES_FILE, check_buckets, read_helm_values, write_release_files
@@ -53,6 +54,8 @@ from quiesce_coordinator.policies.policies import format_suggested_policy
 from quiesce_core.base.durable_files import fsync, make_directories, remove_partial_user_files, write_durably
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_named_repositories, parse_repository_address
 from quiesce_core.repository import open_repository
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.window import Timeline
 from quiesce_core.repository.keys.key_files import KeyFile, read_kit
 from quiesce_core.repository.keys.keys import CLUSTER_LABEL, RECOVERY_LABEL, create_repository, generate_key
 from quiesce_core.repository.keys.kit_file import KitAlarms, KitAuthority, KitRepository, RecoveryKit
@@ -93,6 +96,7 @@ class PreparedRepositories:
         source_lock_days: in a staging cluster, the lock period of production's repository, which is not in that kit.
         latest_snapshots: the newest snapshot in each restorable repository, by repository name. The value is None if
             damage or multiple lineages make it impossible to determine.
+        window_ends: the last position that can be restored on top of each newest snapshot, by repository name.
         manifests: all snapshots with the cluster's name, across repositories and lineages.
         report: one line of output for each usable repository.
         warnings: problems that the operator must fix, each with its remedy.
@@ -103,6 +107,7 @@ class PreparedRepositories:
     kit_entries: list[KitRepository] = field(default_factory=list)
     source_lock_days: int = 0
     latest_snapshots: dict[str, Manifest | None] = field(default_factory=dict)
+    window_ends: dict[str, ChangePosition] = field(default_factory=dict)
     manifests: list[Manifest] = field(default_factory=list)
     report: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
@@ -120,7 +125,7 @@ class PreparedRepositories:
         return [entry.name for entry in self.kit_entries if entry.lock_days and not entry.effective_lock_days]
 
     def choose_source(self, plan: ClusterPlan) -> tuple[str, Manifest | None]:
-        """Return the name and newest snapshot of the repository to restore from. The first repository wins a tie."""
+        """Return the name and newest snapshot of the repository that reaches furthest. The first one wins a tie."""
         if plan.standby:
             name = self._choose_followed_repository()
             return name, self.latest_snapshots[name]
@@ -131,6 +136,14 @@ class PreparedRepositories:
             return manifest.log_position.time_ms if manifest else math.inf
 
         name = max(self.latest_snapshots, key=get_recency)
+        if (newest := self.latest_snapshots[name]) is not None:
+            # Positions can be compared only within a timeline. The snapshots have chosen it.
+            names = [
+                other
+                for other, manifest in self.latest_snapshots.items()
+                if manifest is not None and manifest.timeline_id == newest.timeline_id
+            ]
+            name = max(names, key=lambda other: (self.window_ends[other], get_recency(other)))
         return name, self.latest_snapshots[name]
 
     def _choose_followed_repository(self) -> str:
@@ -665,6 +678,8 @@ def _record_latest_snapshot(
         prepared.latest_snapshots[name] = None
         text = error.message()
     else:
+        base = Timeline(Archive(repository, manifest.timeline_id), [manifest]).build_base(manifest)
+        prepared.window_ends[name] = base.end if base else ChangePosition(manifest.log_position.index)
         prepared.latest_snapshots[name] = manifest
         text = f"Newest snapshot: {manifest.snapshot_id}, with data as of {format_time(manifest.log_position.time_ms)}."
     prepared.report.append(f"Repository {name}: {address}. {text}")
