@@ -78,10 +78,13 @@ class SnapshotOwner:
 
     def owns_snapshot(self, manifest: Manifest) -> bool:
         """Return whether this policy created the snapshot, in this cluster or in a cluster that handed it over."""
-        if manifest.policy != self.spec.name or manifest.snapshot_id in self.decisions.abandoned_snapshots:
+        if not self._is_of_policy(manifest):
             return False
         handed_over = manifest.log_position.index <= self.decisions.handed_over.get(manifest.cluster_id, -1)
         return manifest.timeline_id == self.timeline_id or handed_over
+
+    def _is_of_policy(self, manifest: Manifest) -> bool:
+        return manifest.policy == self.spec.name and manifest.snapshot_id not in self.decisions.abandoned_snapshots
 
     @property
     def timeline_id(self) -> str:
@@ -90,9 +93,12 @@ class SnapshotOwner:
 
     def build_loss_detector(self, repository: Repository, manifests: Sequence[Manifest], now_ms: int) -> LossDetector:
         """Return a detector for the policy's snapshots among `manifests`, which must be ordered oldest first."""
-        owned = list(filter(self.owns_snapshot, manifests))
-        adopted = [manifest for manifest in owned if manifest.timeline_id != self.timeline_id]
-        own = [manifest for manifest in owned if manifest.timeline_id == self.timeline_id]
+        candidates = list(filter(self._is_of_policy, manifests))
+        others = [manifest for manifest in candidates if manifest.cluster_id != self.cluster_id]
+        adopted = list(filter(self.owns_snapshot, others))
+        # Earlier timelines count too. A rollback abandons the snapshots that it undoes, so the remaining ones are
+        # earlier states of the current data.
+        own = [manifest for manifest in candidates if manifest.cluster_id == self.cluster_id]
         # Unlike the time, the log index never goes backwards.
         own.sort(key=lambda manifest: manifest.log_position.index)
         return LossDetector(repository, self.spec, [*adopted, *own], now_ms)

@@ -80,7 +80,7 @@ class LossDetector:
     Args:
         repository: the policy's first repository.
         spec: the policy's settings.
-        manifests: the snapshots to which the policy's retention applies, oldest first.
+        manifests: the policy's snapshots, including those of the cluster's earlier timelines, oldest first.
         now_ms: Unix milliseconds.
     """
 

@@ -21,6 +21,7 @@ from quiesce_coordinator.upkeep.pruner import SnapshotOwner
 from quiesce_core.repository import markers, open_repository
 from quiesce_core.repository.maintenance.garbage import collect_garbage
 from quiesce_core.repository.removal import list_active_pins, pin_snapshot, unpin_snapshot
+from quiesce_core.snapshot.lineage import generate_timeline_id
 from quiesce_core.snapshot.manifest import DatabaseSummary, ManifestPosition, decode_manifest
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_draft, new_repository
@@ -270,3 +271,25 @@ async def test_restored_cluster_compares_old_snapshots_only_after_a_handover(sit
     assert [loss.snapshot_id for loss in site.build_detector(original=1).pin_good_snapshots()] == ["s0"]
     unpin_snapshot(site.repository, "s0")
     assert site.build_detector(original=1).find_losses() == []
+
+
+@pytest.mark.parametrize(("abandoned_ids", "pinned"), [((), ["s1"]), (("s1",), [])], ids=["deletion", "rollback"])
+async def test_counts_are_compared_across_timelines_unless_a_rollback_undid_them(
+    site: Site, abandoned_ids: tuple[str, ...], pinned: list[str]
+) -> None:
+    await site.create_policy()
+    await site.back_up(10, 500)
+    timeline_id = generate_timeline_id("c1")
+    decisions = LineageDecisions(timeline=timeline_id, abandoned_snapshots=frozenset(abandoned_ids))
+    site.publish(10, timeline=timeline_id)
+
+    def pin_good_snapshots() -> list[str]:
+        owner = SnapshotOwner("c1", site.spec, decisions)
+        detector = owner.build_loss_detector(site.repository, site.repository.list_snapshots(), START)
+        return [loss.snapshot_id for loss in detector.pin_good_snapshots()]
+
+    assert pin_good_snapshots() == site.list_pinned() == pinned
+    for snapshot_id in pinned:
+        unpin_snapshot(site.repository, snapshot_id)
+    collect_garbage(site.repository, site.coordinator.time_ms)
+    assert pin_good_snapshots() == []
