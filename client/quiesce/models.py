@@ -1009,6 +1009,8 @@ class OtherSnapshots(Model[snapshots_pb2.OtherSnapshots], message=snapshots_pb2.
             which therefore starts a new timeline.
         window_short: ``bool``. Set by AcceptLoss if the recovery window is shorter than the policy requires. The
             request accepts that loss.
+        archive_forked: ``bool``. Set by AcceptLoss if a copy cannot continue the archive, because the policy changed
+            its first repository without the last change files. The cluster starts a new timeline.
     """
 
     count: int
@@ -1017,6 +1019,7 @@ class OtherSnapshots(Model[snapshots_pb2.OtherSnapshots], message=snapshots_pb2.
     policies: list[str]
     archive_diverged: bool
     window_short: bool
+    archive_forked: bool
 
 
 class PartChanges(Model[recovery_job_pb2.PartChanges], message=recovery_job_pb2.PartChanges):

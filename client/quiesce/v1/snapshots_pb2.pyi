@@ -683,6 +683,7 @@ class OtherSnapshots(_message.Message):
     POLICIES_FIELD_NUMBER: _builtins.int
     ARCHIVE_DIVERGED_FIELD_NUMBER: _builtins.int
     WINDOW_SHORT_FIELD_NUMBER: _builtins.int
+    ARCHIVE_FORKED_FIELD_NUMBER: _builtins.int
     count: _builtins.int
     newest_snapshot_id: _builtins.str
     archive_diverged: _builtins.bool
@@ -691,6 +692,10 @@ class OtherSnapshots(_message.Message):
     """
     window_short: _builtins.bool
     """Set by AcceptLoss if the recovery window is shorter than the policy requires. The request accepts that loss."""
+    archive_forked: _builtins.bool
+    """Set by AcceptLoss if a copy cannot continue the archive, because the policy changed its first repository without
+    the last change files. The cluster starts a new timeline.
+    """
     @_builtins.property
     def cluster_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 100."""
@@ -708,10 +713,11 @@ class OtherSnapshots(_message.Message):
         policies: _abc.Iterable[_builtins.str] | None = ...,
         archive_diverged: _builtins.bool = ...,
         window_short: _builtins.bool = ...,
+        archive_forked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_diverged", b"archive_diverged", "cluster_ids", b"cluster_ids", "count", b"count", "newest_snapshot_id", b"newest_snapshot_id", "policies", b"policies", "window_short", b"window_short"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_diverged", b"archive_diverged", "archive_forked", b"archive_forked", "cluster_ids", b"cluster_ids", "count", b"count", "newest_snapshot_id", b"newest_snapshot_id", "policies", b"policies", "window_short", b"window_short"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

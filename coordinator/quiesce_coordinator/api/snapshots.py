@@ -255,9 +255,11 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     ) -> snapshots_pb2.OtherSnapshots:
         """Acknowledge data loss: backups of another lineage that the cluster lacks, or gaps in its recovery window."""
         repository = self._repositories.get(request.repository)
+        has_forked = await self._lineage_checker.has_forked()
         manifests, has_diverged = await self._lineage_checker.confirm_new_lineage(repository, dry_run=request.dry_run)
         response = _build_other_snapshots_message(manifests)
         response.archive_diverged = has_diverged
+        response.archive_forked = has_forked
         window = (await self._monitor.load_windows()).get(repository.location)
         response.window_short = bool(window and (window.gap or window.loss))
         if request.dry_run:

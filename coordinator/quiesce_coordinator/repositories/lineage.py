@@ -69,6 +69,8 @@ class LineageDecisions(msgspec.Struct, frozen=True):
         diverged: for each timeline, the repository whose archive has diverged from the cluster. This is stored
             because the evidence may be trimmed from the change log.
         accepted_losses: for each repository, the point up to which losses in the recovery window are accepted.
+        forked_timeline: a timeline whose archive has different files in two repositories, although the cluster was not
+            rolled back. Backups continue, but change files can be copied again only on a new timeline.
     """
 
     unrelated_clusters: frozenset[str] = frozenset()
@@ -78,6 +80,7 @@ class LineageDecisions(msgspec.Struct, frozen=True):
     earlier_timelines: frozenset[str] = frozenset()
     diverged: dict[str, str] = {}
     accepted_losses: dict[str, WindowMark] = {}
+    forked_timeline: str = ""
 
     def get_timeline_id(self, cluster_id: str) -> str:
         """Return the cluster's current timeline, ignoring one that a salvaged cluster inherited from its ancestor."""
@@ -195,6 +198,15 @@ class LineageChecker:
         """Record that an archive has diverged, which blocks all backups until an operator confirms a new lineage."""
         await self._update_decisions(lambda decisions: replace(decisions, diverged={timeline_id: location}))
 
+    async def record_fork(self, timeline_id: str) -> None:
+        """Record that a timeline's archive has forked, so that an operator can start a new timeline."""
+        await self._update_decisions(lambda decisions: replace(decisions, forked_timeline=timeline_id))
+
+    async def has_forked(self) -> bool:
+        """Return whether the archive of the current timeline is known to have forked."""
+        decisions = await self.load_decisions()
+        return decisions.forked_timeline == decisions.get_timeline_id(self._client.cluster_id or "")
+
     async def check_archive(self, repository: RepositoryHandle, on_progress: Callable[[], None] = lambda: None) -> str:
         """Return the current timeline id. Raise ArchiveDiverged if its archive does not match the cluster's changes."""
         timeline_id = await self.fetch_timeline_id()
@@ -268,6 +280,8 @@ class LineageChecker:
         * This cluster was rolled back, and lost writes that its snapshots or its archive contain. Those snapshots are
           marked as abandoned, and a new timeline starts, so that the two histories never mix.
 
+        A new timeline also starts if the archive has forked; see `record_fork`.
+
         The decision is stored in the cluster, unless `dry_run` is set. The repository is never modified.
 
         Returns:
@@ -291,7 +305,7 @@ class LineageChecker:
             # A concurrent confirmation may have left the diverged timeline already.
             is_on_diverged = has_archive_diverged and decisions.get_timeline_id(lineage.cluster_id) == old_timeline_id
             was_rolled_back = bool(abandoned_ids) or is_on_diverged or old_timeline_id in decisions.diverged
-            if was_rolled_back:
+            if was_rolled_back or decisions.forked_timeline == decisions.get_timeline_id(lineage.cluster_id):
                 repository_timeline_ids = (timeline.id for timeline in window.list_timelines(lineage.cluster_id))
                 new_timeline_id = generate_timeline_id(lineage.cluster_id)
                 earlier_ids = decisions.earlier_timelines | {old_timeline_id, *repository_timeline_ids}

@@ -21,16 +21,19 @@ from quiesce.errors import (
     ArchiveDiverged,
     DamagedObject,
     QuiesceError,
+    RepositoryUnusable,
     SnapshotBeingRemoved,
     UnknownRepository,
     UnknownSnapshot,
 )
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount
-from quiesce_coordinator.cluster_state.change_log import fetch_change_log
+from quiesce_coordinator.cluster_state.change_log import fetch_change_log, has_diverged
 from quiesce_coordinator.policies.policies import BackupPolicy, CopyState, RunKind
+from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions
 from quiesce_coordinator.repositories.threads import stop_on_exit
+from quiesce_coordinator.upkeep.archive_state import ArchiveStateStore
 from quiesce_coordinator.upkeep.pruner import SnapshotOwner
 from quiesce_coordinator.upkeep.queue import ARCHIVING_ROLES, UpkeepContext, WorkItem, postpone_on_error
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
@@ -51,6 +54,11 @@ IDLE_COPY_INTERVAL_MS = 120_000
 CHANGE_COPY_PROBE_MS = 5_000
 _EXPEDITED_INTERVAL_MS = 500
 _EXPEDITED_FOR_MS = 60_000
+_FORK_DETAIL = (
+    "its last change files were not copied before the policy changed its first repository, so its archive cannot be "
+    "continued. Backups to the first repository continue. To copy changes again, start a new timeline with "
+    "`quiesce snapshots accept-loss`"
+)
 
 
 class _CopyStep(NamedTuple):
@@ -292,7 +300,7 @@ class Copier:
         `inputs` holds the work item's triggers, such as the last snapshot id. Each success is remembered with its
         `inputs` and the position it reached, so that later calls can skip the repository requests if nothing changed.
 
-        If the two archives have diverged, that is recorded in the cluster, which blocks further backups.
+        If the two archives differ, that is recorded in the cluster. A rollback blocks further backups, a fork does not.
         """
         if not await self._needs_change_copy(policy, repository, inputs):
             return
@@ -314,7 +322,27 @@ class Copier:
             try:
                 reached = await target.run_copy(source, copy_new_files)
             except ArchiveDiverged:
+                if await self._is_fork(target, timeline_id):
+                    await context.lineage_checker.record_fork(timeline_id)
+                    raise RepositoryUnusable(repository=target.location, detail=_FORK_DETAIL) from None
                 # The source was rolled back together with the nodes, so only the target contains the lost writes.
                 await context.lineage_checker.record_divergence(timeline_id, target.location)
                 raise
         self._last_change_copies[repository] = _LastChangeCopy(inputs, reached or ChangePosition(0), context.clock())
+
+    async def _is_fork(self, target: RepositoryHandle, timeline_id: str) -> bool:
+        """Return whether a target's archive differs because the archiver moved on without its last files.
+
+        In that case, all of its files were written before the archiver moved. The cluster may have been rolled back as
+        well, so the files are also compared with the change log, as far as that still reaches.
+        """
+        client = self._context.client
+        state = await ArchiveStateStore(client).load_state()
+        archive = await target.run(partial(Archive, timeline_id=timeline_id))
+        end = await target.run_blocking(archive.read_end)
+        if state is None or end is None or end.written_ms > state.since_ms:
+            return False
+        change_log = await fetch_change_log(client)
+        # The archived position refers to the first repository, so it proves nothing about the target.
+        change_log.ClearField("archived")
+        return not await has_diverged(client, state.cluster_id, change_log, archive, end, target.run_blocking)

@@ -10,12 +10,13 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import structlog
 from msgspec.structs import replace
 
-from quiesce.errors import ArchiveDiverged, ArchiverFailed, ChangeLogOff
+from quiesce.errors import ArchiveDiverged, ArchiverFailed, ChangeLogOff, QuiesceError
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
 from quiesce.v1.changes_pb2 import ChangeLogStatus
@@ -25,8 +26,10 @@ from quiesce_coordinator.cluster_state.leadership import Leadership
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.policies.timetable import RunRetry
+from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.lineage import LineageDecisions
+from quiesce_coordinator.repositories.threads import stop_on_exit
 from quiesce_coordinator.upkeep.archive_state import (
     ARCHIVER,
     ArchiverReport,
@@ -48,6 +51,9 @@ from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.daemon.children import Child, ChildFailed, run_child
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.maintenance.archive_upkeep import copy_archive
+from quiesce_core.repository.storage.waiting import limit_repository_wait
 from quiesce_core.server.system_cache import share_validation
 
 log = structlog.get_logger("archive")
@@ -62,6 +68,8 @@ _RETRY_S = 2.0
 _MAX_PUBLISH_PAUSE_S = 60.0
 # An archiver reports every five seconds.
 _SILENCE_S = 30.0
+# How long a new first repository waits for another repository to open. An outage is a common reason for the change.
+_CATCH_UP_OPEN_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +188,7 @@ class ArchiveSupervisor:
         # Publish in a separate task, so that a slow cluster does not hold up the archiver.
         publisher = asyncio.create_task(run_periodically(self._publish_state, self._state_changed, _RETRY_S, "archive"))
         try:
-            await self._run_archiver()
+            await self._run_archiver(policy.spec)
         finally:
             publisher.cancel()
         # Returning would count as a success and clear the last error, which must stay until an archiver writes a file.
@@ -223,7 +231,7 @@ class ArchiveSupervisor:
             self._queue.request(WorkKind.CHECK)
         return state
 
-    async def _run_archiver(self) -> None:
+    async def _run_archiver(self, spec: PolicySpec) -> None:
         """Enable the change log, validate the repository, and run one archiver process until it exits.
 
         The nodes retain committed changes in the change log, and the archiver copies them to the repository.
@@ -246,6 +254,8 @@ class ArchiveSupervisor:
             is_new = not repository.expected_protection.id
             await repository.check_writable(create=is_new)
             await self._context.lineage_checker.check_lineage_conflicts(repository)
+            if self._state.progress is None:
+                await self._catch_up(repository, spec)
             self._is_repository_checked = True
 
         task = self._build_task(await fetch_change_log(self._client))
@@ -259,6 +269,32 @@ class ArchiveSupervisor:
         except ArchiveDiverged:
             await self._context.lineage_checker.record_divergence(self._state.timeline_id, repository.location)
             raise
+
+    async def _catch_up(self, repository: RepositoryHandle, spec: PolicySpec) -> None:
+        """Before the first file is written to a repository, add the files that it lacks if it holds a lagging copy.
+
+        Otherwise the archiver would reuse their numbers, and the two archives could never be copied to each other
+        again. A repository that fails is skipped, because archiving must go on. The copier reports the consequence.
+        """
+        timeline_id = self._state.timeline_id
+        target = await repository.run(partial(Archive, timeline_id=timeline_id))
+        if await repository.run_blocking(target.find_last_number) is None:
+            # This is not a copy. After a leaked key, a new repository must receive nothing from the old ones.
+            return
+
+        names = (*spec.copy_to, *self._context.repositories.configured)
+        for location in dict.fromkeys(map(self._context.repositories.find_location, names)):
+            if location in ("", repository.location):
+                continue
+            # Unlike the upkeep lane, the default lane does not keep retrying during an outage.
+            other = self._context.repositories.get(location)
+            if not other.expected_protection.id:
+                # The cluster has never written to it.
+                continue
+            try:
+                await _append_missing_files(other, repository, target)
+            except QuiesceError as error:
+                log.warning("could not catch up with another archive", source=location, error=error.message())
 
     async def _await_and_compare_clocks(self, command: Awaitable[ChangeLogStatus]) -> None:
         """Await a command, and use the timestamp in its response to detect whether the node clocks are behind ours."""
@@ -325,3 +361,14 @@ class ArchiveSupervisor:
         await self._states.store_single(state)
         self._stored_state = state
         return _MAX_PUBLISH_PAUSE_S
+
+
+async def _append_missing_files(other: RepositoryHandle, repository: RepositoryHandle, target: Archive) -> None:
+    """Copy the newer change files of `other` to `target`, which is the archive in `repository`."""
+    async with limit_repository_wait(other.location, _CATCH_UP_OPEN_S):
+        source = await other.run(partial(Archive, timeline_id=target.timeline_id))
+    if target.repository.encrypted is not None and source.repository.encrypted is None:
+        # Without a key, anybody who can write to the storage could have forged these files.
+        return
+    with stop_on_exit() as check_stopped:
+        await repository.run_blocking(partial(copy_archive, source, target, check_stopped), source=other)

@@ -469,6 +469,8 @@ def _describe_loss(others: OtherSnapshots) -> str:
         losses.append(f"the data of {_format_other_snapshots(others)}")
     if others.archive_diverged:
         losses.append("the archived writes from before it was rolled back")
+    if others.archive_forked:
+        losses.append("its current archive, which stays restorable but is followed by a new timeline")
     if others.window_short:
         losses.append("the periods that are missing from its recovery window")
     if not losses:
