@@ -61,7 +61,7 @@ class ConditionKind(StrEnum):
     NODE_LAGGING = "node-lagging", Topic.MEMBERS
     # The failure of one more voter would stop all writes, because other voters are down, lagging, damaged or being
     # replaced, or because there are only two. This is not reported for a cluster with a single voter. Severity:
-    # warning. See docs/guide/membership.md#fault-tolerance.
+    # warning; error if fewer voters work than a quorum needs. See docs/guide/membership.md#fault-tolerance.
     NO_FAULT_TOLERANCE = "no-fault-tolerance", Topic.MEMBERS
     # The node is not serving clients: an operator drained it, a backup has kept it drained for 6 hours, or it has been
     # catching up for over a minute. Severity: warning. Subject: node. See docs/guide/membership.md#maintenance.

@@ -91,6 +91,7 @@ def _describe_progress(status: NodeStatus, leader: NodeStatus, lag_ms: int) -> s
 def check_fault_tolerance(state: HealthState) -> Iterator[Condition]:
     """Yield a warning if the failure of one more voter would leave the cluster without a working majority.
 
+    If that majority is already lost, although the cluster still has a leader, the condition is an error.
     A drained node counts as working, because it still stores entries and votes. A cluster with a single voter is
     exempt, because its operator has chosen to run without fault tolerance.
     """
@@ -116,14 +117,13 @@ def check_fault_tolerance(state: HealthState) -> Iterator[Condition]:
         remedy = "Add a third voter."
     facts = [f"{working_count} of {len(voters)} voters are working, and a quorum needs {majority}", *faults]
     facts += [f"node {node} is a learner and does not vote" for node in learners]
-    yield Condition(
-        Kind.NO_FAULT_TOLERANCE,
-        "",
-        Severity.WARNING,
-        "The cluster cannot tolerate the failure of another node.",
-        f"{remedy} See {_GUIDE}",
-        detail="; ".join(facts),
-    )
+    if working_count < majority:
+        severity = Severity.ERROR
+        summary = "The cluster has no working quorum, so writes fail or are slow."
+    else:
+        severity = Severity.WARNING
+        summary = "The cluster cannot tolerate the failure of another node."
+    yield Condition(Kind.NO_FAULT_TOLERANCE, "", severity, summary, f"{remedy} See {_GUIDE}", detail="; ".join(facts))
 
 
 def _describe_fault(state: HealthState, node: int, answer: NodeStatus | QuiesceError) -> str:

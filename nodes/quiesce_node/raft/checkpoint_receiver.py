@@ -57,6 +57,8 @@ class ReceiverPosition(NamedTuple):
     # The last index that the log no longer contains.
     base_index: int
     commit_index: int
+    # The leader reports that it is not ready, as it does while it waits for this node to complete its quorum.
+    is_leader_waiting: bool
 
 
 class _SpaceShortage(NamedTuple):
@@ -89,6 +91,7 @@ class CheckpointReceiver:
         directory: where the files are staged.
         check_history: see `LostEntryGuard.check_history`.
         send_report: sends `report` to all peers.
+        is_peer_down: returns whether a node is known to have stopped.
     """
 
     def __init__(
@@ -100,6 +103,7 @@ class CheckpointReceiver:
         check_history: Callable[[TermHistory], Awaitable[bool]],
         install: InstallCheckpoint,
         send_report: Callable[[], None],
+        is_peer_down: Callable[[int], bool],
         checks: StateTransferChecks,
         options: ConsensusOptions,
     ) -> None:
@@ -110,6 +114,7 @@ class CheckpointReceiver:
         self._check_history = check_history
         self._install = install
         self._send_report = send_report
+        self._is_peer_down = is_peer_down
         self._checks = checks
         self._options = options
         self._staging = CheckpointStagingArea(directory, options.disk, self._check_free_space, checks.verify_file)
@@ -300,6 +305,7 @@ class CheckpointReceiver:
         transfer.silence_s = 0.0
         try:
             directory = self._directory / header.checkpoint_id
+            await self._run_in_disk_thread(self._staging.verify_earlier_files)
             if await self._has_intact_records(directory):
                 # Refuse the checkpoint if its sender is no longer trusted: it may have found damage in the meantime.
                 self._checks.check_store_sender(transfer.offer.sender_id)
@@ -360,6 +366,9 @@ class CheckpointReceiver:
                 self._forget_transfer()
         elif not self._is_useful(offer):
             self._restart_transfer(f"the log of node {self._node_id} no longer reached the checkpoint")
+        elif transfer.silence_s and self._get_position().is_leader_waiting and self._is_peer_down(offer.sender_id):
+            # Waiting could only save bandwidth, and meanwhile the cluster accepts no writes.
+            self._restart_transfer(f"node {offer.sender_id} was down, and the leader had no working quorum")
         elif transfer.silence_s > self._compute_patience_s(transfer):
             self._restart_transfer(f"node {offer.sender_id} sent no data for {format_duration(transfer.silence_s)}")
 

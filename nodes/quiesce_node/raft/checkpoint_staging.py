@@ -1,8 +1,9 @@
 """The files of an incoming checkpoint, which survive interruptions and restarts. Used on the checkpoint thread.
 
 Each file is written as `<directory>/<checkpoint id>/NAME.part`, and renamed to NAME once it is complete, verified and
-synced. So a file called NAME is always intact. A crash may tear a `.part` file, but the file's checksum detects that,
-and only that file is transferred again. The accepted offer is stored as `<directory>.offer`.
+synced. A crash may tear a `.part` file, but the file's checksum detects that, and only that file is transferred again.
+The disk may also damage a complete file while the node is down, so the files from before a restart are verified again.
+The accepted offer is stored as `<directory>.offer`.
 """
 
 from __future__ import annotations
@@ -44,12 +45,16 @@ class CheckpointStagingArea:
         self._disk = disk
         self._check_free_space = check_free_space
         self._verify_file = verify_file
+        # The complete files that an earlier process received, and that this process has not verified.
+        self._earlier_files: list[Path] = []
 
     def load_offer(self) -> tuple[StateOffer, int] | None:
         """Return the offer that was accepted before a restart, and the bytes received. Otherwise delete all files."""
         try:
             offer = StateOffer.FromString(self._offer_path.read_bytes())
-            return offer, sum_file_sizes(self._get_checkpoint_path(offer.checkpoint_id))
+            directory = self._get_checkpoint_path(offer.checkpoint_id)
+            self._earlier_files = [path for name, path in list_files(directory) if not name.endswith(_PART_SUFFIX)]
+            return offer, sum_file_sizes(directory)
         except (OSError, DecodeError, InvalidRequest):
             self.clear()
             return None
@@ -79,6 +84,28 @@ class CheckpointStagingArea:
             self._get_checkpoint_path(checkpoint_id), size_bytes, self._disk, self._check_free_space, self._verify_file
         )
 
+    def verify_earlier_files(self) -> None:
+        """Verify the files that were received before a restart, and delete the damaged ones.
+
+        This may take longer than a sender waits for the answer to an offer, so call it just before the installation.
+
+        Raises:
+            InvalidRequest: a file was damaged, so the checkpoint is incomplete.
+        """
+        damaged_names = []
+        while self._earlier_files:
+            path = self._earlier_files.pop()
+            try:
+                self._verify_file(path, path.name)
+            except DamagedStore:
+                self._disk.remove(path)
+                damaged_names.append(path.name)
+        if damaged_names:
+            raise InvalidRequest(
+                detail=f"{len(damaged_names)} of the files from before a restart were damaged, such as "
+                f"{damaged_names[0]}, and will be transferred again"
+            )
+
     def clear(self) -> None:
         """Delete the offer and all received files."""
         with suppress(OSError):
@@ -87,6 +114,7 @@ class CheckpointStagingArea:
 
     def remove_files(self) -> None:
         """Delete all received files, but keep the offer."""
+        self._earlier_files.clear()
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def _get_checkpoint_path(self, checkpoint_id: str) -> Path:
@@ -95,6 +123,7 @@ class CheckpointStagingArea:
         return self._directory / checkpoint_id
 
     def _remove_other_checkpoints(self, directory: Path) -> None:
+        self._earlier_files = [path for path in self._earlier_files if path.is_relative_to(directory)]
         if self._directory.exists():
             for entry in self._directory.iterdir():
                 if entry != directory:

@@ -194,6 +194,7 @@ class Consensus:
             directory=directory / "incoming",
             get_position=self._get_receiver_position,
             send_report=self.peers.probe_all,
+            is_peer_down=self.peers.is_down,
             check_history=self._check_history,
             install=self._install_checkpoint,
             checks=transfer_checks,
@@ -652,7 +653,8 @@ class Consensus:
     def _get_receiver_position(self) -> ReceiverPosition:
         status = self._node.status
         leader_id = status.leader if self._node.is_peer_active(status.leader) else 0
-        return ReceiverPosition(leader_id, status.first_index - 1, status.commit)
+        is_leader_waiting = leader_id in self.peers.find_unready_peers()
+        return ReceiverPosition(leader_id, status.first_index - 1, status.commit, is_leader_waiting)
 
     # --- damage in the log
 

@@ -152,6 +152,16 @@ def check_updates(client: Client, node: int, updates: Updates) -> None:
     assert stored == {rid: updates.bodies[rid] for rid in sample}
 
 
+def wait_until_log_is_compacted(client: Client) -> None:
+    """Wait until node 3, which is stopped, needs a state transfer. The nodes must retain 1 MiB of their logs."""
+
+    def is_log_compacted() -> bool:
+        client.database("items").write([create(make_item(), class_name="V")])
+        return all(client.admin.status(node).log_bytes < 3 * MEBIBYTE for node in (1, 2))
+
+    until(is_log_compacted, 60, "the log no longer contains what node 3 has missed")
+
+
 def lose_disk(cluster: Cluster, node: int) -> None:
     cluster.nodes[node].kill()
     shutil.rmtree(cluster.data(node))
@@ -256,6 +266,52 @@ def test_transfer_restarts_after_its_sender_is_killed(tmp_path: Path, sender_ret
         check_updates(client, SUCCESSOR, updates)
 
 
+@pytest.mark.timeout(300)
+@pytest.mark.extended
+@pytest.mark.promise("P27", fault="the sender of a state transfer is killed, and the quorum needs the receiver")
+def test_receiver_does_not_wait_for_a_dead_sender_while_the_quorum_needs_it(tmp_path: Path) -> None:
+    options = {"checkpoint-rate": f"{RATE}B", "log-retention": "1MiB", "log-format": "json"}
+    with Cluster(tmp_path, node_options=options) as cluster, cluster.client(timeout_s=120) as client:
+        cluster.nodes[3].stop()
+        rids = create_items(client, 6)
+        wait_until_log_is_compacted(client)
+        cluster.nodes[3].start()
+        sender = wait_for_progress(cluster, client, 1, 0.0).sender_id
+        cluster.nodes[sender].kill()
+
+        client.database("items").write([create(make_item(), class_name="V")])
+        [restart] = logged(cluster, "the state transfer must start again")
+        assert restart["cause"] == f"node {sender} was down, and the leader had no working quorum"
+        assert len(client.database("items").get(rids[::10])) == len(rids[::10])
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.long
+@pytest.mark.promise("P24", fault="a received table is damaged while the receiver of a state transfer is down")
+def test_table_that_was_damaged_during_a_restart_is_sent_again(tmp_path: Path) -> None:
+    options = {"checkpoint-rate": f"{RATE}B", "log-retention": "1MiB", "log-format": "json"}
+    with Cluster(tmp_path, node_options=options | STABLE_LEADER) as cluster, cluster.client(timeout_s=60) as client:
+        cluster.nodes[3].stop()
+        # The restart flushes the first table. The other records keep the transfer running after it has arrived.
+        create_items(client, 2)
+        cluster.nodes[1].stop()
+        cluster.nodes[1].start()
+        make_leader(client, 1)
+        fill(client, 8)
+        wait_until_log_is_compacted(client)
+        cluster.nodes[3].start()
+        [table, *_] = until(lambda: [*cluster.data(3).glob("raft/incoming/*/*.sst")], 200, "a table has arrived")
+        cluster.nodes[3].kill()
+        table_bytes = table.stat().st_size
+        flip_bit(table, table_bytes * 4)
+        cluster.nodes[3].start()
+
+        [sent] = until(lambda: logged(cluster, "checkpoint sent"), 200, "the checkpoint is installed")
+        assert sent["sent"] == table_bytes, "the last attempt sent only the damaged table"
+        assert {offer["checkpoint"] for offer in logged(cluster, "checkpoint offered")} == {sent["checkpoint"]}
+        cluster.wait_until_serving()
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.long
 def test_repair_receives_one_store_despite_elections(tmp_path: Path) -> None:
@@ -338,12 +394,7 @@ def test_flipped_bit_on_the_leader_is_repaired_instead_of_copied(tmp_path: Path,
     with Cluster(tmp_path, node_options=options) as cluster, cluster.client(timeout_s=60) as client:
         cluster.nodes[3].stop()
         rids = create_items(client, 4)
-
-        def is_log_compacted() -> bool:
-            client.database("items").write([create(make_item(), class_name="V")])
-            return all(client.admin.status(node).log_bytes < 3 * MEBIBYTE for node in (1, 2))
-
-        until(is_log_compacted, 60, "the log no longer contains what node 3 has missed")
+        wait_until_log_is_compacted(client)
         table = settle_tables(cluster, client)
         flip_bit(table, table.stat().st_size * 4)
 

@@ -91,6 +91,13 @@ def test_one_fault_uses_up_the_tolerance_of_three_voters_but_not_of_five(answer:
     assert NO_TOLERANCE not in check_cluster(5, answer, leaders_view={"active": is_active})
 
 
+def test_lost_quorum_is_an_error_even_if_a_leader_remains() -> None:
+    assert check_cluster(3, make_unready())[NO_TOLERANCE].severity is Severity.WARNING
+    condition = check_cluster(2, make_unready())[NO_TOLERANCE]
+    assert condition.severity is Severity.ERROR
+    assert "no working quorum" in condition.summary
+
+
 def test_voter_that_only_the_observer_cannot_reach_still_counts() -> None:
     assert [*check_cluster(3, UNREACHABLE)] == [ConditionKind.NODE_DOWN]
 

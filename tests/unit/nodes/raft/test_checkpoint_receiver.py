@@ -22,6 +22,7 @@ from quiesce.errors import (
     UserThrottled,
 )
 from quiesce.internal.v1.peer_pb2 import ReceivedState, StateChunk, StateInstalled, StateOffer
+from quiesce_node.raft import checkpoint_receiver
 from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver, ReceiverPosition
 from quiesce_node.raft.checkpoint_sender import list_files, read_missing_chunks, sum_file_sizes
 from quiesce_node.raft.checkpoint_staging import CheckpointStagingArea
@@ -83,6 +84,8 @@ class ReceiverHarness:
         self.root = root
         self.leader = 2
         self.commit_index = 0
+        self.is_leader_waiting = False
+        self.down_nodes: set[int] = set()
         self.installed: list[Path] = []
         self.install_result: asyncio.Future[bool] | None = None
         (root / "raft").mkdir()
@@ -97,10 +100,11 @@ class ReceiverHarness:
         self.receiver = CheckpointReceiver(
             node_id=1,
             directory=self.root / "raft" / "incoming",
-            get_position=lambda: ReceiverPosition(self.leader, 0, self.commit_index),
+            get_position=lambda: ReceiverPosition(self.leader, 0, self.commit_index, self.is_leader_waiting),
             check_history=lambda _: asyncio.sleep(0, result=True),
             install=self.install,
             send_report=lambda: None,
+            is_peer_down=self.down_nodes.__contains__,
             checks=self.checks,
             options=self.options,
         )
@@ -263,6 +267,48 @@ async def test_silent_sender_is_given_up_only_while_there_is_a_leader(tmp_path):
     assert world.count_received_bytes() == 3500
     world.leader = 3
     await async_until(lambda: world.receiver.report is None and not world.count_received_bytes())
+
+
+@pytest.mark.parametrize("first_fault", ["sender", "quorum"])
+async def test_sender_that_is_down_is_given_up_only_while_the_quorum_waits(tmp_path, monkeypatch, first_fault):
+    monkeypatch.setattr(checkpoint_receiver, "_WATCH_INTERVAL_S", 0.01)
+    world = await start_receiver(tmp_path, checkpoint_stall_s=600)
+    await world.interrupt_transfer(world.sender(2))
+    world.leader = 3
+    if first_fault == "sender":
+        world.down_nodes.add(2)
+    else:
+        world.is_leader_waiting = True
+    await asyncio.sleep(0.1)
+    assert world.receiver.report.sender_id == 2
+
+    world.down_nodes.add(2)
+    world.is_leader_waiting = True
+    await async_until(lambda: world.receiver.report is None)
+    assert not (await world.send_offer(world.sender(3))).is_declined
+
+
+async def test_file_that_was_damaged_during_a_restart_is_sent_again(tmp_path):
+    def verify_file(path: Path, name: str) -> None:
+        if path.read_bytes() != (tmp_path / "source" / name).read_bytes():
+            raise DamagedStore(path=path, detail="a block is damaged")
+
+    world = await start_receiver(tmp_path, replace(FILE_CHECKS, verify_file=verify_file))
+    sender = world.sender()
+    await world.interrupt_transfer(sender)
+    (tmp_path / "raft" / "incoming" / sender.checkpoint_id / "0.dat").write_bytes(b"x" * 2500)
+    await world.restart()
+
+    sender.send(await world.send_offer(sender))
+    with pytest.raises(InvalidRequest, match=r"0\.dat"):
+        await world.receive(sender)
+    assert not world.installed
+
+    received = await world.send_offer(sender)
+    assert list(received.files) == ["1.dat", "2.dat", "3.dat", "4.dat"]
+    sender.send(received)
+    await world.receive(sender)
+    assert len(world.installed) == 1
 
 
 async def test_checkpoint_with_wrong_records_is_not_installed(tmp_path):
