@@ -180,7 +180,8 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
             replica reread all records.
         clients: ``ClientImpact | None``. The impact on client latency. Unset until it has been measured.
         data_bytes: ``int``. The size of the databases in the snapshot.
-        uploaded_bytes: ``int``. The bytes that were uploaded because the repository did not contain them yet.
+        uploaded_bytes: ``int``. The size of the objects that the last attempt has added to the repository: packs, page
+            table, user table and manifest.
         step_description: ``str``. What the job's current step does, such as "choosing a replica". Empty once the job
             has finished.
         retention: ``str``. A human-readable statement of how long the snapshot is kept, and where it is copied to.
@@ -2040,7 +2041,8 @@ class SnapshotDetails(Model[snapshots_pb2.SnapshotDetails], message=snapshots_pb
         pages_uploaded: ``int``. The number of pages uploaded. The remaining pages were already in the repository.
         records: ``int``.
         bytes_raw: ``int``. Size of all pages before compression.
-        bytes_uploaded: ``int``.
+        bytes_uploaded: ``int``. As `BackupReport.uploaded_bytes`. For a snapshot from version 0.6.0 or earlier, only
+            the packs are counted.
         bytes_downloaded: ``int``. Pack bytes that the backup downloaded from the repository, mostly signatures for
             computing deltas.
         delta_pages: ``int``. The number of pages stored as deltas against an older version.
@@ -2121,7 +2123,8 @@ class SnapshotSummary(Model[snapshots_pb2.SnapshotSummary], message=snapshots_pb
         pages_uploaded: ``int``. The number of pages uploaded. The remaining pages were already in the repository.
         records: ``int``.
         bytes_raw: ``int``. Size of all pages before compression.
-        bytes_uploaded: ``int``.
+        bytes_uploaded: ``int``. As `BackupReport.uploaded_bytes`. For a snapshot from version 0.6.0 or earlier, only
+            the packs are counted.
         bytes_downloaded: ``int``. Pack bytes that the backup downloaded from the repository, mostly signatures for
             computing deltas.
         delta_pages: ``int``. The number of pages stored as deltas against an older version.

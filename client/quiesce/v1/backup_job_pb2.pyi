@@ -142,7 +142,9 @@ class BackupReport(_message.Message):
     data_bytes: _builtins.int
     """The size of the databases in the snapshot."""
     uploaded_bytes: _builtins.int
-    """The bytes that were uploaded because the repository did not contain them yet."""
+    """The size of the objects that the last attempt has added to the repository: packs, page table, user table and
+    manifest.
+    """
     step_description: _builtins.str
     """What the job's current step does, such as "choosing a replica". Empty once the job has finished."""
     retention: _builtins.str

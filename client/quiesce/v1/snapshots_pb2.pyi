@@ -353,6 +353,7 @@ class SnapshotSummary(_message.Message):
     bytes_raw: _builtins.int
     """Size of all pages before compression."""
     bytes_uploaded: _builtins.int
+    """As `BackupReport.uploaded_bytes`. For a snapshot from version 0.6.0 or earlier, only the packs are counted."""
     bytes_downloaded: _builtins.int
     """Pack bytes that the backup downloaded from the repository, mostly signatures for computing deltas."""
     delta_pages: _builtins.int

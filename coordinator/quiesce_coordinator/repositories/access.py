@@ -84,7 +84,13 @@ from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL
 from quiesce_core.snapshot.containers import MalformedObject
 from quiesce_core.snapshot.lineage import Lineage
-from quiesce_core.snapshot.manifest import Manifest, PolicyDocument, decode_manifest, is_generated_snapshot_id
+from quiesce_core.snapshot.manifest import (
+    Manifest,
+    PolicyDocument,
+    add_manifest_to_uploads,
+    decode_manifest,
+    is_generated_snapshot_id,
+)
 
 log = structlog.get_logger()
 
@@ -515,7 +521,7 @@ class RepositoryHandle:
         replica_content_ids: Mapping[int, str],
         origin: SnapshotOrigin = SnapshotOrigin(),  # noqa: B008 - it is immutable
         on_progress: Callable[[], None] = lambda: None,
-    ) -> None:
+    ) -> int:
         """Publish a snapshot: add the coordinator's fields to the worker's draft manifest, and write the manifest.
 
         Args:
@@ -526,6 +532,9 @@ class RepositoryHandle:
             origin: the snapshot's request, time and lineage.
             on_progress: called from another thread after each repository operation.
 
+        Returns:
+            The bytes that the backup has uploaded, including the manifest.
+
         Raises:
             LeaseLost: the draft was made under a different lease epoch.
             SnapshotExists, SnapshotObjectGone, RepositoryFull, RepositoryUnusable: the manifest was not written.
@@ -534,7 +543,7 @@ class RepositoryHandle:
         expected = self.expected_protection
         repositories = self._known.to_manifest_documents()
 
-        def write_manifest() -> None:
+        def write_manifest() -> int:
             """Add the fields that only the coordinator knows to the draft manifest, and publish it.
 
             A draft that was made under another drain lease (epoch) is refused. The snapshot is dated by the wall
@@ -558,9 +567,11 @@ class RepositoryHandle:
                 policies=policies,
                 authority_fingerprints=self._owner.list_authority_fingerprints(),
             )
+            manifest = add_manifest_to_uploads(manifest)
             repository.publish_manifest(manifest, on_locked=on_progress)
+            return manifest.totals.bytes_uploaded
 
-        await self.in_lane(Lane.BACKUP).run_blocking(write_manifest)
+        return await self.in_lane(Lane.BACKUP).run_blocking(write_manifest)
 
     async def _try_load_policies(self) -> list[PolicyDocument] | None:
         if self._owner.load_policies is None:

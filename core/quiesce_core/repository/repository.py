@@ -14,6 +14,7 @@ import contextlib
 import copy
 import dataclasses
 import os
+import threading
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import filterfalse
@@ -267,6 +268,9 @@ class Repository:
         self.protection = Protection(repository_id, encrypted is not None, locking.days if locking else 0)
         # False for a snapshot file, whose snapshot cannot be deleted.
         self.needs_pins = True
+        # The size of the packs, page tables and user tables that were written through this instance.
+        self.uploaded_bytes = 0
+        self._upload_count_lock = threading.Lock()
 
     @property
     def location(self) -> str:
@@ -484,20 +488,20 @@ class Repository:
         self.put_content_addressed(storage.format_table_name(name_digest), data)
         return name_digest, len(data)
 
-    def put_pack(self, data: bytes, data_digest: bytes) -> bool:
-        """Store a pack. Return False if it exists and is undamaged. Raises the same errors as `put_table`."""
-        return self.put_content_addressed(storage.format_pack_name(data_digest.hex()), data)
+    def put_pack(self, data: bytes, data_digest: bytes) -> None:
+        """Store a pack, unless it exists and is undamaged. Raises the same errors as `put_table`."""
+        self.put_content_addressed(storage.format_pack_name(data_digest.hex()), data)
 
-    def put_content_addressed(self, name: str, data: bytes) -> bool:
-        """Store an object whose name is the digest of its content. Return False if it exists and is undamaged."""
-        if self.objects.put_if_absent(name, data):
-            return True
-        # Verify the existing object, because a damaged or archived copy must not become part of another snapshot.
-        with contextlib.suppress(DamagedObject, FileNotFoundError):
-            if self.objects.get(name, len(data)) == data:
-                return False
-        self.objects.replace(name, data)
-        return True
+    def put_content_addressed(self, name: str, data: bytes) -> None:
+        """Store an object whose name is the digest of its content, unless it exists and is undamaged."""
+        if not self.objects.put_if_absent(name, data):
+            # Verify the existing object, because a damaged or archived copy must not become part of another snapshot.
+            with contextlib.suppress(DamagedObject, FileNotFoundError):
+                if self.objects.get(name, len(data)) == data:
+                    return
+            self.objects.replace(name, data)
+        with self._upload_count_lock:
+            self.uploaded_bytes += len(data)
 
     def replace_content_addressed(self, name: str, data: bytes) -> None:
         """Replace a damaged or missing object that snapshots need, and lock it like a new object.

@@ -183,6 +183,7 @@ class Totals(msgspec.Struct, frozen=True):
     bytes_raw: Count
     bytes_stored: Count
     bytes_read: Count
+    # The objects that the backup has added, including a published manifest. Up to version 0.6.0, only the packs.
     bytes_uploaded: Count
     # Pack bytes that the backup downloaded from the repository, mostly the bases of deltas.
     bytes_downloaded: Count = 0
@@ -368,6 +369,14 @@ def reduce_manifest(manifest: Manifest, name: str) -> Manifest:
         packs=[],
         totals=Totals(**dict.fromkeys(Totals.__struct_fields__, 0)),
         base=None,
+    )
+
+
+def add_manifest_to_uploads(manifest: Manifest) -> Manifest:
+    """Return a manifest whose `bytes_uploaded` includes its own size, apart from the digits that the sum may gain."""
+    bytes_uploaded = manifest.totals.bytes_uploaded + len(seal_json(manifest))
+    return msgspec.structs.replace(
+        manifest, totals=msgspec.structs.replace(manifest.totals, bytes_uploaded=bytes_uploaded)
     )
 
 

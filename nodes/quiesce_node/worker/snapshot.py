@@ -79,6 +79,7 @@ class SnapshotBuilder:
         self._last_table: PageTable | None = None
         self._counts_lock = threading.Lock()
         self._pages_done_at_last_pack = 0
+        self._uploaded_bytes_at_start = repository.uploaded_bytes
 
     @property
     def counts(self) -> SnapshotCounts:
@@ -102,16 +103,19 @@ class SnapshotBuilder:
         self._check_page_count(databases)
         table = self._walk.build_checked_table(databases, partial(self._upload_pages, databases))
         table_digest, table_size = self._repository.put_table(table, self._reusable.excluded_names)
+        user_table = None
+        if not request.databases:
+            user_table = put_user_table(self._repository, self._source.list_accounts(), self._reusable.excluded_names)
+        self._update_uploaded_bytes()
 
         pack_sizes = self._repository.list_pack_sizes()
         self._record_damage(table, pack_sizes, started_ms)
         table_summary = TableSummary(table_digest, table_size, len(table.rows))
         manifest = self._build_manifest(request, databases, table, table_summary, pack_sizes, started_ms)
-
-        user_table = None
-        if manifest.complete:
-            user_table = put_user_table(self._repository, self._source.list_accounts(), self._reusable.excluded_names)
         return replace(manifest, user_table=user_table)
+
+    def _update_uploaded_bytes(self) -> None:
+        self.counts.bytes_uploaded = self._repository.uploaded_bytes - self._uploaded_bytes_at_start
 
     def _check_page_count(self, databases: Sequence[Database]) -> None:
         """Raise TooManyPages early, because `encode_table` would reject the page table only after hours of uploads."""
@@ -173,11 +177,11 @@ class SnapshotBuilder:
             page_count = max(pages_done - self._pages_done_at_last_pack, 0)
             self._pages_done_at_last_pack = pages_done
             self.counts.pages_in_flight += page_count
-        stored_pack = put_pack(self._repository, builder, self._reusable.excluded_names)
+        digest = put_pack(self._repository, builder, self._reusable.excluded_names)
         with self._counts_lock:
             self.counts.pages_in_flight -= page_count
-            self.counts.bytes_uploaded += stored_pack.uploaded_bytes
-        return stored_pack.digest
+            self._update_uploaded_bytes()
+        return digest
 
     def _plan_signatures(self, databases: Sequence[Database]) -> SignatureFetcher | None:
         """Return a fetcher for the delta bases of all changed pages, or None if this pass must not create deltas."""

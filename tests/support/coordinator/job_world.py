@@ -444,7 +444,7 @@ class Coordinator:
         """Write or remove the writer note of the job."""
         await self.world.call(lambda: None)
 
-    async def publish_draft(self, draft: bytes, epoch: int, *_: object) -> None:
+    async def publish_draft(self, draft: bytes, epoch: int, *_: object) -> int:
         world, (snapshot_id, draft_epoch) = self.world, draft.decode().split()
 
         def publish() -> None:
@@ -460,6 +460,7 @@ class Coordinator:
         await world.call(publish, honest=True)
         # The manifest is locked after its write.
         await asyncio.sleep(world.random.random())
+        return len(draft)
 
     async def withdraw_snapshot(self, snapshot_id: str, _reason: str) -> Any:
         return await self.world.call(lambda: self.world.names.setdefault(snapshot_id, "withdrawn") == "withdrawn")

@@ -98,7 +98,7 @@ function SnapshotContent({ snapshot, command }) {
       <td class="number">${formatSize(database.bytes_raw)}</td></tr>`)}
     </tbody></table>
     <p class="facts">${data.nodes.length > 0 && html`Nodes ${data.nodes.join(", ")} had the same content. `}
-      This backup uploaded ${formatSize(snapshot.bytes_uploaded)}, because
+      This backup uploaded ${formatSize(snapshot.bytes_uploaded)}, including its metadata.
       ${" "}${formatNumber(snapshot.pages - snapshot.pages_uploaded)} of
       ${" "}${formatNumber(snapshot.pages)} pages were already in the repository.</p>
     <${CopyableCommand} text=${command} />`;

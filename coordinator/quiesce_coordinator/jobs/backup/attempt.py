@@ -705,7 +705,7 @@ class BackupAttempt:
 
         try:
             with self._runner.outlast_outages(self._repository.location):
-                await self._repository.publish_draft(
+                backup.uploaded_bytes = await self._repository.publish_draft(
                     draft.encoded_manifest,
                     backup.epoch,
                     impact,

@@ -352,14 +352,6 @@ DELETE_INTENT_TTL_MS = 24 * 3_600_000
 WRITER_TTL_MS = 24 * 3_600_000
 
 
-@dataclass(frozen=True, slots=True)
-class StoredPack:
-    """A pack in the repository: its digest, and the number of bytes that were uploaded for it."""
-
-    digest: bytes
-    uploaded_bytes: int
-
-
 class WriterLease:
     """Announces a running backup or copy, so that garbage collection keeps the objects that it uploads or reuses.
 
@@ -455,11 +447,11 @@ def _unlist_selected(
     )
 
 
-def put_pack(repository: Repository, builder: PackBuilder, excluded_names: Collection[str]) -> StoredPack:
-    """Store a pack, adding a nonce if its name would be in `excluded_names`. Raises the same errors as `put_table`."""
+def put_pack(repository: Repository, builder: PackBuilder, excluded_names: Collection[str]) -> bytes:
+    """Store a pack and return its digest. A nonce is added to avoid `excluded_names`. For errors, see `put_table`."""
     data, data_digest = builder.finish()
     while storage.format_pack_name(data_digest.hex()) in excluded_names:
         builder.add_nonce(os.urandom(NONCE_BYTES))
         data, data_digest = builder.finish()
-    was_uploaded = repository.put_pack(data, data_digest)
-    return StoredPack(data_digest, uploaded_bytes=len(data) if was_uploaded else 0)
+    repository.put_pack(data, data_digest)
+    return data_digest
