@@ -120,12 +120,12 @@ test-simulation: build group-test ## Simulate whole clusters with faults of netw
 # The minimum duration of the chaos test and of the search for costly requests.
 MINUTES ?= 2
 .PHONY: test-chaos
-test-chaos: install-minio ## Kill, suspend and partition real nodes, and check linearizability; MINUTES=2 SEED=7 RECOVERY_POINTS=0 STANDBY=1 SAMPLE=1
+test-chaos: install-minio ## Kill, suspend and partition real nodes, and check linearizability; MINUTES=2 SEED=7 RECOVERY_POINTS=0 STANDBY=1 LEARNER=1 SAMPLE=1
 	$(call say,chaos test: $(MINUTES) minutes of faults)
-	@$(BIN)/python -m tests.robustness.chaos --minutes $(MINUTES) $(if $(SAMPLE),--sample) $(if $(STANDBY),--standby --nodes 3) $(if $(RECOVERY_POINTS),--points $(RECOVERY_POINTS)) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.robustness.chaos --minutes $(MINUTES) $(if $(SAMPLE),--sample) $(if $(STANDBY),--standby --nodes 3) $(if $(LEARNER),--learner) $(if $(RECOVERY_POINTS),--points $(RECOVERY_POINTS)) $(if $(SEED),--seed $(SEED))
 
 .PHONY: test-crashes
-test-crashes: build group-test ## Kill or suspend a daemon at each failpoint of a backup or recovery; SAMPLE=4 POINTS="part of a name"
+test-crashes: build group-test ## Kill or suspend a daemon at each failpoint of a backup or recovery; SAMPLE=4 POINTS="part of a name"; POINTS=learner for backups from a learner
 	@$(BIN)/python -m tests.robustness.crashes $(if $(SAMPLE),--sample $(SAMPLE)) $(POINTS)
 
 .PHONY: test-power-cuts

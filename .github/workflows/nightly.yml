@@ -36,6 +36,7 @@ jobs:
           - test-fuzz
           - test-chaos MINUTES=30
           - test-chaos MINUTES=15 STANDBY=1
+          - test-chaos MINUTES=15 LEARNER=1
           - test-interop LARGE=1
           - package
           - audit

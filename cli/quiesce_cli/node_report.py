@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from quiesce.errors import NodeRepairing, NoRouteToNode, QuiesceError
-from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, SERVING_STATE_SERVING, Member, NodeStatus
+from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, Member, NodeStatus
 from quiesce_cli.json_forms import format_enum
+from quiesce_core.base.leases import is_in_service
 
 
 @dataclass(slots=True)
@@ -64,7 +65,7 @@ def build_node_reports(statuses: Sequence[tuple[Member, NodeStatus | QuiesceErro
             return NodeReport(member.node_id, member.address, error=status.message())
         role = "learner" if member.learner else format_enum(status, "role")
         serving = format_enum(status, "serving")
-        if status.serving == SERVING_STATE_SERVING and member.node_id in lagging_ids:
+        if is_in_service(status) and member.node_id in lagging_ids:
             serving = "lagging"
         if status.serving == SERVING_STATE_AWAITING_RESTORE:
             # Lag would be meaningless: the node has no log yet, and a restored cluster's log starts a billion entries
@@ -74,4 +75,11 @@ def build_node_reports(statuses: Sequence[tuple[Member, NodeStatus | QuiesceErro
         lag = max(commit_index - status.applied_index, 0)
         return NodeReport(member.node_id, member.address, role, serving, lag=lag, status=status)
 
-    return [build_report(member, status) for member, status in statuses]
+    reports = []
+    for member, status in statuses:
+        report = build_report(member, status)
+        if member.backup_replica:
+            # The mark is known even if the node does not respond.
+            report.role = "backup replica"
+        reports.append(report)
+    return reports

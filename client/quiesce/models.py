@@ -142,8 +142,7 @@ class BackupCandidate(Model[backups_pb2.BackupCandidate], message=backups_pb2.Ba
         eligible: ``bool``.
         leads: ``bool``. Whether this replica is the leader. Draining it requires a leadership transfer first.
         reason: ``str``. A human-readable list of reasons for and against using this replica.
-        drained: ``bool``. Whether the replica would be drained. `drain_reason` explains why. Both are identical for all
-            candidates.
+        drained: ``bool``. Whether the replica would be drained. `drain_reason` explains why.
         drain_reason: ``str``.
     """
 
@@ -167,7 +166,9 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
         drained: ``bool``. Whether the replica was drained, by the backup or for maintenance. `drain_reason` explains
             why. If an operator changes that during the upload, both fields describe the latest state.
         drain_reason: ``str``.
-        replicas: ``int``. Number of voters in the cluster, healthy or not.
+        fallback_reason: ``str``. Why the backup read a voter although the cluster has a backup replica. Otherwise
+            empty.
+        replicas: ``int``. Number of voters in the cluster, healthy or not, plus one if the backup read a learner.
         confirmed_nodes: ``list[int]``. Nodes that had the same content as the snapshot at its log position, including
             the replica itself.
         diverged_nodes: ``list[int]``. Nodes whose content differed from the majority in any attempt, or whose store is
@@ -198,6 +199,7 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
     epoch: int
     drained: bool
     drain_reason: str
+    fallback_reason: str
     replicas: int
     confirmed_nodes: list[int]
     diverged_nodes: list[int]
@@ -377,7 +379,7 @@ class CreateBackupRequest(Model[backup_job_pb2.CreateBackupRequest], message=bac
         repository: ``str``. A repository name from the coordinator's `repositories` setting, such as `default`. Paths
             and URLs that are not configured there are rejected. If empty, the main repository is used.
         databases: ``list[str]``. The databases to back up. If empty, all databases.
-        node_id: ``int``. The replica to back up. If 0, the coordinator chooses one.
+        node_id: ``int``. The replica to back up, which may be a learner. If 0, the coordinator chooses one.
         lease: ``timedelta``. The lease duration, from 3 s to 24 h. A drained replica returns to service if the
             coordinator does not renew the lease within this time. If 0, the coordinator's default is used.
         rate_limit: ``int``. Maximum bytes read per second, or 0 for no limit.
@@ -782,7 +784,8 @@ class Member(Model[node_pb2.Member], message=node_pb2.Member):
             out.
         active: ``bool | None``.
         backup_priority: ``int``. Backups prefer the node with the greatest value. Default: 0.
-        learner: ``bool``. Whether the node is a learner, which receives the log and serves reads, but does not vote.
+        learner: ``bool``. Whether the node is a learner, which receives the log but does not vote. It serves reads
+            unless it is a backup replica.
         nobackup: ``bool``. If true, backups never use this node. Each node reports `nobackup` and `backup_priority`
             only for itself.
         internal_port: ``int``. The port for peer traffic, or 0 if unknown. Set only in responses.
@@ -790,6 +793,8 @@ class Member(Model[node_pb2.Member], message=node_pb2.Member):
             0. Reported only by the leader.
         not_ready: ``bool``. The member lags or is not ready, so clients should read from other nodes. Each node reports
             this for itself, and the leader also for the others.
+        backup_replica: ``bool``. Whether the node is a learner that is reserved for backups. Clients must read from
+            other nodes.
     """
 
     node_id: int
@@ -802,6 +807,7 @@ class Member(Model[node_pb2.Member], message=node_pb2.Member):
     internal_port: int
     lag: timedelta
     not_ready: bool
+    backup_replica: bool
 
 
 class MemberList(Model[node_pb2.MemberList], message=node_pb2.MemberList):
@@ -865,12 +871,14 @@ class NodeReplacement(Model[node_pb2.NodeReplacement], message=node_pb2.NodeRepl
         address: ``str``. The address of the successor, as in AddNodeRequest.
         remains_learner: ``bool``. Whether the successor remains a learner, because it replaces one. Otherwise it
             becomes a voter once it has caught up.
+        backup_replica: ``bool``. Whether the successor is a backup replica, because it replaces one.
     """
 
     node_id: int
     successor_id: int
     address: str
     remains_learner: bool
+    backup_replica: bool
 
 
 class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
@@ -882,7 +890,7 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
         address: ``str``.
         role: ``Literal['unspecified', 'follower', 'candidate', 'leader']``.
         serving: ``Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore', 'not
-            ready']``.
+            ready', 'backups only']``.
         term: ``int``.
         leader_id: ``int``. 0 if no leader is known.
         commit_index: ``int``.
@@ -940,7 +948,7 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
     cluster_id: str
     address: str
     role: Literal['unspecified', 'follower', 'candidate', 'leader']
-    serving: Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore', 'not ready']
+    serving: Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore', 'not ready', 'backups only']
     term: int
     leader_id: int
     commit_index: int
@@ -2210,12 +2218,12 @@ class StateChange(Model[node_pb2.StateChange], message=node_pb2.StateChange):
 
     Attributes:
         state: ``Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore', 'not
-            ready']``.
+            ready', 'backups only']``.
         at: ``datetime | None``. The time on the node's clock.
         reason: ``str``.
     """
 
-    state: Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore', 'not ready']
+    state: Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore', 'not ready', 'backups only']
     at: datetime | None
     reason: str
 

@@ -18,7 +18,7 @@ RATES = Rates(reads=100, writes=100)
 
 
 async def measure(plan: Plan, directory: Path) -> Findings:
-    """Run cycles, each after a backup without clients."""
+    """Run cycles, each after a backup without clients. Then add a backup replica, and run cycles that read it."""
     findings = Findings()
     async with QuiesceSystem(directory / "quiesce") as quiesce:
         await quiesce.fill(range(plan.records))
@@ -35,5 +35,15 @@ async def measure(plan: Plan, directory: Path) -> Findings:
             findings.add("quiesce", idle_s=(await quiesce.back_up(full=True)).seconds)
             await cycles.run_cycle(target)
             cycles.add_durations(findings, "quiesce")
+
+        # The fourth node takes processor time even between backups, so these cycles have baselines of their own.
+        await quiesce.add_backup_replica()
+        learner_cycles = Cycles(RATES, {"backup": backups["backup"]}, ["baseline", "control"])
+        os.sync()
+        await learner_cycles.warm_up()
+        for _ in range(plan.cycles):
+            await learner_cycles.run_cycle(target)
+            learner_cycles.add_durations(findings, "learner")
     add_p99_ratios(findings, "quiesce", cycles.recording)
+    add_p99_ratios(findings, "learner", learner_cycles.recording)
     return findings

@@ -71,17 +71,30 @@ def _list_p99_rows(operation: str) -> list[Row]:
     ]
 
 
+def _build_learner_row(operation: str) -> Row:
+    return Row(
+        f"p99 of {operation}, backup from a learner",
+        f"learner {operation} backup p99_ms",
+        f"learner {operation} baseline p99_ms",
+        "no backup",
+        control=f"learner {operation} control p99_ms",
+    )
+
+
 _BACKUP_LATENCY = Case(
     "backup-latency",
     "A full backup under load, on shared cores",
     backup_latency.measure,
-    minutes=7,
+    minutes=12,
     needs_load_generator=True,
     rows=[
         Row("Backup under load", "quiesce backup_s", "quiesce idle_s", "no clients", 1 / 2.5),
         Row("Backup under load", "quiesce backup_s", "quiesce undrained_s", "`--drain never`"),
         *_list_p99_rows("writes"),
         *_list_p99_rows("reads"),
+        Row("Backup from a learner, under load", "learner backup_s", "quiesce backup_s", "drained voter"),
+        _build_learner_row("writes"),
+        _build_learner_row("reads"),
     ],
 )
 

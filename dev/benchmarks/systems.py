@@ -33,6 +33,7 @@ from quiesce.records import create, update
 BATCH = 100
 BATCHES_IN_FLIGHT = 16
 TIMEOUT_S = 60.0
+BACKUP_REPLICA = 4
 
 
 class QuiesceSystem:
@@ -45,10 +46,11 @@ class QuiesceSystem:
         self._is_secure = is_secure
         self._token = ""
         self._repository = repository or str(directory / "repository")
-        self.cluster = Cluster(directory, coordinator_options={"repository": self._repository})
+        self.cluster = Cluster(directory, spare=1, coordinator_options={"repository": self._repository})
         self._directory = directory
         self._stack = AsyncExitStack()
         self._rids: dict[int, RID] = {}
+        self._has_backup_replica = False
 
     async def __aenter__(self) -> Self:
         try:
@@ -131,13 +133,22 @@ class QuiesceSystem:
         await self.client.database(DATABASE).create_property(class_name, "number", "LONG")
         await self.client.database(DATABASE).create_index(class_name, ["number"], unique=True)
 
+    async def add_backup_replica(self) -> None:
+        """Add a learner, which all later backups must read."""
+        await asyncio.to_thread(self.cluster.add_backup_replica, BACKUP_REPLICA)
+        self._has_backup_replica = True
+
     async def back_up(self, *, full: bool, drain: DrainMode = "auto") -> Backup:
         """Take a backup. It ends when the replica serves again."""
         began_s = time.time()
         backup = await self.backups.create(full=full, drain=drain)
         job = (await backup.wait()).proto
         seconds = time.time() - began_s
-        if drain == "auto" and not job.backup.drained:
+        if job.backup.fallback_reason:
+            raise RuntimeError(
+                f"The backup read a voter, so it is not the case to measure: {job.backup.fallback_reason}"
+            )
+        if drain == "auto" and not (job.backup.drained or self._has_backup_replica):
             raise RuntimeError(
                 f"The backup drained no replica, so it is not the case to measure: {job.backup.drain_reason}"
             )

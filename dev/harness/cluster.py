@@ -27,6 +27,7 @@ from quiesce.errors import AwaitingReplacement, MembershipChangeRefused, Quiesce
 from quiesce.rpc import tls
 from quiesce.rpc.credentials import Credentials
 from quiesce.v1 import node_pb2
+from quiesce_core.base.leases import LEARNER_BACKUP_LEVEL, is_in_service
 from quiesce_core.server import signed_tokens
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
@@ -189,7 +190,7 @@ class RunningCluster:
                 known = [state for state in states if state is not None]
                 return (
                     len(known) == len(running)
-                    and {state.serving for state in known} == {node_pb2.SERVING_STATE_SERVING}
+                    and all(map(is_in_service, known))
                     and len({state.leader_id for state in known}) == 1
                     and known[0].leader_id != 0
                 )
@@ -359,6 +360,26 @@ class Cluster(RunningCluster):
         daemon.start()
         self.promote(node, client)
 
+    def add_backup_replica(self, node: int) -> None:
+        """Add a learner, mark it as a backup replica, start it, and wait until a backup would read it."""
+        daemon = self.joiner(node)
+        with self.client() as client:
+            add_marked_learner(client, node, self.members[node])
+        daemon.start()
+        self.wait_until_serving()
+        self.wait_until_preferred(node)
+
+    def wait_until_preferred(self, node: int) -> None:
+        """Wait until a backup would read a node. The coordinator connects to a new process up to a second late."""
+
+        def is_preferred() -> bool:
+            with contextlib.suppress(QuiesceError):
+                return backups.preview()[0].node_id == node
+            return False
+
+        with self.backups() as backups:
+            until(is_preferred, 60, f"a backup would read node {node}")
+
     def promote(self, node: int, client: Client, timeout_s: float = 60) -> None:
         """Give a learner its vote as soon as it may have it."""
 
@@ -411,6 +432,14 @@ class Cluster(RunningCluster):
             return all(map(_answers, self.coordinator_address.split(",")))
 
         until(all_answer, 30, "the coordinators answer")
+
+
+def add_marked_learner(client: Client, node: int, address: str) -> None:
+    """Add a backup replica to the membership."""
+    # A new cluster raises its level only while all members are connected, and the new member is not running yet.
+    until(lambda: client.admin.members().proto.level.level >= LEARNER_BACKUP_LEVEL, 60, "the cluster level has risen")
+    client.admin.add_node(node, address)
+    client.admin.set_backup_replica(node)
 
 
 def _flags(options: Mapping[str, str]) -> list[str]:

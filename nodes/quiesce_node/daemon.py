@@ -559,6 +559,7 @@ class RunningNode:
             data=data,
             get_leases=lambda: self._state.store.state.leases,
             has_clients=self._has_clients,
+            is_backup_replica=lambda: self._calls.gate.is_backup_replica,
             is_disk_full=lambda: watermark.nearly_exhausted,
             on_damage=self._on_damage,
         )

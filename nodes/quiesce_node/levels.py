@@ -15,6 +15,7 @@ from quiesce.errors import LevelTooLow, NodeBelowLevel
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.records_pb2 import WriteRequest
+from quiesce_core.base.leases import LEARNER_BACKUP_LEVEL
 from quiesce_core.recovery.undo_ids import UNDO_LEVEL
 
 # The highest level that this version supports. Raise it together with the first command, field or rule that needs it.
@@ -22,7 +23,7 @@ LEVEL = 5
 # The level of a new or restored store. It does not follow `LEVEL`, because initial members may run different versions.
 FIRST_LEVEL = 4
 # The command types that require a level above `FIRST_LEVEL`.
-_COMMAND_LEVELS = {"replace_definition": UNDO_LEVEL}
+_COMMAND_LEVELS = {"replace_definition": UNDO_LEVEL, "set_backup_replica": LEARNER_BACKUP_LEVEL}
 # The level that `ChangeAccount.keeps_administrator` requires.
 _KEEPS_ADMINISTRATOR_LEVEL = 5
 
@@ -54,6 +55,11 @@ def get_required_level(command: Command) -> int:
 def can_keep_administrator(cluster_level: ClusterLevel) -> bool:
     """Return whether all members can apply `ChangeAccount.keeps_administrator`."""
     return cluster_level.level >= _KEEPS_ADMINISTRATOR_LEVEL
+
+
+def can_back_up_learners(cluster_level: ClusterLevel) -> bool:
+    """Return whether all members accept a learner as the node of a backup lease, and as a diverged node."""
+    return cluster_level.level >= LEARNER_BACKUP_LEVEL
 
 
 def get_write_level(request: WriteRequest) -> int:

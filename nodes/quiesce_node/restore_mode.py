@@ -320,7 +320,7 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
     refuse: Any = _refuse_call
     ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = refuse
     ResolveTie = ReleaseSpace = GetRequestRate = WatchDrain = refuse
-    AddNode = PromoteNode = RemoveNode = ReplaceNode = ChangeNodeAddress = HoldLevel = refuse
+    AddNode = PromoteNode = RemoveNode = ReplaceNode = ChangeNodeAddress = SetBackupReplica = HoldLevel = refuse
 
 
 class RestoreCancelled(Exception):

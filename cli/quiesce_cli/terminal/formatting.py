@@ -163,6 +163,7 @@ def format_job(job: Job) -> str:
         "Rate limit": f"{format_size(backup.request.rate_limit)} per second" if backup.request.rate_limit else "",
         "Node": backup.node_id,
         "Drained": format_drain_decision(backup.drained, backup.drain_reason) if backup.drain_reason else "",
+        "Fallback": format_fallback(backup.fallback_reason),
         "Confirmed by": f"{len(backup.confirmed_nodes)} of {backup.replicas} replicas"
         if backup.confirmed_nodes
         else "",
@@ -177,6 +178,11 @@ def format_job(job: Job) -> str:
         **build_impact_properties(impact_to_json(backup.clients)),
     }
     return "\n".join([format_properties(lines), "", *map(format_job_event, job.events)])
+
+
+def format_fallback(reason: str) -> str:
+    """Return why a backup read a voter instead of a backup replica; empty if there is no such reason."""
+    return f"no backup replica could be used: {reason}" if reason else ""
 
 
 def format_drain_decision(drained: bool, reason: str) -> str:

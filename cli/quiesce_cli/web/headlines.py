@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import QuiesceError
-from quiesce.text import DAY_MS, format_amount, format_duration
+from quiesce.text import DAY_MS, format_amount, format_duration, format_node_ids
 from quiesce.v1.conditions_pb2 import CONDITION_SEVERITY_ERROR, ArchivePeriod, HealthReport
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.jobs_pb2 import Job, JobState
@@ -27,7 +27,7 @@ from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from quiesce_coordinator.health.conditions import ConditionKind as Kind
 from quiesce_coordinator.health.state import NodeStatuses
-from quiesce_core.base.leases import find_drain_lease
+from quiesce_core.base.leases import find_drain_lease, is_in_service
 from quiesce_core.base.log_time import compute_lease_end_ms
 
 CALENDAR_DAYS = 30
@@ -310,16 +310,18 @@ def build_nodes_headline(nodes: NodeStatuses) -> Headline:
     out_of_service = [
         _describe_out_of_service_node(node_id, status)
         for node_id, status in statuses.items()
-        if status.serving != ServingState.SERVING_STATE_SERVING
+        if not is_in_service(status)
     ]
     if any(member.node_id not in statuses for member, _ in nodes):
         # A count is enough, because a condition already lists the unreachable nodes.
-        serving_count = len(statuses) - len(out_of_service)
+        serving_count = sum(status.serving == ServingState.SERVING_STATE_SERVING for status in statuses.values())
         text = f"Nodes serving clients: {serving_count} of {len(nodes)}."
         return Headline(Urgency.WARN, (text,), notes=tuple(out_of_service))
     if out_of_service:
         return Headline(Urgency.NOTE, out_of_service[0], notes=tuple(out_of_service[1:]))
     summary = "The node is serving clients." if len(nodes) == 1 else f"All {len(nodes)} nodes are serving clients."
+    if backup_replicas := [member.node_id for member, _ in nodes if member.backup_replica]:
+        summary = f"All nodes are serving clients, except {format_node_ids(backup_replicas)}, reserved for backups."
     # "None." answers the question of which nodes are out of service.
     return Headline(Urgency.GOOD, (f"None. {summary}",))
 

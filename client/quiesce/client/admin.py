@@ -86,7 +86,8 @@ class AsyncAdmin:
 
         Raises:
             UnknownNode: the node is not a member.
-            MembershipChangeRefused: the node has not caught up, or the cluster has the maximum number of voters.
+            MembershipChangeRefused: the node has not caught up or is a backup replica, or the cluster has the maximum
+                number of voters.
             OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
@@ -167,6 +168,32 @@ class AsyncAdmin:
             >>> members = client.admin.remove_node(6)
         """
         return await self._change_membership(rpc.Node.ChangeNodeAddress(node_id=node_id, address=address))
+
+    async def set_backup_replica(self, node_id: int, enabled: bool = True) -> models.MemberList:
+        """Mark a learner as a backup replica, or remove that mark.
+
+        A backup replica serves no clients. Backups read it instead of draining a voter, as long as it is healthy.
+
+        Args:
+            node_id: the id of the learner.
+            enabled: False removes the mark, so that the learner serves reads again.
+
+        Returns:
+            The updated member list, as returned by `members`.
+
+        Raises:
+            UnknownNode: the node is not a member.
+            MembershipChangeRefused: the node is a voter, or replaces one.
+            QuiesceError: with the reason ``LEVEL_TOO_LOW``, if the cluster level is below 5.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
+
+        Example:
+            >>> members = client.admin.add_node(7, "127.0.0.1:7")
+            >>> client.admin.set_backup_replica(7).members[-1].backup_replica
+            True
+            >>> members = client.admin.remove_node(7)
+        """
+        return await self._change_membership(rpc.Node.SetBackupReplica(node_id=node_id, enabled=enabled))
 
     async def hold_level(self, held: bool) -> models.ClusterLevel:
         """Hold the cluster level at its current value, or release the hold.

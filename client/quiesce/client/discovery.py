@@ -360,8 +360,10 @@ class Discovery:
         self._members_s = clocks.monotonic()
         members = tuple((member.node_id, member.address) for member in member_list.members)
         self._refreshed_s = clocks.monotonic()
+        removed_ids = frozenset(member_list.removed_node_ids)
+        backup_replica_ids = frozenset(member.node_id for member in member_list.members if member.backup_replica)
         self._router.handle_event(
-            MembersReported(members, member_list.leader_id, frozenset(member_list.removed_node_ids)), self._refreshed_s
+            MembersReported(members, member_list.leader_id, removed_ids, backup_replica_ids), self._refreshed_s
         )
         self._router.handle_event(
             DrainReported(member_list.drained_node_id, member_list.applied_index), self._refreshed_s

@@ -49,6 +49,8 @@ class MembersReported:
     members: tuple[tuple[int, str], ...]
     leader_id: int
     removed: frozenset[int] = frozenset()
+    # The ids of the members that serve no clients.
+    backup_replicas: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,8 +150,11 @@ class Router:
     # Ids are never reused, so this set only grows. A report that is missing any of these ids is outdated.
     _removed_ids: frozenset[int] = frozenset()
     _addresses: dict[int, str] = field(default_factory=dict)
+    _backup_replica_ids: frozenset[int] = frozenset()
     # Every seed and every advertised address.
     _routes: dict[str, _Route] = field(default_factory=dict)
+    # The advertised addresses that are confirmed, each with the id of its node.
+    _direct: dict[str, int] = field(default_factory=dict)
     # The confirmed routes that normally get calls, each with the id of its node, or 0 if that is unknown.
     _preferred: dict[str, int] = field(default_factory=dict)
     # The confirmed tunnels that get calls only while all preferred routes are blocked.
@@ -177,11 +182,12 @@ class Router:
 
     def list_routes(self, node_id: int, now_s: float) -> list[str]:
         """Return the confirmed routes for a call about one node: its own first, then those of nodes that can relay."""
+        node_ids = self._preferred | self._direct
 
         def rank_route(address: str) -> tuple[bool, bool]:
-            return self._preferred.get(address) != node_id, self._routes[address].failed_until > now_s
+            return node_ids.get(address) != node_id, self._routes[address].failed_until > now_s
 
-        return sorted([*self._preferred, *self._spare], key=rank_route)
+        return sorted([*node_ids, *self._spare], key=rank_route)
 
     def list_unknown_routes(self) -> list[str]:
         """Return the addresses to probe in order to find a route to every member."""
@@ -197,7 +203,8 @@ class Router:
     def may_be_load_balancer(self, address: str) -> bool:
         """Return whether a new connection to an address might reach another node."""
         # A load balancer on the client's 127.0.0.1 can have the very address that a node advertises.
-        return address in self.list_tunnels() or (address in self.seeds and len(self._preferred) < len(self._addresses))
+        route_count = len(self._preferred | self._direct)
+        return address in self.list_tunnels() or (address in self.seeds and route_count < len(self._addresses))
 
     def may_spread_calls(self, address: str, now_s: float) -> bool:
         """Return whether to try new routing keys at an address. After a failure, they may lead to the failed node."""
@@ -226,10 +233,11 @@ class Router:
         "not serving", proves that the node is reachable, so it clears `failed_until`.
         """
         match event:
-            case MembersReported(members, leader_id, removed):
+            case MembersReported(members, leader_id, removed, backup_replicas):
                 # The set of removed node ids only grows, so a report that is not a superset is outdated.
                 if removed >= self._removed_ids:
                     self._removed_ids = removed
+                    self._backup_replica_ids = backup_replicas
                     self._update_members(members, leader_id)
             case DrainReported() if event.log_index >= self._drain.log_index:
                 self._drain = event
@@ -336,19 +344,26 @@ class Router:
         self._select_routes()
 
     def _select_routes(self) -> None:
-        """Prefer the advertised addresses, and add the tunnels that may lead to a member without a direct route."""
-        self._preferred = {
+        """Prefer the advertised addresses, and add the tunnels that may lead to a member without a direct route.
+
+        A backup replica gets only the calls that name it, unless the client has no route to any other node.
+        """
+        self._direct = {
             address: self._routes[address].node_id or node_id
             for node_id, address in self._addresses.items()
             if self._routes[address].is_confirmed
         }
-        direct_ids = set(self._preferred.values())
+        self._preferred = {
+            address: node_id for address, node_id in self._direct.items() if node_id not in self._backup_replica_ids
+        }
+        # The members for which no tunnel is needed.
+        covered_ids = {*self._direct.values(), *self._backup_replica_ids}
         self._spare = []
         for address in self.list_tunnels():
             route = self._routes[address]
             if not route.is_confirmed:
                 continue
-            if route.node_id in direct_ids or direct_ids.issuperset(self._addresses):
+            if route.node_id in covered_ids or covered_ids.issuperset(self._addresses):
                 self._spare.append(address)
             else:
                 self._preferred[address] = route.node_id

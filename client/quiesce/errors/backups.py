@@ -87,6 +87,14 @@ class ReplicaDiverged(QuiesceError, status=Status.DATA_LOSS):
     )
 
 
+class SnapshotNotConfirmed(QuiesceError, status=Status.ABORTED):
+    template = (
+        "The snapshot from node {node_id} was not published. The node is a learner, so a majority of the voters must "
+        "confirm its snapshot, but only {confirmed} of {voters} did. Check the voters with `quiesce status`, or let "
+        "the backup read a voter."
+    )
+
+
 class ChecksumMismatch(QuiesceError, status=Status.DATA_LOSS):
     template = (
         "Cannot take a snapshot on node {node_id}, because its records do not match their checksums: {detail}. To find "

@@ -53,6 +53,7 @@ class Node:
     RemoveNode = RpcMethod("quiesce.v1.Node.RemoveNode", node_pb2.RemoveNodeRequest, node_pb2.MemberList)
     ReplaceNode = RpcMethod("quiesce.v1.Node.ReplaceNode", node_pb2.ReplaceNodeRequest, node_pb2.MemberList)
     ChangeNodeAddress = RpcMethod("quiesce.v1.Node.ChangeNodeAddress", node_pb2.ChangeNodeAddressRequest, node_pb2.MemberList)
+    SetBackupReplica = RpcMethod("quiesce.v1.Node.SetBackupReplica", node_pb2.SetBackupReplicaRequest, node_pb2.MemberList)
     HoldLevel = RpcMethod("quiesce.v1.Node.HoldLevel", node_pb2.HoldLevelRequest, node_pb2.ClusterLevel)
     AcquireLease = RpcMethod("quiesce.v1.Node.AcquireLease", node_pb2.AcquireLeaseRequest, node_pb2.ReplicaLease)
     RenewLease = RpcMethod("quiesce.v1.Node.RenewLease", node_pb2.RenewLeaseRequest, node_pb2.ReplicaLease)

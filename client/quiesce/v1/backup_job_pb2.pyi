@@ -30,7 +30,7 @@ class _DrainEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Drain.ValueType
     DRAIN_AUTO: _Drain.ValueType  # 1
     """Drain the replica if the cluster can spare it. Otherwise, read from a serving replica at low priority."""
     DRAIN_ALWAYS: _Drain.ValueType  # 2
-    """Always drain the replica. If the cluster cannot spare one, the backup fails."""
+    """Never begin to read a replica that serves clients. If the cluster cannot spare one, the backup fails."""
     DRAIN_NEVER: _Drain.ValueType  # 3
 
 class Drain(_Drain, metaclass=_DrainEnumTypeWrapper):
@@ -41,7 +41,7 @@ DRAIN_UNSPECIFIED: Drain.ValueType  # 0
 DRAIN_AUTO: Drain.ValueType  # 1
 """Drain the replica if the cluster can spare it. Otherwise, read from a serving replica at low priority."""
 DRAIN_ALWAYS: Drain.ValueType  # 2
-"""Always drain the replica. If the cluster cannot spare one, the backup fails."""
+"""Never begin to read a replica that serves clients. If the cluster cannot spare one, the backup fails."""
 DRAIN_NEVER: Drain.ValueType  # 3
 Global___Drain: _TypeAlias = Drain  # noqa: Y015
 
@@ -105,6 +105,7 @@ class BackupReport(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     DRAINED_FIELD_NUMBER: _builtins.int
     DRAIN_REASON_FIELD_NUMBER: _builtins.int
+    FALLBACK_REASON_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
     CONFIRMED_NODES_FIELD_NUMBER: _builtins.int
     DIVERGED_NODES_FIELD_NUMBER: _builtins.int
@@ -130,8 +131,10 @@ class BackupReport(_message.Message):
     changes that during the upload, both fields describe the latest state.
     """
     drain_reason: _builtins.str
+    fallback_reason: _builtins.str
+    """Why the backup read a voter although the cluster has a backup replica. Otherwise empty."""
     replicas: _builtins.int
-    """Number of voters in the cluster, healthy or not."""
+    """Number of voters in the cluster, healthy or not, plus one if the backup read a learner."""
     failed_attempts: _builtins.int
     """The number of failed attempts, excluding attempts that were interrupted by a coordinator takeover."""
     publication: Global___Publication.ValueType
@@ -186,6 +189,7 @@ class BackupReport(_message.Message):
         epoch: _builtins.int = ...,
         drained: _builtins.bool = ...,
         drain_reason: _builtins.str = ...,
+        fallback_reason: _builtins.str = ...,
         replicas: _builtins.int = ...,
         confirmed_nodes: _abc.Iterable[_builtins.int] | None = ...,
         diverged_nodes: _abc.Iterable[_builtins.int] | None = ...,
@@ -204,7 +208,7 @@ class BackupReport(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "data_bytes", b"data_bytes", "diverged_nodes", b"diverged_nodes", "drain_reason", b"drain_reason", "drained", b"drained", "epoch", b"epoch", "failed_attempts", b"failed_attempts", "failed_nodes", b"failed_nodes", "is_requested_by_account", b"is_requested_by_account", "node_id", b"node_id", "publication", b"publication", "replicas", b"replicas", "request", b"request", "requested_by", b"requested_by", "requested_ms", b"requested_ms", "reread_reason", b"reread_reason", "retention", b"retention", "step_description", b"step_description", "trigger", b"trigger", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "data_bytes", b"data_bytes", "diverged_nodes", b"diverged_nodes", "drain_reason", b"drain_reason", "drained", b"drained", "epoch", b"epoch", "failed_attempts", b"failed_attempts", "failed_nodes", b"failed_nodes", "fallback_reason", b"fallback_reason", "is_requested_by_account", b"is_requested_by_account", "node_id", b"node_id", "publication", b"publication", "replicas", b"replicas", "request", b"request", "requested_by", b"requested_by", "requested_ms", b"requested_ms", "reread_reason", b"reread_reason", "retention", b"retention", "step_description", b"step_description", "trigger", b"trigger", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -247,7 +251,7 @@ class CreateBackupRequest(_message.Message):
     configured there are rejected. If empty, the main repository is used.
     """
     node_id: _builtins.int
-    """The replica to back up. If 0, the coordinator chooses one."""
+    """The replica to back up, which may be a learner. If 0, the coordinator chooses one."""
     lease_ms: _builtins.int
     """The lease duration, from 3 s to 24 h. A drained replica returns to service if the coordinator does not renew the
     lease within this time. If 0, the coordinator's default is used.

@@ -57,7 +57,7 @@ class BackupCandidate(_message.Message):
     reason: _builtins.str
     """A human-readable list of reasons for and against using this replica."""
     drained: _builtins.bool
-    """Whether the replica would be drained. `drain_reason` explains why. Both are identical for all candidates."""
+    """Whether the replica would be drained. `drain_reason` explains why."""
     drain_reason: _builtins.str
     def __init__(
         self,

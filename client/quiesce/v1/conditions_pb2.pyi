@@ -77,6 +77,7 @@ class HealthReport(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
+    BACKUP_REPLICAS_FIELD_NUMBER: _builtins.int
     COORDINATORS_FIELD_NUMBER: _builtins.int
     LEADS_FIELD_NUMBER: _builtins.int
     LAST_SUCCESS_MS_FIELD_NUMBER: _builtins.int
@@ -106,6 +107,10 @@ class HealthReport(_message.Message):
         """Up to 500 conditions, with errors first."""
 
     @_builtins.property
+    def backup_replicas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ids of the nodes that are backup replicas."""
+
+    @_builtins.property
     def coordinators(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoordinatorStatus]: ...
     @_builtins.property
     def repositories(self) -> _containers.RepeatedCompositeFieldContainer[_snapshots_pb2.RepositoryStatus]:
@@ -130,6 +135,7 @@ class HealthReport(_message.Message):
         cluster_id: _builtins.str = ...,
         cluster_name: _builtins.str = ...,
         nodes: _builtins.int = ...,
+        backup_replicas: _abc.Iterable[_builtins.int] | None = ...,
         coordinators: _abc.Iterable[Global___CoordinatorStatus] | None = ...,
         leads: _builtins.bool = ...,
         last_success_ms: _builtins.int = ...,
@@ -142,7 +148,7 @@ class HealthReport(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "replication", b"replication"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "conditions", b"conditions", "coordinators", b"coordinators", "expected_standbys", b"expected_standbys", "last_success_ms", b"last_success_ms", "leads", b"leads", "nodes", b"nodes", "replication", b"replication", "repositories", b"repositories", "standby_lag_ms", b"standby_lag_ms", "standbys", b"standbys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "backup_replicas", b"backup_replicas", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "conditions", b"conditions", "coordinators", b"coordinators", "expected_standbys", b"expected_standbys", "last_success_ms", b"last_success_ms", "leads", b"leads", "nodes", b"nodes", "replication", b"replication", "repositories", b"repositories", "standby_lag_ms", b"standby_lag_ms", "standbys", b"standbys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -63,6 +63,8 @@ class _ServingStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ServingS
     """The node lags or has no contact with a leader: see `NodeStatus.readiness`. It still answers the reads that it can,
     but clients should use other nodes.
     """
+    SERVING_STATE_BACKUPS_ONLY: _ServingState.ValueType  # 7
+    """The node is a backup replica that is ready for backups. It rejects reads and watches with OUT_OF_SERVICE."""
 
 class ServingState(_ServingState, metaclass=_ServingStateEnumTypeWrapper): ...
 
@@ -83,6 +85,8 @@ SERVING_STATE_NOT_READY: ServingState.ValueType  # 6
 """The node lags or has no contact with a leader: see `NodeStatus.readiness`. It still answers the reads that it can,
 but clients should use other nodes.
 """
+SERVING_STATE_BACKUPS_ONLY: ServingState.ValueType  # 7
+"""The node is a backup replica that is ready for backups. It rejects reads and watches with OUT_OF_SERVICE."""
 Global___ServingState: _TypeAlias = ServingState  # noqa: Y015
 
 class _RestoreStep:
@@ -895,6 +899,7 @@ class Member(_message.Message):
     INTERNAL_PORT_FIELD_NUMBER: _builtins.int
     LAG_MS_FIELD_NUMBER: _builtins.int
     NOT_READY_FIELD_NUMBER: _builtins.int
+    BACKUP_REPLICA_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     address: _builtins.str
     """host:port for clients. In requests that create or restore members, `host:port@internal` sets the internal port,
@@ -906,7 +911,9 @@ class Member(_message.Message):
     backup_priority: _builtins.int
     """Backups prefer the node with the greatest value. Default: 0."""
     learner: _builtins.bool
-    """Whether the node is a learner, which receives the log and serves reads, but does not vote."""
+    """Whether the node is a learner, which receives the log but does not vote. It serves reads unless it is a backup
+    replica.
+    """
     nobackup: _builtins.bool
     """If true, backups never use this node. Each node reports `nobackup` and `backup_priority` only for itself."""
     internal_port: _builtins.int
@@ -919,6 +926,8 @@ class Member(_message.Message):
     """The member lags or is not ready, so clients should read from other nodes. Each node reports this for itself, and
     the leader also for the others.
     """
+    backup_replica: _builtins.bool
+    """Whether the node is a learner that is reserved for backups. Clients must read from other nodes."""
     def __init__(
         self,
         *,
@@ -932,10 +941,11 @@ class Member(_message.Message):
         internal_port: _builtins.int = ...,
         lag_ms: _builtins.int = ...,
         not_ready: _builtins.bool = ...,
+        backup_replica: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_active", b"_active", "_match_index", b"_match_index", "active", b"active", "match_index", b"match_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_active", b"_active", "_match_index", b"_match_index", "active", b"active", "address", b"address", "backup_priority", b"backup_priority", "internal_port", b"internal_port", "lag_ms", b"lag_ms", "learner", b"learner", "match_index", b"match_index", "nobackup", b"nobackup", "node_id", b"node_id", "not_ready", b"not_ready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_active", b"_active", "_match_index", b"_match_index", "active", b"active", "address", b"address", "backup_priority", b"backup_priority", "backup_replica", b"backup_replica", "internal_port", b"internal_port", "lag_ms", b"lag_ms", "learner", b"learner", "match_index", b"match_index", "nobackup", b"nobackup", "node_id", b"node_id", "not_ready", b"not_ready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__active: _TypeAlias = _typing.Literal["active"]  # noqa: Y015
     _WhichOneofArgType__active: _TypeAlias = _typing.Literal["_active", b"_active"]  # noqa: Y015
@@ -1075,6 +1085,7 @@ class NodeReplacement(_message.Message):
     SUCCESSOR_ID_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     REMAINS_LEARNER_FIELD_NUMBER: _builtins.int
+    BACKUP_REPLICA_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     """The node that was removed."""
     successor_id: _builtins.int
@@ -1085,6 +1096,8 @@ class NodeReplacement(_message.Message):
     """Whether the successor remains a learner, because it replaces one. Otherwise it becomes a voter once it has
     caught up.
     """
+    backup_replica: _builtins.bool
+    """Whether the successor is a backup replica, because it replaces one."""
     def __init__(
         self,
         *,
@@ -1092,10 +1105,11 @@ class NodeReplacement(_message.Message):
         successor_id: _builtins.int = ...,
         address: _builtins.str = ...,
         remains_learner: _builtins.bool = ...,
+        backup_replica: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "remains_learner", b"remains_learner", "successor_id", b"successor_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "backup_replica", b"backup_replica", "node_id", b"node_id", "remains_learner", b"remains_learner", "successor_id", b"successor_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1278,6 +1292,29 @@ class ChangeNodeAddressRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ChangeNodeAddressRequest: _TypeAlias = ChangeNodeAddressRequest  # noqa: Y015
+
+@_typing.final
+class SetBackupReplicaRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ENABLED_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    enabled: _builtins.bool
+    """True marks the learner as a backup replica. False lets it serve reads again."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+        enabled: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetBackupReplicaRequest: _TypeAlias = SetBackupReplicaRequest  # noqa: Y015
 
 @_typing.final
 class TransferLeadershipRequest(_message.Message):

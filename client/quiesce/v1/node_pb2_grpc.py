@@ -88,6 +88,11 @@ class NodeStub(object):
                 request_serializer=quiesce_dot_v1_dot_node__pb2.ChangeNodeAddressRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_node__pb2.MemberList.FromString,
                 _registered_method=True)
+        self.SetBackupReplica = channel.unary_unary(
+                '/quiesce.v1.Node/SetBackupReplica',
+                request_serializer=quiesce_dot_v1_dot_node__pb2.SetBackupReplicaRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_node__pb2.MemberList.FromString,
+                _registered_method=True)
         self.HoldLevel = channel.unary_unary(
                 '/quiesce.v1.Node/HoldLevel',
                 request_serializer=quiesce_dot_v1_dot_node__pb2.HoldLevelRequest.SerializeToString,
@@ -176,7 +181,7 @@ class NodeServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PromoteNode(self, request, context):
-        """Leader only. Makes a learner a voter, once it has caught up.
+        """Leader only. Makes a learner a voter, once it has caught up. A backup replica is refused.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -200,6 +205,14 @@ class NodeServicer(object):
 
     def ChangeNodeAddress(self, request, context):
         """Leader only. Changes the address of a node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetBackupReplica(self, request, context):
+        """Leader only. Marks a learner as a backup replica, or removes that mark. A backup replica serves no clients, and
+        backups prefer it to the voters. Fails with LEVEL_TOO_LOW below cluster level 5.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -306,6 +319,11 @@ def add_NodeServicer_to_server(servicer, server):
             'ChangeNodeAddress': grpc.unary_unary_rpc_method_handler(
                     servicer.ChangeNodeAddress,
                     request_deserializer=quiesce_dot_v1_dot_node__pb2.ChangeNodeAddressRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_node__pb2.MemberList.SerializeToString,
+            ),
+            'SetBackupReplica': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetBackupReplica,
+                    request_deserializer=quiesce_dot_v1_dot_node__pb2.SetBackupReplicaRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_node__pb2.MemberList.SerializeToString,
             ),
             'HoldLevel': grpc.unary_unary_rpc_method_handler(
@@ -595,6 +613,33 @@ class Node(object):
             target,
             '/quiesce.v1.Node/ChangeNodeAddress',
             quiesce_dot_v1_dot_node__pb2.ChangeNodeAddressRequest.SerializeToString,
+            quiesce_dot_v1_dot_node__pb2.MemberList.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetBackupReplica(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Node/SetBackupReplica',
+            quiesce_dot_v1_dot_node__pb2.SetBackupReplicaRequest.SerializeToString,
             quiesce_dot_v1_dot_node__pb2.MemberList.FromString,
             options,
             channel_credentials,

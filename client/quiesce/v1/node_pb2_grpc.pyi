@@ -58,7 +58,7 @@ class NodeStub:
     run at a time.
     """
     PromoteNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.PromoteNodeRequest, _node_pb2.MemberList]
-    """Leader only. Makes a learner a voter, once it has caught up."""
+    """Leader only. Makes a learner a voter, once it has caught up. A backup replica is refused."""
     RemoveNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.RemoveNodeRequest, _node_pb2.MemberList]
     """Leader only. Removes a node permanently. Its id is never reused. Fails with MEMBERSHIP_CHANGE_REFUSED if the node
     is running, and the cluster could not tolerate a node failure without it.
@@ -69,6 +69,10 @@ class NodeStub:
     """
     ChangeNodeAddress: _grpc.UnaryUnaryMultiCallable[_node_pb2.ChangeNodeAddressRequest, _node_pb2.MemberList]
     """Leader only. Changes the address of a node."""
+    SetBackupReplica: _grpc.UnaryUnaryMultiCallable[_node_pb2.SetBackupReplicaRequest, _node_pb2.MemberList]
+    """Leader only. Marks a learner as a backup replica, or removes that mark. A backup replica serves no clients, and
+    backups prefer it to the voters. Fails with LEVEL_TOO_LOW below cluster level 5.
+    """
     HoldLevel: _grpc.UnaryUnaryMultiCallable[_node_pb2.HoldLevelRequest, _node_pb2.ClusterLevel]
     """Leader only. Prevents the cluster level from rising, or releases that hold. See docs/guide/upgrades.md."""
     AcquireLease: _grpc.UnaryUnaryMultiCallable[_node_pb2.AcquireLeaseRequest, _node_pb2.ReplicaLease]
@@ -124,7 +128,7 @@ class NodeAsyncStub(NodeStub):
     run at a time.
     """
     PromoteNode: _aio.UnaryUnaryMultiCallable[_node_pb2.PromoteNodeRequest, _node_pb2.MemberList]  # type: ignore[assignment]
-    """Leader only. Makes a learner a voter, once it has caught up."""
+    """Leader only. Makes a learner a voter, once it has caught up. A backup replica is refused."""
     RemoveNode: _aio.UnaryUnaryMultiCallable[_node_pb2.RemoveNodeRequest, _node_pb2.MemberList]  # type: ignore[assignment]
     """Leader only. Removes a node permanently. Its id is never reused. Fails with MEMBERSHIP_CHANGE_REFUSED if the node
     is running, and the cluster could not tolerate a node failure without it.
@@ -135,6 +139,10 @@ class NodeAsyncStub(NodeStub):
     """
     ChangeNodeAddress: _aio.UnaryUnaryMultiCallable[_node_pb2.ChangeNodeAddressRequest, _node_pb2.MemberList]  # type: ignore[assignment]
     """Leader only. Changes the address of a node."""
+    SetBackupReplica: _aio.UnaryUnaryMultiCallable[_node_pb2.SetBackupReplicaRequest, _node_pb2.MemberList]  # type: ignore[assignment]
+    """Leader only. Marks a learner as a backup replica, or removes that mark. A backup replica serves no clients, and
+    backups prefer it to the voters. Fails with LEVEL_TOO_LOW below cluster level 5.
+    """
     HoldLevel: _aio.UnaryUnaryMultiCallable[_node_pb2.HoldLevelRequest, _node_pb2.ClusterLevel]  # type: ignore[assignment]
     """Leader only. Prevents the cluster level from rising, or releases that hold. See docs/guide/upgrades.md."""
     AcquireLease: _aio.UnaryUnaryMultiCallable[_node_pb2.AcquireLeaseRequest, _node_pb2.ReplicaLease]  # type: ignore[assignment]
@@ -223,7 +231,7 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.PromoteNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.MemberList, _abc.Awaitable[_node_pb2.MemberList]]:
-        """Leader only. Makes a learner a voter, once it has caught up."""
+        """Leader only. Makes a learner a voter, once it has caught up. A backup replica is refused."""
 
     @_abc_1.abstractmethod
     def RemoveNode(
@@ -252,6 +260,16 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.MemberList, _abc.Awaitable[_node_pb2.MemberList]]:
         """Leader only. Changes the address of a node."""
+
+    @_abc_1.abstractmethod
+    def SetBackupReplica(
+        self,
+        request: _node_pb2.SetBackupReplicaRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_node_pb2.MemberList, _abc.Awaitable[_node_pb2.MemberList]]:
+        """Leader only. Marks a learner as a backup replica, or removes that mark. A backup replica serves no clients, and
+        backups prefer it to the voters. Fails with LEVEL_TOO_LOW below cluster level 5.
+        """
 
     @_abc_1.abstractmethod
     def HoldLevel(

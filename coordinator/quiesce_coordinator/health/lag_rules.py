@@ -111,7 +111,7 @@ def check_fault_tolerance(state: HealthState) -> Iterator[Condition]:
     learners = [member.node_id for member, _ in state.nodes if member.learner]
     if faults:
         remedy = "Do not stop or restart a working node until the other voters have recovered or have been replaced."
-    elif learners:
+    elif any(member.learner and not member.backup_replica for member, _ in state.nodes):
         remedy = "Do not stop or restart a voter until a learner has caught up and has been promoted."
     else:
         remedy = "Add a third voter."

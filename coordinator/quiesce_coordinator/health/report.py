@@ -31,6 +31,7 @@ def build_report(state: HealthState, conditions: Sequence[Condition], *, leads: 
         cluster_id=status.cluster_id,
         cluster_name=status.cluster_name,
         nodes=len(state.nodes),
+        backup_replicas=[member.node_id for member, _ in state.nodes if member.backup_replica],
         coordinators=state.coordinators,
         leads=leads,
         last_success_ms=max((policy.backups.last_success_ms for policy in state.policies or ()), default=0),

@@ -33,7 +33,7 @@ from quiesce.errors import (
 from quiesce.text import DAY_MS, format_age, format_duration, format_size, format_time
 from quiesce.v1.conditions_pb2 import CoordinatorStatus
 from quiesce.v1.jobs_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED, Job
-from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus, SpaceHolder, StateTransferStatus
+from quiesce.v1.node_pb2 import NodeStatus, SpaceHolder, StateTransferStatus
 from quiesce.v1.snapshots_pb2 import KitReceiptStatus, RepositoryStatus
 from quiesce_coordinator.health.conditions import Condition, Severity
 from quiesce_coordinator.health.conditions import ConditionKind as Kind
@@ -68,7 +68,7 @@ from quiesce_coordinator.policies.policies import (
 from quiesce_coordinator.policies.spec import list_repository_names
 from quiesce_coordinator.policies.timetable import MAX_COPY_DELAY_MS
 from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind
-from quiesce_core.base.leases import find_drain_lease
+from quiesce_core.base.leases import find_drain_lease, is_in_service
 from quiesce_core.repository.maintenance.recovery_kit import format_write_command
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS, CertificateExpiry
 
@@ -305,7 +305,7 @@ def _check_serving(status: NodeStatus) -> Iterator[Condition]:
     Two cases are routine until they exceed a time limit: a soft drain, which backups use (the node fails health checks
     but still answers calls), and catching up after a change of serving state. Maintenance is reported immediately.
     """
-    if status.serving == SERVING_STATE_SERVING:
+    if is_in_service(status):
         return
     node = status.node_id
     drain_lease = find_drain_lease(status, node)

@@ -1,6 +1,14 @@
-"""Interprets the two leases in a node's status. For their rules, see nodes/quiesce_node/state/leases.py."""
+"""Interprets the leases and the serving state in a node's status. See nodes/quiesce_node/state/leases.py."""
 
-from quiesce.v1.node_pb2 import NodeStatus, ReplicaLease
+from quiesce.v1.node_pb2 import SERVING_STATE_BACKUPS_ONLY, SERVING_STATE_SERVING, NodeStatus, ReplicaLease
+
+# The cluster level from which a learner can be a backup replica, hold the backup lease, and be marked as diverged.
+LEARNER_BACKUP_LEVEL = 5
+
+
+def is_in_service(status: NodeStatus) -> bool:
+    """Return whether a node does its normal work: it serves clients, or it is a backup replica that is ready."""
+    return status.serving in (SERVING_STATE_SERVING, SERVING_STATE_BACKUPS_ONLY)
 
 
 def find_drain_lease(status: NodeStatus, node_id: int) -> ReplicaLease | None:

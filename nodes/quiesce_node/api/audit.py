@@ -35,7 +35,7 @@ class AuditService(audit_pb2_grpc.AuditServicer, audit_log_pb2_grpc.AuditLogServ
         self, request: audit_pb2.ListAuditEntriesRequest, context: Context
     ) -> audit_pb2.ListAuditEntriesResponse:
         """Return a page of entries from one audit chain. Omit the oldest ones if the response would be too large."""
-        async with self._calls.admit_read(context) as timeout_s:
+        async with self._calls.admit_audit_read(context) as timeout_s:
             with await self._reads.open_view(READ_CONSISTENCY_LINEARIZABLE, timeout_s) as view:
                 entries, state = view.read_audit_entries(request.chain, request.before, _PAGE_ENTRIES)
 

@@ -328,8 +328,9 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
             raise ClusterReplaced(successor_id=replication.successor_id)
 
     def _check_may_serve(self) -> None:
-        """Raise OutOfService if this node is stopping or has diverged."""
-        if self._calls.gate.stopping or self._state.node_id in self._state.store.state.diverged.named_at:
+        """Raise OutOfService if this node is stopping, is a backup replica, or has diverged."""
+        gate = self._calls.gate
+        if gate.stopping or gate.is_backup_replica or self._state.node_id in self._state.store.state.diverged.named_at:
             raise self._calls.build_not_serving_error()
 
     async def _wait_for_change(self, watch: _Watch, flush_requests: Subscription) -> None:

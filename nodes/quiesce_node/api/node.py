@@ -21,7 +21,7 @@ from quiesce.internal.v1 import checkpoints_pb2, checkpoints_pb2_grpc, node_rest
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, SERVING_STATE_SERVING, NodeStatus, ServingState
-from quiesce_core.base.leases import find_drain_lease
+from quiesce_core.base.leases import LEARNER_BACKUP_LEVEL, find_drain_lease
 from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.storage.sas_token import read_sas_expiry_ms
@@ -41,6 +41,7 @@ from quiesce_node.serving.leadership import NodeLeadership
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
 from quiesce_node.state.divergence import list_diverged_members
+from quiesce_node.state.membership import is_learner
 from quiesce_node.store.change_log import build_change_log_status
 from quiesce_node.worker.repository_check import RepositoryWriteChecks
 from quiesce_node.worker.runner import CheckpointWorkers
@@ -198,6 +199,13 @@ class NodeService(
         timeout_s = self.calls.admit_change(context, request)
         return await self.members.change_address(request, timeout_s)
 
+    async def SetBackupReplica(
+        self, request: node_pb2.SetBackupReplicaRequest, context: Context
+    ) -> node_pb2.MemberList:
+        """Mark a learner as a backup replica, or remove that mark."""
+        timeout_s = self.calls.admit_change(context, request)
+        return await self.members.set_backup_replica(request, timeout_s)
+
     async def HoldLevel(self, request: node_pb2.HoldLevelRequest, context: Context) -> node_pb2.ClusterLevel:
         """Pin the cluster level, or allow it to be raised again."""
         return await self.members.hold_level(request, self.calls.admit_change(context, request))
@@ -228,7 +236,8 @@ class NodeService(
         """Grant the backup lease. A request to drain the node is refused if the cluster cannot spare it."""
         timeout_s = self.calls.admit_change(context, request)
         await self._wait_until_grantable(request, timeout_s)
-        return (await self.proposals.propose(timeout_s=timeout_s, acquire_backup_lease=request)).lease
+        level = LEARNER_BACKUP_LEVEL if is_learner(self.state.membership, request.node_id) else 0
+        return (await self.proposals.propose(timeout_s=timeout_s, acquire_backup_lease=request, level=level)).lease
 
     async def RenewBackupLease(
         self, request: checkpoints_pb2.RenewBackupLeaseRequest, context: Context
@@ -380,9 +389,10 @@ class NodeService(
         check_ttl(request.ttl_ms)
         # A follower may not know a new member yet.
         self.leadership.get_voters_as_leader()
-        check_drainable(request.node_id, self.state.membership)
         is_for_backup = isinstance(request, checkpoints_pb2.AcquireBackupLeaseRequest)
         keep_serving = isinstance(request, checkpoints_pb2.AcquireBackupLeaseRequest) and request.keep_serving
+        if not keep_serving:
+            check_drainable(request.node_id, self.state.membership)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + min(call_timeout_s / 2, _DRAIN_CHECK_TIMEOUT_S)
         while True:
@@ -393,6 +403,7 @@ class NodeService(
                 check_can_drain(
                     request.node_id,
                     voters=self.leadership.get_voters_as_leader(),
+                    learner_ids=[node for node, peer in self.leadership.get_member_progress().items() if peer.learner],
                     last_index=self.consensus.get_status().last_index,
                     max_lag=self.max_lag_entries,
                     lease=leases.backup if is_for_backup else leases.maintenance,

@@ -419,5 +419,5 @@ class BootstrapNodeService(node_pb2_grpc.NodeServicer):
 
     refuse: Any = _refuse_call
     ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = refuse
-    AddNode = PromoteNode = RemoveNode = ReplaceNode = ChangeNodeAddress = HoldLevel = refuse
+    AddNode = PromoteNode = RemoveNode = ReplaceNode = ChangeNodeAddress = SetBackupReplica = HoldLevel = refuse
     ResolveTie = ReleaseSpace = GetRequestRate = WatchDrain = refuse

@@ -41,6 +41,7 @@ def check_can_drain(
     log_time_ms: int,
     calendar_ms: int = 0,
     keep_serving: bool = False,
+    learner_ids: Collection[int] = (),
     diverged: Collection[int] = (),
     unready: Collection[int] = (),
 ) -> None:
@@ -55,16 +56,18 @@ def check_can_drain(
         log_time_ms: the replicated clock, which determines when a lease expires.
         calendar_ms: the wall-clock time, used to show the expiry in the error. 0 means that it equals log time.
         keep_serving: the node will not be drained, so the health of the voters is not checked.
+        learner_ids: the learners, which can have a lease only with `keep_serving`.
         diverged: the nodes whose stores differ from the majority.
         unready: the members that cannot answer reads in time.
 
     Raises:
-        UnknownNode: the node is not a voter.
+        UnknownNode: the node cannot have such a lease.
         LeaseInUse: another lease of that kind exists.
         ClusterDegraded: a voter is unreachable, lagging, not ready, repairing or diverged, or no other could serve.
     """
-    if node_id not in voters:
-        raise UnknownNode(node_id=node_id, known=", ".join(map(str, sorted(voters))))
+    known_ids = [*voters, *learner_ids] if keep_serving else list(voters)
+    if node_id not in known_ids:
+        raise UnknownNode(node_id=node_id, known=", ".join(map(str, sorted(known_ids))))
     if lease is not None and log_time_ms < lease.expires_ms:
         ends_ms = (calendar_ms or log_time_ms) + lease.expires_ms - log_time_ms
         raise build_lease_in_use_error(lease.node_id, lease.owner, lease.reason, ends_ms)

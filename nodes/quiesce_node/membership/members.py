@@ -115,6 +115,7 @@ class ClusterMembers:
         for node in node_ids:
             member = build_member_message(node, addresses[node])
             member.learner = node in learners
+            member.backup_replica = membership.is_backup_replica(current, node)
             if node in progress:
                 member.match_index = progress[node].match
                 member.active = progress[node].active
@@ -135,7 +136,12 @@ class ClusterMembers:
         if not request.node_id:
             return await self._add_without_id(request.address, timeout_s)
         new_node = Membership.Node(node_id=request.node_id, address=request.address, learner=True)
-        with self._succeed_if_done(lambda current: new_node in current.nodes):
+
+        def is_added(current: Membership) -> bool:
+            learners = [(node.node_id, node.address) for node in current.nodes if node.learner]
+            return (request.node_id, request.address) in learners
+
+        with self._succeed_if_done(is_added):
             await self._propose_membership_change(MembershipChange(add=new_node), timeout_s)
         return self.build_member_list()
 
@@ -234,6 +240,18 @@ class ClusterMembers:
         new_addresses = Membership(nodes=[Membership.Node(node_id=request.node_id, address=request.address)])
         membership.change_addresses(self._state.membership, new_addresses)
         await self._proposals.propose(timeout_s=timeout_s, change_addresses=new_addresses)
+        return self.build_member_list()
+
+    async def set_backup_replica(
+        self, request: node_pb2.SetBackupReplicaRequest, timeout_s: float
+    ) -> node_pb2.MemberList:
+        """Mark a learner as a backup replica, or remove that mark.
+
+        Raises:
+            NotLeader, NoLeader: nothing has changed. The call may succeed on another node.
+            UnknownNode, MembershipChangeRefused, LevelTooLow: the mark cannot be changed.
+        """
+        await self._proposals.propose(timeout_s=timeout_s, set_backup_replica=request)
         return self.build_member_list()
 
     async def hold_level(self, request: node_pb2.HoldLevelRequest, timeout_s: float) -> node_pb2.ClusterLevel:
@@ -408,7 +426,7 @@ def check_drainable(node_id: int, current_membership: Membership | None) -> None
     Raises:
         InvalidRequest: the node is a learner.
     """
-    if current_membership is not None and node_id in membership.list_learner_ids(current_membership):
+    if membership.is_learner(current_membership, node_id):
         raise InvalidRequest(detail=f"node {node_id} is still a learner; only voting nodes can be drained")
 
 

@@ -175,7 +175,7 @@ class ReplicaMonitor:
         self.consensus.peers.report_replica(self._report)
 
         replicas = self._collect_reports()
-        # The cluster only marks voters as diverged (see `_record_verdicts`), so a learner must stop serving on its own.
+        # Only a voter asks to be marked as diverged (see `_record_verdicts`), so a learner stops serving on its own.
         self.refuse_reads("" if self.state.node_id in replicas.voters else fault)
         self.scrubber.set_verification_wanted(replicas.has_fault())
         self._obstacle = self._find_obstacle(replicas) if fault else ""

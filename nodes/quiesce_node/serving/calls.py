@@ -22,7 +22,7 @@ from quiesce.errors import DamagedStore, DiskFailed, NodeOverloaded, NoLeader, O
 from quiesce_core.server.calls import Context, get_remaining_timeout_s
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Slot
-from quiesce_node.serving.gate import GateState, ServingGate
+from quiesce_node.serving.gate import BACKUP_REPLICA_REASON, GateState, ServingGate
 from quiesce_node.state.commands import encode_rejecting_unknown_fields
 
 NODE = "quiesce.v1.Node"
@@ -104,6 +104,13 @@ class ClientCalls:
         """Return the context manager for a read of records or schema."""
         return ReadCall(self, context, scan=False)
 
+    def admit_audit_read(self, context: Context) -> ReadCall:
+        """Return the context manager for a read of the audit log.
+
+        A backup replica admits it too, because the log is verified by comparing the copies on all nodes.
+        """
+        return ReadCall(self, context, scan=False, gated=not self.gate.is_backup_replica)
+
     def admit_scan(self, context: Context) -> ReadCall:
         """Return the context manager for a streaming read."""
         return ReadCall(self, context, scan=True)
@@ -138,6 +145,10 @@ class ClientCalls:
 
     def build_not_serving_error(self, reason: str = "") -> QuiesceError:
         """Return the error that redirects a read to another node. `reason` defaults to the gate's reason."""
+        if self.gate.is_backup_replica:
+            # Its other states would suggest that a later retry here could succeed.
+            detail = reason or BACKUP_REPLICA_REASON
+            return OutOfService(node_id=self._node_id, detail=detail, others=self._other_addresses())
         if self.gate.state is GateState.CATCHING_UP and not self._has_leader():
             return NoLeader()
         reason = reason or self.gate.reason

@@ -23,6 +23,7 @@ from quiesce_node.notifier import Notifier, subscribe
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.gate import (
+    BackupMarkReported,
     CaughtUp,
     FellBehind,
     GateState,
@@ -38,6 +39,7 @@ from quiesce_node.serving.leadership import NodeLeadership
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.serving.readiness import ReadinessMonitor
 from quiesce_node.state import ReplicatedState
+from quiesce_node.state.membership import is_backup_replica
 from quiesce_node.store.metadata import NO_LEASES
 
 _POLL_INTERVAL_S = 0.1
@@ -157,6 +159,7 @@ class ServingControl:
 
         This node is out of service (drained) while a lease drains it, or while it is marked as diverged from the other
         replicas. `_drain` remembers the current cause. Only a change of cause is sent to the gate that admits reads.
+        The gate also learns here whether this node is a backup replica.
         """
         applied = self._state.store.state
         if applied.leases.drained_node_id != self.leases.drained_node_id:
@@ -164,6 +167,7 @@ class ServingControl:
         self.leases = applied.leases
         # Leases expire by log time, so keep this node's clock for new commands in step with it.
         self._proposals.clock.observe(applied.log_time_ms)
+        self._step_gate(BackupMarkReported(is_backup_replica(applied.membership, self._node_id)))
 
         lease = self.leases.draining
         is_diverged = self._node_id in applied.diverged.named_at

@@ -4,7 +4,8 @@
 
 A node with a faulty disk or store also goes from SERVING to CATCHING_UP. It always returns to service through
 CATCHING_UP, so it never serves before it has applied the entries that it missed. While a node cannot answer reads in
-time (readiness.py), NOT_READY replaces SERVING. The states match `ServingState` in proto/quiesce/v1/node.proto.
+time (readiness.py), NOT_READY replaces SERVING. On a backup replica, which admits no reads in any state, BACKUPS_ONLY
+replaces SERVING. The states match `ServingState` in proto/quiesce/v1/node.proto.
 
 The state determines where clients should send new calls: health checks only pass in SERVING. `ServingGate.admits_reads`
 determines whether a read that does arrive is served. The two differ in NOT_READY, and in the soft drain of a backup.
@@ -22,6 +23,7 @@ from dataclasses import dataclass
 from quiesce.v1 import node_pb2
 
 MAX_STATE_CHANGES = 64
+BACKUP_REPLICA_REASON = "it is a backup replica"
 
 
 class GateState(enum.IntEnum):
@@ -32,6 +34,7 @@ class GateState(enum.IntEnum):
     DRAINED = node_pb2.SERVING_STATE_DRAINED
     CATCHING_UP = node_pb2.SERVING_STATE_CATCHING_UP
     NOT_READY = node_pb2.SERVING_STATE_NOT_READY
+    BACKUPS_ONLY = node_pb2.SERVING_STATE_BACKUPS_ONLY
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +73,13 @@ class ReadinessChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class BackupMarkReported:
+    """Whether the applied membership marks this node as a backup replica."""
+
+    is_backup_replica: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Stopping:
     """The daemon is stopping. The gate never opens again."""
 
@@ -79,7 +89,9 @@ class ServingTick:
     """A periodic event that lets the gate check its grace period."""
 
 
-ServingEvent = LeaseGranted | LeaseEnded | CaughtUp | FellBehind | ReadinessChanged | Stopping | ServingTick
+ServingEvent = (
+    LeaseGranted | LeaseEnded | CaughtUp | FellBehind | ReadinessChanged | BackupMarkReported | Stopping | ServingTick
+)
 
 
 class ServingEffect(enum.Enum):
@@ -109,8 +121,9 @@ class ServingGate:
         self.catch_up_attempt = 1
         self.epoch: int | None = None
         self.stopping = False
-        # Whether a read may begin. Only a successful catch-up sets it.
+        # Whether a read may begin, unless this is a backup replica. Only a successful catch-up sets it.
         self.admits_reads = False
+        self.is_backup_replica = False
         self._soft = False
         self._readiness_problem = ""
         self.state_changes: deque[node_pb2.StateChange] = deque(maxlen=MAX_STATE_CHANGES)
@@ -127,7 +140,7 @@ class ServingGate:
 
     def try_begin_read(self) -> bool:
         """Count a new read. Return False if it must not begin."""
-        if not self.admits_reads:
+        if not self.admits_reads or self.is_backup_replica:
             return False
         self.running_reads += 1
         return True
@@ -153,6 +166,8 @@ class ServingGate:
                 return self._handle_fell_behind(reason)
             case ReadinessChanged(problem):
                 return self._handle_readiness_changed(problem)
+            case BackupMarkReported(is_backup_replica):
+                return self._handle_backup_mark(is_backup_replica=is_backup_replica)
             case ServingTick():
                 return self._handle_tick()
 
@@ -200,14 +215,29 @@ class ServingGate:
         if problem == self._readiness_problem:
             return []
         self._readiness_problem = problem
-        if self.state is GateState.NOT_READY:
+        if self.state in (GateState.NOT_READY, GateState.BACKUPS_ONLY):
             return self._resume_serving_if_ready()
         if self.state is GateState.SERVING:
             self._enter_state(GateState.NOT_READY, problem)
             return [ServingEffect.STOP_SERVING]
         return []
 
+    def _handle_backup_mark(self, *, is_backup_replica: bool) -> list[ServingEffect]:
+        if is_backup_replica == self.is_backup_replica:
+            return []
+        self.is_backup_replica = is_backup_replica
+        if self.state is GateState.BACKUPS_ONLY:
+            return self._resume_serving_if_ready()
+        if self.state is GateState.SERVING:
+            # Running reads continue, because their views are complete.
+            self._enter_state(GateState.BACKUPS_ONLY, BACKUP_REPLICA_REASON)
+            return [ServingEffect.STOP_SERVING]
+        return []
+
     def _resume_serving_if_ready(self) -> list[ServingEffect]:
+        if not self._readiness_problem and self.is_backup_replica:
+            self._enter_state(GateState.BACKUPS_ONLY, BACKUP_REPLICA_REASON)
+            return []
         if not self._readiness_problem:
             self._enter_state(GateState.SERVING, "caught up")
             return [ServingEffect.START_SERVING]

@@ -303,7 +303,7 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
     if kind == "append_audit_entries":
         audit.append_entries(working, command.append_audit_entries)
         return Outcome(done=Done())
-    if kind in ("change_membership", "adopt_membership", "change_addresses"):
+    if kind in ("change_membership", "adopt_membership", "change_addresses", "set_backup_replica"):
         return Outcome(membership=_apply_membership_command(working, command, kind))
     raise AssertionError(kind)
 
@@ -393,7 +393,7 @@ def _apply_maintenance_lease_command(
         return Outcome(done=Done())
     if kind == "acquire_lease":
         request = command.acquire_lease
-        _check_lease_request(request.node_id, state.membership, position)
+        _check_lease_request(request.node_id, state.membership, position, allows_learner=False)
         working.set_leases(leases.grant_maintenance_lease(state.leases, request, epoch=position.index, now_ms=now_ms))
     else:
         working.set_leases(leases.renew_maintenance_lease(state.leases, command.renew_lease, now_ms=now_ms))
@@ -416,22 +416,27 @@ def _apply_backup_lease_command(
         return Outcome(done=Done())
     if kind == "acquire_backup_lease":
         request = command.acquire_backup_lease
-        _check_lease_request(request.node_id, state.membership, position)
+        allows_learner = request.keep_serving and levels.can_back_up_learners(state.level)
+        _check_lease_request(request.node_id, state.membership, position, allows_learner=allows_learner)
         working.set_leases(leases.grant_backup_lease(state.leases, request, epoch=position.index, now_ms=now_ms))
     else:
         working.set_leases(leases.renew_backup_lease(state.leases, command.renew_backup_lease, now_ms=now_ms))
     return Outcome(lease=working.state.leases.backup)
 
 
-def _check_lease_request(node_id: int, current_membership: Membership | None, position: CommandPosition) -> None:
+def _check_lease_request(
+    node_id: int, current_membership: Membership | None, position: CommandPosition, *, allows_learner: bool
+) -> None:
     if position.follows_same_kind:
         # A lease's id (epoch) is the index of its entry, so two leases of one kind would share an id. Refuse the
         # second, even if the first was already released.
         raise LeaseInUse(
             node_id=node_id, owner="another request", reason="received earlier", expires="its lease expires"
         )
+    if current_membership is None:
+        return
     # The node may have been removed after the leader checked.
-    if current_membership is not None and node_id not in membership.list_voter_ids(current_membership):
+    if not any(node.node_id == node_id and (allows_learner or not node.learner) for node in current_membership.nodes):
         raise membership.build_unknown_node_error(current_membership, node_id)
 
 
@@ -441,6 +446,8 @@ def _apply_membership_command(working: WorkingState, command: Command, kind: str
         new_membership = membership.adopt_initial_members(old_membership, command.adopt_membership)
     elif kind == "change_addresses":
         new_membership = membership.change_addresses(old_membership, command.change_addresses)
+    elif kind == "set_backup_replica":
+        new_membership = membership.set_backup_replica(old_membership, command.set_backup_replica)
     else:
         new_membership = membership.apply_change(old_membership, command.change_membership)
     # There is no need to wait until the lease on a removed node expires.

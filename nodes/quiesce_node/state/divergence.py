@@ -10,6 +10,7 @@ import hashlib
 from quiesce.errors import ClusterDegraded
 from quiesce.internal.v1.checkpoints_pb2 import RecordVerificationRequest
 from quiesce.internal.v1.peer_pb2 import DivergedNodes
+from quiesce_node.levels import can_back_up_learners
 from quiesce_node.state import membership
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META, SCHEMA, Engine
@@ -20,8 +21,9 @@ def apply_verification(state: StoreState, request: RecordVerificationRequest, lo
     """Return the new set of diverged replicas after applying a verification result.
 
     The replicas were compared at log index `request.index`, and the result is committed at `log_index`. It can mark
-    nodes as diverged and clear nodes that match again. Nodes that are not voters are dropped from the set.
-    With `request.only_first`, the result is ignored if any member is already marked.
+    nodes as diverged and clear nodes that match again. Removed nodes are dropped from the set, and so are
+    learners below the cluster level that allows backups from them. With `request.only_first`, the result is ignored if
+    any member is already marked.
 
     Raises:
         ClusterDegraded: no voter would be left to serve reads.
@@ -29,7 +31,10 @@ def apply_verification(state: StoreState, request: RecordVerificationRequest, lo
     if request.only_first and list_diverged_members(state):
         return state.diverged
     voters = set(membership.list_voter_ids(state.membership)) if state.membership is not None else set()
-    newly_diverged = voters.intersection(request.diverged_nodes)
+    markable_nodes = set(voters)
+    if state.membership is not None and can_back_up_learners(state.level):
+        markable_nodes.update(membership.list_learner_ids(state.membership))
+    newly_diverged = markable_nodes.intersection(request.diverged_nodes)
 
     # For each diverged node, the index of the log entry that marked it. This is stored as `named_at`.
     marked_at: dict[int, int] = {}
@@ -37,7 +42,7 @@ def apply_verification(state: StoreState, request: RecordVerificationRequest, lo
         # Clearing a node requires a comparison in which it read all its records, and it does that only while marked.
         # A comparison from before the mark therefore cannot clear it.
         is_cleared = node in request.cleared_nodes and marked_index <= request.index
-        if node in voters and not is_cleared:
+        if node in markable_nodes and not is_cleared:
             marked_at[node] = marked_index
     for node in newly_diverged:
         marked_at[node] = log_index

@@ -1,4 +1,4 @@
-"""The rules for membership changes: adding, promoting, removing and replacing nodes, and changing their addresses.
+"""The rules for membership changes: adding, promoting, removing and replacing nodes, and changing their settings.
 
 The functions return a new `Membership` and never modify their arguments. Node ids are never reused, so a membership
 also lists the removed nodes. A membership of None means that the initial members have not been replicated yet.
@@ -6,6 +6,7 @@ also lists the removed nodes. A membership of None means that the initial member
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable
 
 from quiesce.addresses import MAX_NODE_ID, SUCCESSOR_ID_STEP, parse_node_address, to_client_address, to_internal_address
@@ -18,7 +19,7 @@ from quiesce.errors import (
     UnknownNode,
 )
 from quiesce.internal.v1.peer_pb2 import Membership, MembershipChange
-from quiesce.v1.node_pb2 import NodeReplacement
+from quiesce.v1.node_pb2 import NodeReplacement, SetBackupReplicaRequest
 
 MAX_VOTERS = 7
 # Includes learners.
@@ -34,6 +35,16 @@ def list_voter_ids(membership: Membership) -> list[int]:
 def list_learner_ids(membership: Membership) -> list[int]:
     """Return the ids of the learners (non-voting members), in ascending order."""
     return [node.node_id for node in membership.nodes if node.learner]
+
+
+def is_learner(membership: Membership | None, node_id: int) -> bool:
+    """Return whether a node is a member without a vote."""
+    return membership is not None and node_id in list_learner_ids(membership)
+
+
+def is_backup_replica(membership: Membership | None, node_id: int) -> bool:
+    """Return whether a node is a learner that an operator has reserved for backups."""
+    return membership is not None and any(node.node_id == node_id and node.backup_replica for node in membership.nodes)
 
 
 def adopt_initial_members(membership: Membership | None, initial_members: Membership) -> Membership:
@@ -89,15 +100,29 @@ def change_addresses(membership: Membership | None, request: Membership) -> Memb
     membership = _require_membership(membership)
     if not request.nodes:
         raise InvalidRequest(detail="the address is missing")
-    addresses = {node.node_id: node.address for node in membership.nodes}
+    changed = copy.deepcopy(membership)
     for node in request.nodes:
-        _require_member(membership, node.node_id)
-        addresses[node.node_id] = _build_validated_node(node.node_id, node.address).address
-    nodes = [
-        Membership.Node(node_id=node.node_id, address=addresses[node.node_id], learner=node.learner)
-        for node in membership.nodes
-    ]
-    return _build_membership(nodes, membership)
+        member = _require_member(changed, node.node_id)
+        member.address = _build_validated_node(node.node_id, node.address).address
+    return _build_membership(changed.nodes, membership)
+
+
+def set_backup_replica(membership: Membership | None, request: SetBackupReplicaRequest) -> Membership:
+    """Return the membership in which a learner is marked as a backup replica, or no longer has that mark.
+
+    Raises:
+        UnknownNode, MembershipChangeRefused: the node is not a member, is a voter, or is about to become a voter.
+    """
+    changed = copy.deepcopy(_require_membership(membership))
+    member = _require_member(changed, request.node_id)
+    if request.enabled and (not member.learner or succeeds_voter(changed, member.node_id)):
+        role = "replaces a voter" if member.learner else "is a voter"
+        raise MembershipChangeRefused(
+            detail=f"node {member.node_id} {role}, but only a learner can be a backup replica. To add a learner, "
+            "run `quiesce nodes add` without --promote"
+        )
+    member.backup_replica = request.enabled
+    return changed
 
 
 def find_unused_node_id(membership: Membership | None) -> int:
@@ -144,7 +169,12 @@ def plan_replacement(membership: Membership | None, node_id: int, address: str) 
     if node_id in member_ids:
         changes.append(MembershipChange(remove=node_id, replacement=replacement))
     if replacement.successor_id not in (*member_ids, *membership.removed):
-        successor = Membership.Node(node_id=replacement.successor_id, address=replacement.address, learner=True)
+        successor = Membership.Node(
+            node_id=replacement.successor_id,
+            address=replacement.address,
+            learner=True,
+            backup_replica=replacement.backup_replica,
+        )
         changes.append(MembershipChange(add=successor, replacement=replacement))
 
     # Validate with a dry run, because the node must not be removed if its successor cannot be added.
@@ -170,7 +200,11 @@ def _choose_successor(membership: Membership, node_id: int, address: str) -> Nod
         successor_id += SUCCESSOR_ID_STEP
     successor = _build_validated_node(successor_id, address)
     return NodeReplacement(
-        node_id=node_id, successor_id=successor_id, address=successor.address, remains_learner=remains_learner
+        node_id=node_id,
+        successor_id=successor_id,
+        address=successor.address,
+        remains_learner=remains_learner,
+        backup_replica=is_backup_replica(membership, node_id),
     )
 
 
@@ -187,6 +221,7 @@ def build_unknown_node_error(membership: Membership, node_id: int) -> QuiesceErr
 def _add_learner(membership: Membership, new_node: Membership.Node) -> Membership:
     node = _build_validated_node(new_node.node_id, new_node.address)
     node.learner = True
+    node.backup_replica = new_node.backup_replica
     if node.node_id in membership.removed:
         raise NodeIdTaken(node_id=node.node_id, detail="a node with this id was removed")
     for other in membership.nodes:
@@ -204,6 +239,11 @@ def _promote_learner(membership: Membership, node_id: int) -> Membership:
     member = _require_member(membership, node_id)
     if not member.learner:
         raise MembershipChangeRefused(detail=f"node {node_id} is already a voter")
+    if member.backup_replica:
+        raise MembershipChangeRefused(
+            detail=f"node {node_id} is a backup replica, which cannot vote. "
+            f"First run `quiesce nodes backup-replica {node_id} --off`"
+        )
     voter_count = len(list_voter_ids(membership))
     if voter_count >= MAX_VOTERS:
         raise MembershipChangeRefused(

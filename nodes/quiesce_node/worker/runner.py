@@ -117,6 +117,7 @@ class CheckpointWorkers:
     Args:
         get_leases: returns the current leases from the applied state, whichever nodes they are on.
         has_clients: returns whether workers must yield to clients.
+        is_backup_replica: returns whether this node serves no clients, even without a drain.
         on_damage: called if a checkpoint is damaged, because the store shares its table files.
     """
 
@@ -126,6 +127,7 @@ class CheckpointWorkers:
     get_leases: Callable[[], Leases]
     is_disk_full: Callable[[], bool]
     has_clients: Callable[[], bool]
+    is_backup_replica: Callable[[], bool]
     on_damage: Callable[[QuiesceError], None]
     _running: dict[WorkerProgram[Any], _RunningWorker] = field(default_factory=dict, init=False)
     _shutdown_error: Unavailable | None = field(default=None, init=False)
@@ -276,7 +278,7 @@ class CheckpointWorkers:
             self._check_lease(request)
             if worker.stop_reason is not None:
                 raise worker.stop_reason
-            return WorkerOrder(request.rate_limit, self.has_clients(), self._is_drained())
+            return WorkerOrder(request.rate_limit, self.has_clients(), self._is_drained() or self.is_backup_replica())
 
         uses_bucket = isinstance(request, TakeSnapshotRequest) and is_bucket_address(request.repository)
         try:

@@ -43,6 +43,7 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--sample", action="store_true", help=f"leave out: {', '.join(MILDER_FAULTS)}")
     parser.add_argument("--points", type=int, default=200, help="recovery points to check; 0: no archive (200)")
     parser.add_argument("--standby", action="store_true", help="also disturb a standby; add imports, recoveries, undos")
+    parser.add_argument("--learner", action="store_true", help="add a learner that is the backup replica")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args(arguments)
 
@@ -57,7 +58,7 @@ def main(arguments: list[str]) -> int:
         sys.exit(f"no such fault in this run: {', '.join(unknown)}")
     if options.standby and not options.points:
         sys.exit("a standby needs the archive: give --points above 0")
-    places = options.nodes + 1 + (STANDBY_NODES + 1 if options.standby else 0)
+    places = options.nodes + 1 + int(options.learner) + (STANDBY_NODES + 1 if options.standby else 0)
     network = Network([f"place-{number}" for number in range(1, places + 1)])
     try:
         if not options.inside:
@@ -84,6 +85,7 @@ def main(arguments: list[str]) -> int:
                 names=only or possible,
                 bucket=bucket,
                 with_standby=options.standby,
+                with_learner=options.learner,
                 is_sample=options.sample,
                 **sizes,
             )

@@ -103,8 +103,8 @@ class FaultContext:
         Raises:
             FaultIneffective: the wait took too long.
         """
-        healthy_nodes = set(self.nodes.ids) - {node, *cut_off} - self.get_repairing_nodes()
-        if len(healthy_nodes) > len(self.nodes.ids) // 2:
+        healthy_nodes = set(self.nodes.voter_ids) - {node, *cut_off} - self.get_repairing_nodes()
+        if len(healthy_nodes) > len(self.nodes.voter_ids) // 2:
             await self.until(lambda: self.watch.leader() not in (0, node), 30, f"a leader other than node {node}")
         if asked:
             await self.until(lambda: self._gave_up(node, since_s), 30, f"node {node} steps down")

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from random import Random
 
 from quiesce.errors import QuiesceError
-from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NodeStatus
+from quiesce.limits import LATE_READ_S
+from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, SERVING_STATE_BACKUPS_ONLY, NodeStatus
 from tests.robustness.chaos.nodes import Nodes
 from tests.robustness.chaos.raw_client import LINEARIZABLE, RawClient
 from tests.robustness.chaos.recorder import Recorder
@@ -23,7 +24,8 @@ class NodeMonitor:
         self._recorder = recorder
         self._database = database
         self.status: dict[int, NodeStatus] = {}
-        # Time in seconds at which the last answered read was sent.
+        # Time in seconds at which the last answered read was sent. A backup replica answers none, so for it, this is
+        # the last time at which its own read barriers were on time.
         self.read_at: dict[int, float] = {}
         self.status_at: dict[int, float] = {}
         self._nodes = nodes
@@ -65,6 +67,8 @@ class NodeMonitor:
             else:
                 self.status[node] = status
                 self.status_at[node] = asked
+                if status.serving == SERVING_STATE_BACKUPS_ONLY and status.readiness.read_delay_ms < LATE_READ_S * 1000:
+                    self.read_at[node] = asked
             await asyncio.sleep(_EVERY_S)
 
     async def _read(self, node: int) -> None:
@@ -77,6 +81,8 @@ class NodeMonitor:
                 pass
             else:
                 self.read_at[node] = asked
+                if node == self._nodes.backup_replica:
+                    self._recorder.violate(f"node {node} has answered a read, although it is a backup replica")
                 self._recorder.saw(f"a read at node {node}", floor, answer.index)
             await asyncio.sleep(_EVERY_S)
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from dev.harness.cluster import Cluster
+from dev.harness.cluster import Cluster, add_marked_learner
 from quiesce.errors import NodeRemoved
 from tests.robustness.chaos.network import Network
 
@@ -58,6 +58,29 @@ class Nodes:
         self._ended: set[int] = set()
         self._leaving: set[int] = set()
         self.stopped: set[int] = set()
+        # The member that is a backup replica, or 0.
+        self.backup_replica = 0
+
+    @property
+    def voter_ids(self) -> list[int]:
+        """The members that vote, or that will once they have caught up."""
+        return [node for node in self.ids if node != self.backup_replica]
+
+    async def add_backup_replica(self) -> None:
+        """Add a learner, and mark it before it starts, so that it must never answer a read."""
+        with self._cluster.client() as client:
+            self.backup_replica = self.new()
+            await asyncio.to_thread(
+                add_marked_learner, client, self.backup_replica, self.addresses[self.backup_replica]
+            )
+        await self.start([self.backup_replica])
+
+    async def unmark_backup_replica(self) -> None:
+        """Let the backup replica serve reads, so that its records can be compared with the other nodes."""
+        node = self.backup_replica
+        self.backup_replica = 0
+        with self._cluster.client() as client:
+            await asyncio.to_thread(client.admin.set_backup_replica, node, False)
 
     def get_data(self, node: int) -> Path:
         return self._cluster.data(node)
@@ -126,8 +149,8 @@ class Nodes:
             self.stopped.discard(node)
 
     def majority_runs(self) -> bool:
-        running = [node for node in self.ids if self.daemons[node].running and node not in self.stopped]
-        return len(running) > len(self.ids) // 2
+        running = [node for node in self.voter_ids if self.daemons[node].running and node not in self.stopped]
+        return len(running) > len(self.voter_ids) // 2
 
     def is_stopped(self, node: int) -> bool:
         """Return whether the kernel reports the process as stopped."""

@@ -23,6 +23,8 @@ class Recorder:
         self.acknowledged: list[float] = []
         # When each backup began and ended whose snapshot was restored and checked, in seconds.
         self.checked_backups: list[tuple[float, float]] = []
+        # How many of these backups have read the backup replica.
+        self.learner_backups = 0
         # Why the other backups failed.
         self.backup_failures: Counter[str] = Counter()
         # The greatest log index in any answer. A request that begins now must get at least this index.

@@ -61,11 +61,17 @@ def too_few_snapshots(recorder: Recorder, conductor: Nemesis, max_minutes: float
     return [f"{count} snapshots were taken under faults, but {minutes:.1f} minutes of faults require {required}"]
 
 
+def too_few_learner_backups(recorder: Recorder, *, with_learner: bool) -> list[str]:
+    """Return a shortcoming if the run has a backup replica, but no backup has read it."""
+    return ["no snapshot was read from the backup replica"] if with_learner and not recorder.learner_backups else []
+
+
 def _backups(recorder: Recorder, conductor: Nemesis) -> list[str]:
     if not recorder.checked_backups and not recorder.backup_failures:
         return []
     return [
         f"{_count_snapshots_under_faults(recorder, conductor)} of the checked snapshots were taken under faults.",
+        f"{recorder.learner_backups} of the checked snapshots were read from a backup replica.",
         *(f"{count} backups failed with {cause}." for cause, count in recorder.backup_failures.most_common()),
         "",
     ]

@@ -24,7 +24,7 @@ from tests.robustness.chaos.network import Network
 from tests.robustness.chaos.nodes import NamespacedCluster, Nodes
 from tests.robustness.chaos.recorder import Recorder
 from tests.robustness.chaos.recovery_points import RecoveryPointCheck
-from tests.robustness.chaos.report import report, too_few_snapshots, too_little
+from tests.robustness.chaos.report import report, too_few_learner_backups, too_few_snapshots, too_little
 from tests.robustness.chaos.standby_site import StandbySite
 from tests.robustness.chaos.workload_context import Contents, Workload, WorkloadContext
 from tests.robustness.chaos.workloads.key_pool import DATABASE
@@ -60,6 +60,7 @@ async def run(
     points: int,
     bucket: FailingBucket | None,
     with_standby: bool,
+    with_learner: bool,
     is_sample: bool,
 ) -> RunResult:
     """Run for at least `minutes`. Each fault in `names` is used at least once, even if that takes longer.
@@ -85,7 +86,7 @@ async def run(
     conductor = Nemesis(field, seed)
     background: list[asyncio.Task[None]] = []
     try:
-        await cluster.start(cluster.ids)
+        await _start(cluster, with_learner=with_learner)
         await _prepare(world, [*workloads, operator] if standby else workloads)
         background.append(coordinating := asyncio.create_task(site.keep_running(), name="coordinator"))
         if archive:
@@ -136,12 +137,19 @@ async def run(
         # A sample runs beside other tests, so the machine's load decides by how much it exceeds its minutes.
         *too_few_snapshots(recorder, conductor, minutes if is_sample else math.inf),
         *_unproven(conductor, names),
+        *too_few_learner_backups(recorder, with_learner=with_learner),
     ]
     text = report(recorder, conductor)
     if standby:
         shortcomings += operator.list_shortcomings()
         text += f"\n\nthe standby:\n{report(standby.recorder, standby.nemesis)}"
     return RunResult(text, recorder.violations, shortcomings)
+
+
+async def _start(cluster: Nodes, *, with_learner: bool) -> None:
+    await cluster.start(cluster.ids)
+    if with_learner:
+        await cluster.add_backup_replica()
 
 
 async def _prepare(world: WorkloadContext, workloads: Sequence[Workload | OperatorWorkload]) -> None:
@@ -165,6 +173,11 @@ async def _wait_for_enough_operations(recorder: Recorder, minutes: float) -> Non
 async def _judge(cluster: Nodes, recorder: Recorder, workloads: Sequence[Workload]) -> Contents | None:
     for text in cluster.surprises():
         recorder.violate(text)
+    if cluster.backup_replica:
+        try:
+            await cluster.unmark_backup_replica()
+        except QuiesceError as error:
+            recorder.violate(f"the backup replica could not be unmarked: {error.message()}")
     contents = await agreed_contents(cluster, recorder)
     if contents is not None:
         for workload in workloads:

@@ -40,6 +40,7 @@ from tests.robustness.crashes.crash_case import (
 )
 from tests.robustness.crashes.crash_points import (
     DEGRADED_POINTS,
+    DRAIN_POINTS,
     DRILL_POINTS,
     NODE_POINTS,
     RETENTION_POINTS,
@@ -48,7 +49,7 @@ from tests.robustness.crashes.crash_points import (
     retry_points,
     second_death_points,
 )
-from tests.robustness.crashes.harness import CrashHarness, InvariantViolated
+from tests.robustness.crashes.harness import BACKUP_REPLICA, CrashHarness, InvariantViolated
 from tests.robustness.crashes.random_crashes import RandomCrashes
 from tests.robustness.crashes.recovery_crashes import COORDINATOR_DIES, list_recovery_cases
 
@@ -66,7 +67,7 @@ def all_cases() -> list[CrashCase]:
         *(CrashCase(point, DEGRADED) for point in DEGRADED_POINTS),
         *(CrashCase(point, QUEUED) for point in queue_points()),
         *(CrashCase(point, REPLICA) for point in coordinator_points()),
-        *(CrashCase(point, ITSELF, named=True) for point in NODE_POINTS),
+        *(CrashCase(point, ITSELF, named=True) for point in (*DRAIN_POINTS, *NODE_POINTS)),
         *(CrashCase(point, RETENTION) for point in RETENTION_POINTS),
         *(CrashCase(point, DRILL) for point in DRILL_POINTS),
     ]
@@ -83,19 +84,28 @@ def all_cases() -> list[CrashCase]:
         *(CrashCase(point, victim) for point, victim in list_recovery_cases()),
         *(CrashCase(*case, signal.SIGTERM) for case in list_recovery_cases() if case[1] == COORDINATOR_DIES),
         *(CrashCase(point, victim) for point, victim in list_archive_cases()),
+        *(
+            CrashCase(case.point, case.victim, on_learner=True)
+            for case in kills
+            if case.victim not in (RETENTION, DRILL) and case.point not in DRAIN_POINTS
+        ),
     ]
 
 
 def _run(cases: list[CrashCase]) -> Iterator[CrashResult | str]:
-    for start in range(0, len(cases), CASES_PER_CLUSTER):
-        yield from _run_on_new_cluster(cases[start : start + CASES_PER_CLUSTER])
+    for with_learner in (False, True):
+        group = [case for case in cases if case.on_learner == with_learner]
+        for start in range(0, len(group), CASES_PER_CLUSTER):
+            yield from _run_on_new_cluster(group[start : start + CASES_PER_CLUSTER], with_learner=with_learner)
 
 
-def _run_on_new_cluster(cases: list[CrashCase]) -> Iterator[CrashResult | str]:
+def _run_on_new_cluster(cases: list[CrashCase], *, with_learner: bool) -> Iterator[CrashResult | str]:
     with tempfile.TemporaryDirectory(prefix="crashes-") as directory:
         scratch = Path(directory)
-        with CrashHarness(scratch, coordinators=2, prefer=PREFERRED, small_change_log=True) as field:
-            dealer = CrashInjector(field, PREFERRED, scratch)
+        with CrashHarness(
+            scratch, coordinators=2, prefer=PREFERRED, small_change_log=True, with_learner=with_learner
+        ) as field:
+            dealer = CrashInjector(field, BACKUP_REPLICA if with_learner else PREFERRED, scratch)
             for case in cases:
                 try:
                     yield dealer.deal(case)

@@ -51,17 +51,22 @@ RESTART_S = 15.0
 
 @dataclass(frozen=True, slots=True)
 class CrashCase:
-    """The process that dies, and the point at which it dies. With `named`, the backup names its replica."""
+    """The process that dies, and the point at which it dies. With `named`, the backup names its replica.
+
+    With `on_learner`, the cluster has a backup replica.
+    """
 
     point: str
     victim: str
     stop_signal: signal.Signals = signal.SIGKILL
     named: bool = False
+    on_learner: bool = False
 
     @property
     def label(self) -> str:
         """The victim, and how it ends."""
-        return self.victim + ", SIGTERM" * (self.stop_signal is signal.SIGTERM) + ", named" * self.named
+        remarks = {"SIGTERM": self.stop_signal is signal.SIGTERM, "named": self.named, "learner": self.on_learner}
+        return ", ".join([self.victim, *(remark for remark, applies in remarks.items() if applies)])
 
     @property
     def must_succeed(self) -> bool:
@@ -108,6 +113,8 @@ class CrashInjector:
         if field.leader() == self._preferred:
             with field.cluster.client() as client:
                 client.admin.transfer_leadership(0)
+        if case.on_learner:
+            field.cluster.wait_until_preferred(self._preferred)
         field.signal = case.stop_signal
         self._named_node = self._preferred if case.named else 0
         if case.victim in ARCHIVE_VICTIMS:
@@ -143,6 +150,9 @@ class CrashInjector:
         field.expect(field.all_serve, RESTART_S + LEASE_S + MARGIN_S, "every node serves again")
         if case.must_succeed and job.state != jobs_pb2.JOB_STATE_SUCCEEDED:
             raise InvariantViolated(f"a stop has ended the backup: {job}")
+        if case.on_learner:
+            self._check_learner_backup(case, job)
+            field.cluster.wait_until_preferred(self._preferred)
         # After a failure, the preferred node is the first choice again only when a backup has succeeded on it.
         field.back_up(self._preferred if field.leader() != self._preferred else 0)
         field.check_repository()
@@ -150,6 +160,16 @@ class CrashInjector:
         return CrashResult(
             case, jobs_pb2.JobState.Name(job.state).removeprefix("JOB_STATE_").lower(), job.attempts, back_s
         )
+
+    def _check_learner_backup(self, case: CrashCase, job: jobs_pb2.Job) -> None:
+        """Check that the job has succeeded, and has read a voter only after the learner died, and with a reason."""
+        if job.state != jobs_pb2.JOB_STATE_SUCCEEDED:
+            raise InvariantViolated(f"a crash has ended a backup that could have continued: {job}")
+        if job.backup.node_id == self._preferred:
+            return
+        has_learner_died = case.victim in (REPLICA, ITSELF, RETRYING)
+        if not (has_learner_died and job.backup.fallback_reason):
+            raise InvariantViolated(f"the backup has read a voter without a reason: {job}")
 
     def _kill_coordinator(self, point: str) -> float:
         coordinator = self._field.cluster.coordinator

@@ -53,9 +53,9 @@ RETENTION_POINTS = (
 DRILL_POINTS = tuple(f"drill.{step.value}.{side}" for step in DrillStep for side in ("before", "after"))
 # A drill reaches these only with continuous backup.
 ARCHIVE_DRILL_POINTS = tuple(f"drill.{step.value}.{side}" for step in ARCHIVE_STEPS for side in ("before", "after"))
+# A backup replica never reaches these, because it is not drained.
+DRAIN_POINTS = ("node.lease.taken", "node.serving.drained", "node.lease.ended")
 NODE_POINTS = (
-    "node.lease.taken",
-    "node.serving.drained",
     "node.checkpoint.applied",
     "node.checkpoint.taken",
     "node.checkpoint.noted",
@@ -65,5 +65,4 @@ NODE_POINTS = (
     "repository.packs.named",
     "repository.tables.written",
     "repository.tables.named",
-    "node.lease.ended",
 )

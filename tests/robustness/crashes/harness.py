@@ -19,6 +19,7 @@ from quiesce.errors import CoordinatorNotLeader, DeadlineExceeded, QuiesceError,
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import jobs_pb2, node_pb2
 from quiesce_core.base.failpoints import ENVIRONMENT
+from quiesce_core.base.leases import is_in_service
 from tests.robustness.crashes.history import RecordingWriter, judge
 from tests.support.e2e.people import make_database
 
@@ -32,6 +33,7 @@ PEOPLE = 2_000
 RATE = 400_000
 # The limit of the change log. The writers need minutes to fill it.
 CHANGE_LOG_BYTES = 2 << 20
+BACKUP_REPLICA = 4
 
 
 class InvariantViolated(Exception):
@@ -42,6 +44,7 @@ class CrashHarness:
     """A context manager: three nodes, coordinators, and writers that must not notice anything.
 
     `short_timeouts` speeds up the recovery from a crash, but it makes backups fail if other tests overload the machine.
+    `with_learner` adds the node BACKUP_REPLICA.
     """
 
     def __init__(
@@ -52,9 +55,11 @@ class CrashHarness:
         prefer: int = 0,
         small_change_log: bool = False,
         short_timeouts: bool = True,
+        with_learner: bool = False,
     ) -> None:
         self.cluster = Cluster(
             directory,
+            spare=1,
             coordinators=coordinators,
             node_options={"change-log-limit": str(CHANGE_LOG_BYTES)} if small_change_log else {},
             coordinator_options={"lease": f"{LEASE_S:g}s", "stall-timeout": "30s"} if short_timeouts else {},
@@ -63,6 +68,7 @@ class CrashHarness:
             coordinator.arguments += ["--spool-directory", str(directory / f"spool-{number}")]
         if prefer:
             self.cluster.nodes[prefer].arguments += ["--backup-priority", "10"]
+        self._with_learner = with_learner
         self.writers: list[RecordingWriter] = []
         # The signal that ends a process at its point.
         self.signal = signal.SIGKILL
@@ -73,6 +79,8 @@ class CrashHarness:
         self._open.enter_context(self.cluster)
         client = self._open.enter_context(self.cluster.client(timeout_s=30))
         make_database(client, PEOPLE)
+        if self._with_learner:
+            self.cluster.add_backup_replica(BACKUP_REPLICA)
         self.writers = [RecordingWriter(client, 1_000_000 * number) for number in (1, 2)]
         for writer in self.writers:
             writer.start()
@@ -135,7 +143,7 @@ class CrashHarness:
 
     def serves(self, node: int) -> bool:
         status = self.status(node)
-        return status is not None and status.serving == node_pb2.SERVING_STATE_SERVING
+        return status is not None and is_in_service(status)
 
     def all_serve(self) -> bool:
         return all(self.serves(node) for node in self.cluster.nodes)

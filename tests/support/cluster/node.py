@@ -125,6 +125,7 @@ class NodeServices(Services):
             get_leases=lambda: state.store.state.leases,
             is_disk_full=lambda: False,
             has_clients=lambda: False,
+            is_backup_replica=lambda: False,
             on_damage=_raise,
         )
         shared: Any = {"consensus": self._consensus, "state": state, "proposals": self._proposals}

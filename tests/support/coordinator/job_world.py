@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import random
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from types import SimpleNamespace
 from typing import Any
@@ -28,12 +29,15 @@ from quiesce_coordinator.jobs.backup.backup_handler import BackupHandler, build_
 from quiesce_coordinator.jobs.backup.steps import JobTimeouts
 from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_coordinator.jobs.results import build_job_error
+from quiesce_core.base.leases import LEARNER_BACKUP_LEVEL
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.server.shares import AdmissionController
 from tests.support.virtual_time import JumpingLoop
 
 TIMEOUTS = JobTimeouts(lease_ms=3_000, stall_ms=5_000)
 NODES = (1, 2, 3)
+# Every third world also has this backup replica.
+LEARNER = 4
 # The first three leave open whether the call has had its effect.
 ERRORS: tuple[type[QuiesceError], ...] = (
     errors.Unavailable,
@@ -59,6 +63,9 @@ class World:
         # The probability of a failure depends on the seed.
         self.trouble = self.random.choice([0.0, 0.0, 0.02, 0.1, 0.4])
         self.leader = 1
+        self.members = (*NODES, LEARNER) if seed % 3 == 0 else NODES
+        # The voters that have reported their digests, by the epoch of the lease.
+        self.confirmations: dict[int, set[int]] = defaultdict(set)
         self.epochs = itertools.count(100)
         self.granted: dict[int, Coordinator] = {}
         self.checkpoints: list[int] = []
@@ -197,6 +204,8 @@ class World:
             assert not job.backup.failed_nodes, "a replica is blamed for its coordinator"
             assert not job.backup.failed_attempts, "an interruption has used up an attempt"
             assert job.state == JOB_STATE_SUCCEEDED or job.attempts > TIMEOUTS.takeovers + 1, "gave up too early"
+        if LEARNER in self.members and job.state == JOB_STATE_SUCCEEDED and not job.backup.request.node_id:
+            assert (job.backup.node_id == LEARNER) != bool(job.backup.fallback_reason), "a fallback without a reason"
         if len(self.coordinators) == 1:
             # The lease of a dead coordinator expires by itself.
             assert not self.coordinators[0].held, "a lease was granted and never given back"
@@ -312,12 +321,22 @@ class Coordinator:
 
     def _build_status(self, node_id: int) -> NodeStatus:
         world = self.world
+        in_service = node_pb2.SERVING_STATE_BACKUPS_ONLY if node_id == LEARNER else node_pb2.SERVING_STATE_SERVING
         is_drained = world.is_drained(node_id)
         return NodeStatus(
             node_id=node_id,
             role=node_pb2.NODE_ROLE_LEADER if node_id == world.leader else node_pb2.NODE_ROLE_FOLLOWER,
-            serving=node_pb2.SERVING_STATE_DRAINED if is_drained else node_pb2.SERVING_STATE_SERVING,
-            members=[Member(node_id=node, active=not world.has_trouble(1 / 8)) for node in NODES],
+            serving=node_pb2.SERVING_STATE_DRAINED if is_drained else in_service,
+            cluster_level=node_pb2.ClusterLevel(level=LEARNER_BACKUP_LEVEL),
+            members=[
+                Member(
+                    node_id=node,
+                    active=not world.has_trouble(1 / 8),
+                    learner=node == LEARNER,
+                    backup_replica=node == LEARNER,
+                )
+                for node in world.members
+            ],
             backup_lease=world.lease,
             maintenance_lease=world.maintenance_lease,
             checkpoints=world.checkpoints,
@@ -332,7 +351,7 @@ class Coordinator:
                     to_model(Member(node_id=node)),
                     errors.Unavailable() if node == down else to_model(self._build_status(node)),
                 )
-                for node in NODES
+                for node in self.world.members
             ]
         )
 
@@ -372,6 +391,7 @@ class Coordinator:
             world.granted[epoch] = self
             return world.stored_lease
 
+        world.require(keep_serving or node_id != LEARNER, "a learner is drained")
         world.require(not self.held, "a second lease is asked for while one is held")
         self._observe_step()
         self.has_open_request = True
@@ -428,9 +448,12 @@ class Coordinator:
         self.uploaded.add(request.epoch)
         yield build_report(manifest_draft=f"{request.snapshot_id} {request.epoch}".encode(), definitions_digest="d")
 
-    async def compute_content_id(self, *_: object, **__: object) -> AsyncIterator[ContentIdProgress]:
+    async def compute_content_id(self, node_id: int, request: Any, **_: object) -> AsyncIterator[ContentIdProgress]:
+        self.world.require(node_id != LEARNER, "a learner is asked for its vote")
         await asyncio.sleep(self.world.random.choice([0, 0, 2]))
-        yield await self.world.call(lambda: ContentIdProgress(checksum="s", definitions_digest="d"))
+        digests = await self.world.call(lambda: ContentIdProgress(checksum="s", definitions_digest="d"))
+        self.world.confirmations[request.epoch].add(node_id)
+        yield digests
 
     # --- repository
 
@@ -452,6 +475,8 @@ class Coordinator:
                 raise errors.LeaseLost(epoch=epoch)
             world.require(len(world.published) == 1, "published twice")
 
+        if world.job.backup.node_id == LEARNER:
+            world.require(len(world.confirmations[epoch]) >= 2, "published without a majority of the voters")
         world.require(int(draft_epoch) == epoch, "published under another epoch")
         world.require(epoch in self.confirmed, "published without a renewal just before")
         world.require(world.job.backup.publication == PUBLICATION_IN_DOUBT, "published before that was recorded")

@@ -395,6 +395,7 @@ KINDS_OF_COMMAND: dict[str, st.SearchStrategy[Any]] = {
     "change_membership": MEMBERSHIP_CHANGES,
     "adopt_membership": MEMBERSHIPS,
     "change_addresses": MEMBERSHIPS,
+    "set_backup_replica": st.builds(node_pb2.SetBackupReplicaRequest, node_id=st.integers(0, 5), enabled=st.booleans()),
 }
 TIMES = st.integers(0, 10) | U64
 # Kinds that reach the most code are the most frequent.

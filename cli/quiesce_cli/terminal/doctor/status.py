@@ -10,7 +10,15 @@ from quiesce.client import AsyncClient
 from quiesce.errors import ExitCode, UnknownSnapshot
 from quiesce.limits import CLIENT_TIMEOUT_S
 from quiesce.records.changes import ChangePosition
-from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount, format_duration, format_time
+from quiesce.text import (
+    clock_ms,
+    escape_to_single_line,
+    format_age,
+    format_amount,
+    format_duration,
+    format_node_ids,
+    format_time,
+)
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.conditions_pb2 import ArchiveStatus, HealthReport, StandbyStatus
 from quiesce_cli.terminal.formatting import format_periods
@@ -160,6 +168,8 @@ def _format_overview(report: HealthReport) -> str:
     if report.coordinators:
         counts.append(format_amount(len(report.coordinators), "coordinators"))
     overview = f"Cluster {report.cluster_name}: {', '.join(counts)}."
+    if report.backup_replicas:
+        overview += f" Reserved for backups: {format_node_ids(report.backup_replicas)}."
     if report.last_success_ms:
         overview += f" Last backup with a policy: {format_age(clock_ms() - report.last_success_ms)}."
     return overview

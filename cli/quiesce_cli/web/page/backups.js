@@ -69,7 +69,7 @@ function RunningBackup({ jobId, jobs }) {
   const job = data?.job;
   useEffect(() => { if (job?.ended_ms) jobs.reload(); }, [job?.ended_ms]);
   if (!job) return html`<${Alert} error=${error} />`;
-  const { node_id, drained, drain_reason } = job.backup;
+  const { node_id, drained, drain_reason, fallback_reason } = job.backup;
   // Until a new attempt has chosen its replica, `node_id` still refers to the replica of the failed attempt.
   const hasReplica = node_id > 0 && !["check", "choose"].includes(job.step);
   const isCancelling = cancel.busy || job.cancelling;
@@ -87,7 +87,8 @@ function RunningBackup({ jobId, jobs }) {
     <small>Started <${Time} unixMs=${job.started_ms} withSeconds />.
       ${job.attempts > 1 && ` This is attempt ${job.attempts}.`}
       ${hasReplica && ` Reading from node ${node_id}`}
-      ${hasReplica && `, which ${drained ? "is drained" : "keeps serving"} (${drain_reason}).`}</small>
+      ${hasReplica && `, which ${drained ? "is drained" : "is not drained"} (${drain_reason}).`}
+      ${hasReplica && fallback_reason && ` No backup replica can be used: ${fallback_reason}.`}</small>
     <${Refusal} action=${cancel} />
   </section>`;
 }

@@ -8,7 +8,7 @@ const MAX_CHANGES = 64;
 function getNodeStatus(node) {
   // A node that is receiving the store may be unable to report its status, because it cannot verify tokens yet.
   if (node.error && node.serving !== "catching up") return "bad";
-  return node.serving === "serving" ? "good" : "note";
+  return ["serving", "backups only"].includes(node.serving) ? "good" : "note";
 }
 
 function describeCoordinatorState(answers, leads) {

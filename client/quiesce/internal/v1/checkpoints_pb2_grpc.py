@@ -100,7 +100,7 @@ class CheckpointsServicer(object):
     def AcquireBackupLease(self, request, context):
         """Leader only. Grants the backup lease, which drains a node softly: its health checks fail, but it keeps serving the
         calls that reach it. While a maintenance lease exists, the lease is granted with `keep_serving`. Fails with
-        LEASE_IN_USE if a backup lease exists.
+        LEASE_IN_USE if a backup lease exists. A lease on a learner requires `keep_serving`, and cluster level 5.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

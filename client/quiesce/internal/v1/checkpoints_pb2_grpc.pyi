@@ -43,7 +43,7 @@ class CheckpointsStub:
     AcquireBackupLease: _grpc.UnaryUnaryMultiCallable[_checkpoints_pb2.AcquireBackupLeaseRequest, _node_pb2.ReplicaLease]
     """Leader only. Grants the backup lease, which drains a node softly: its health checks fail, but it keeps serving the
     calls that reach it. While a maintenance lease exists, the lease is granted with `keep_serving`. Fails with
-    LEASE_IN_USE if a backup lease exists.
+    LEASE_IN_USE if a backup lease exists. A lease on a learner requires `keep_serving`, and cluster level 5.
     """
     RenewBackupLease: _grpc.UnaryUnaryMultiCallable[_checkpoints_pb2.RenewBackupLeaseRequest, _node_pb2.ReplicaLease]
     """Leader only. Extends the backup lease. Fails with LEASE_LOST if it does not have this epoch."""
@@ -82,7 +82,7 @@ class CheckpointsAsyncStub(CheckpointsStub):
     AcquireBackupLease: _aio.UnaryUnaryMultiCallable[_checkpoints_pb2.AcquireBackupLeaseRequest, _node_pb2.ReplicaLease]  # type: ignore[assignment]
     """Leader only. Grants the backup lease, which drains a node softly: its health checks fail, but it keeps serving the
     calls that reach it. While a maintenance lease exists, the lease is granted with `keep_serving`. Fails with
-    LEASE_IN_USE if a backup lease exists.
+    LEASE_IN_USE if a backup lease exists. A lease on a learner requires `keep_serving`, and cluster level 5.
     """
     RenewBackupLease: _aio.UnaryUnaryMultiCallable[_checkpoints_pb2.RenewBackupLeaseRequest, _node_pb2.ReplicaLease]  # type: ignore[assignment]
     """Leader only. Extends the backup lease. Fails with LEASE_LOST if it does not have this epoch."""
@@ -130,7 +130,7 @@ class CheckpointsServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_node_pb2.ReplicaLease, _abc.Awaitable[_node_pb2.ReplicaLease]]:
         """Leader only. Grants the backup lease, which drains a node softly: its health checks fail, but it keeps serving the
         calls that reach it. While a maintenance lease exists, the lease is granted with `keep_serving`. Fails with
-        LEASE_IN_USE if a backup lease exists.
+        LEASE_IN_USE if a backup lease exists. A lease on a learner requires `keep_serving`, and cluster level 5.
         """
 
     @_abc_1.abstractmethod

@@ -699,6 +699,7 @@ class Command(_message.Message):
     CHANGE_MEMBERSHIP_FIELD_NUMBER: _builtins.int
     ADOPT_MEMBERSHIP_FIELD_NUMBER: _builtins.int
     CHANGE_ADDRESSES_FIELD_NUMBER: _builtins.int
+    SET_BACKUP_REPLICA_FIELD_NUMBER: _builtins.int
     BUILD_INDEX_FIELD_NUMBER: _builtins.int
     CHANGE_ACCOUNT_FIELD_NUMBER: _builtins.int
     RAISE_LEVEL_FIELD_NUMBER: _builtins.int
@@ -784,6 +785,10 @@ class Command(_message.Message):
         """Changes only addresses. Each node must be a member."""
 
     @_builtins.property
+    def set_backup_replica(self) -> _node_pb2.SetBackupReplicaRequest:
+        """Needs level 5."""
+
+    @_builtins.property
     def build_index(self) -> Global___BuildIndex: ...
     @_builtins.property
     def change_account(self) -> Global___ChangeAccount: ...
@@ -848,6 +853,7 @@ class Command(_message.Message):
         change_membership: Global___MembershipChange | None = ...,
         adopt_membership: Global___Membership | None = ...,
         change_addresses: Global___Membership | None = ...,
+        set_backup_replica: _node_pb2.SetBackupReplicaRequest | None = ...,
         build_index: Global___BuildIndex | None = ...,
         change_account: Global___ChangeAccount | None = ...,
         raise_level: _node_pb2.ClusterLevel | None = ...,
@@ -864,11 +870,11 @@ class Command(_message.Message):
         change_role: _change_log_pb2.ChangeRoleRequest | None = ...,
         compare_replicas: Global___CompareReplicas | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire_backup_lease", b"acquire_backup_lease", "acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "command", b"command", "compare_replicas", b"compare_replicas", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_backup_lease", b"release_backup_lease", "release_lease", b"release_lease", "renew_backup_lease", b"renew_backup_lease", "renew_lease", b"renew_lease", "replace_definition", b"replace_definition", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "trim_changes", b"trim_changes", "write", b"write"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire_backup_lease", b"acquire_backup_lease", "acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "command", b"command", "compare_replicas", b"compare_replicas", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_backup_lease", b"release_backup_lease", "release_lease", b"release_lease", "renew_backup_lease", b"renew_backup_lease", "renew_lease", b"renew_lease", "replace_definition", b"replace_definition", "set_backup_replica", b"set_backup_replica", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "trim_changes", b"trim_changes", "write", b"write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_backup_lease", b"acquire_backup_lease", "acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "builds_indexes_in_steps", b"builds_indexes_in_steps", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "clock_jumped", b"clock_jumped", "clock_lead_ms", b"clock_lead_ms", "command", b"command", "compare_replicas", b"compare_replicas", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_backup_lease", b"release_backup_lease", "release_lease", b"release_lease", "renew_backup_lease", b"renew_backup_lease", "renew_lease", b"renew_lease", "replace_definition", b"replace_definition", "session_owner", b"session_owner", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "trim_changes", b"trim_changes", "user", b"user", "work_limit", b"work_limit", "write", b"write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_backup_lease", b"acquire_backup_lease", "acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "builds_indexes_in_steps", b"builds_indexes_in_steps", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "clock_jumped", b"clock_jumped", "clock_lead_ms", b"clock_lead_ms", "command", b"command", "compare_replicas", b"compare_replicas", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_backup_lease", b"release_backup_lease", "release_lease", b"release_lease", "renew_backup_lease", b"renew_backup_lease", "renew_lease", b"renew_lease", "replace_definition", b"replace_definition", "session_owner", b"session_owner", "set_backup_replica", b"set_backup_replica", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "trim_changes", b"trim_changes", "user", b"user", "work_limit", b"work_limit", "write", b"write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "acquire_lease", "renew_lease", "release_lease", "acquire_backup_lease", "renew_backup_lease", "release_backup_lease", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "record_verification", "set_key_owners", "publish_recovered", "replace_definition", "set_change_log", "record_archived", "trim_changes", "apply_changes", "change_role", "compare_replicas"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "acquire_lease", "renew_lease", "release_lease", "acquire_backup_lease", "renew_backup_lease", "release_backup_lease", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "set_backup_replica", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "record_verification", "set_key_owners", "publish_recovered", "replace_definition", "set_change_log", "record_archived", "trim_changes", "apply_changes", "change_role", "compare_replicas"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -887,20 +893,24 @@ class Membership(_message.Message):
         NODE_ID_FIELD_NUMBER: _builtins.int
         ADDRESS_FIELD_NUMBER: _builtins.int
         LEARNER_FIELD_NUMBER: _builtins.int
+        BACKUP_REPLICA_FIELD_NUMBER: _builtins.int
         node_id: _builtins.int
         address: _builtins.str
         """host:port, or host:port@internal_port. The internal port defaults to port + 10,000."""
         learner: _builtins.bool
+        backup_replica: _builtins.bool
+        """The node is a learner that is reserved for backups. Never set below level 5."""
         def __init__(
             self,
             *,
             node_id: _builtins.int = ...,
             address: _builtins.str = ...,
             learner: _builtins.bool = ...,
+            backup_replica: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "learner", b"learner", "node_id", b"node_id"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "backup_replica", b"backup_replica", "learner", b"learner", "node_id", b"node_id"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

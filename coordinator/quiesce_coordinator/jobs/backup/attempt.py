@@ -10,6 +10,9 @@ If **the replica** dies or hangs, the outcome depends on when that happens:
   down, the first rule applies.
 * after the upload: the backup is unaffected, because the pages are already in the repository.
 
+A **backup replica** is read without a drain. If it is unhealthy, or if an attempt fails on it, the job reads a voter,
+and records the cause in `fallback_reason`.
+
 If **another voter** stops being ready during the drain, the leader ends the drain, and the attempt continues.
 
 If **an operator** has drained a node, the backup reads that node or a serving one, and drains none. If maintenance
@@ -48,13 +51,14 @@ from quiesce.errors import (
     RepositoryChanged,
     RepositoryNotEncrypted,
     SnapshotExists,
+    SnapshotNotConfirmed,
     SnapshotWorkerFailed,
     UnknownNode,
 )
 from quiesce.text import clock_ms, format_duration
 from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, PUBLICATION_DONE, PUBLICATION_IN_DOUBT, PUBLICATION_UNSPECIFIED
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
-from quiesce.v1.node_pb2 import CheckpointPosition, NodeStatus, ReplicaLease
+from quiesce.v1.node_pb2 import SERVING_STATE_BACKUPS_ONLY, CheckpointPosition, NodeStatus, ReplicaLease
 from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.jobs.backup import cluster
 from quiesce_coordinator.jobs.backup.history import build_criteria
@@ -96,6 +100,7 @@ _REPLICA_ERRORS = (
     errors.OutOfService,
     ReplicaDiverged,
     ChecksumMismatch,
+    SnapshotNotConfirmed,
 )
 # Errors that can result from a suspended coordinator alone, because its calls time out and its lease expires.
 _SUSPENSION_ERRORS = (LeaseLost, DeadlineExceeded, *_RESTART_ERRORS)
@@ -264,6 +269,8 @@ class BackupAttempt:
         self._lease = BackupLease(context.nodes, runner)
         # The voters that were healthy when the replica was chosen. The job does not wait for the other voters.
         self._voters: list[int] = []
+        self._voter_count = 0
+        self._is_learner = False
         # Whether this attempt drains the chosen replica. An operator may have drained it instead.
         self._needs_drain = False
         # The replica's status after the end of its drain. It is empty until then, or if the replica is unreachable.
@@ -294,6 +301,9 @@ class BackupAttempt:
             choose_ms = timeouts.choose_ms if self._job.attempts == 1 else timeouts.recover_ms
             choice = self._wait_for_replica(backup.request.node_id, choose_ms, survey)
             replica = await self._run_step(BackupStep.CHOOSE, choice, choose_ms)
+        backup.fallback_reason = replica.fallback_reason
+        if replica.fallback_reason:
+            self._runner.add_event(f"no backup replica can be used: {replica.fallback_reason}")
         if replica.is_leader and replica.needs_drain:
             await self._run_step(BackupStep.LEADERSHIP, self._transfer_leadership(), timeouts.leadership_ms)
 
@@ -427,7 +437,8 @@ class BackupAttempt:
         """
         repository = self._repository
         backup = self._backup
-        healthy = [replica for replica in survey.replicas if replica.healthy]
+        replicas = [*survey.replicas, *survey.list_usable_learners(criteria.node_id)]
+        healthy = [replica for replica in replicas if replica.healthy]
         if criteria.node_id:
             candidates = [replica.node_id for replica in healthy if replica.node_id == criteria.node_id]
         else:
@@ -531,9 +542,11 @@ class BackupAttempt:
     def _record_choice(self, replica: ReplicaCandidate, survey: ClusterSurvey) -> None:
         backup = self._backup
         self._voters = [voter.node_id for voter in survey.replicas if voter.healthy]
+        self._voter_count = len(survey.replicas)
+        self._is_learner = any(learner.node_id == replica.node_id for learner in survey.learners)
         self._job.snapshot_id = generate_id()
         backup.node_id = replica.node_id
-        backup.replicas = len(survey.replicas)
+        backup.replicas = self._voter_count + 1 if self._is_learner else self._voter_count
         backup.epoch = 0
         self._needs_drain = replica.needs_drain
         backup.drained = replica.drain
@@ -608,7 +621,7 @@ class BackupAttempt:
         backup.epoch = self._lease.epoch
         if self._needs_drain:
             state = "is drained"
-        elif backup.drained:
+        elif backup.drained or self._is_learner:
             state = f"needs no drain ({backup.drain_reason})"
         else:
             state = f"keeps serving ({backup.drain_reason})"
@@ -630,6 +643,7 @@ class BackupAttempt:
         Raises:
             ChecksumMismatch: the uploaded records do not match the replica's own checksums.
             ReplicaDiverged: the snapshot does not match a majority of the replicas.
+            SnapshotNotConfirmed: the replica is a learner, and too few voters have confirmed its snapshot.
         """
         runner = self._runner
         stall_s = self._timeouts.stall_ms / 1000
@@ -661,8 +675,9 @@ class BackupAttempt:
             divergence_error, content_ids = await confirm_with_replicas(
                 runner,
                 self._nodes,
-                snapshot_digests,
+                replace(snapshot_digests, is_learner=self._is_learner),
                 self._voters,
+                voter_count=self._voter_count,
                 index=position.index,
                 stall_s=stall_s,
                 upload_s=loop.time() - started_s,
@@ -779,6 +794,8 @@ class BackupAttempt:
                     outcome = "is no longer drained, but its disk is slow"
                 elif status.readiness.problem:
                     outcome = f"is not ready: {status.readiness.problem}"
+                elif status.serving == SERVING_STATE_BACKUPS_ONLY:
+                    outcome = "is ready for the next backup"
                 else:
                     outcome = "serves again"
                 self._runner.add_event(f"node {backup.node_id} {outcome}")

@@ -33,7 +33,6 @@ from quiesce.text import format_duration
 from quiesce.v1.node_pb2 import (
     NODE_ROLE_LEADER,
     SERVING_STATE_CATCHING_UP,
-    SERVING_STATE_SERVING,
     Member,
     NodeStatus,
     ReplicaLease,
@@ -41,7 +40,7 @@ from quiesce.v1.node_pb2 import (
     ServingState,
 )
 from quiesce_coordinator.jobs.backup.replicas import ClusterSurvey, ReplicaContentId, ReplicaStatus
-from quiesce_core.base.leases import find_drain_lease
+from quiesce_core.base.leases import find_drain_lease, is_in_service
 from quiesce_core.server.daemon_client import DaemonAdmin
 from quiesce_core.snapshot.witnesses import count_witnesses
 
@@ -55,7 +54,7 @@ UNREACHABLE_GRACE_S = 3.0
 
 
 async def survey_cluster(nodes: DaemonAdmin) -> ClusterSurvey:
-    """Return the state of all voters, the leader and the leases.
+    """Return the state of all members, the leader and the leases.
 
     Raises:
         Unavailable: no node is reachable.
@@ -64,15 +63,19 @@ async def survey_cluster(nodes: DaemonAdmin) -> ClusterSurvey:
     responses = to_status_protos(await nodes.statuses())
     statuses = {member.node_id: response for member, response in responses}
     leader = find_leader(responses)
-    # A learner is never drained, and its lag does not matter.
-    voters = [member for member in leader.members if not member.learner]
-    replicas = tuple(_build_replica_status(member, statuses.get(member.node_id), leader) for member in voters)
+    voters: list[ReplicaStatus] = []
+    learners: list[ReplicaStatus] = []
+    for member in leader.members:
+        group = learners if member.learner else voters
+        group.append(_build_replica_status(member, statuses.get(member.node_id), leader))
     return ClusterSurvey(
         leader.cluster_id,
         leader.node_id,
-        replicas,
+        tuple(voters),
         backup_lease=_get_active_lease(leader, leader.backup_lease),
         maintenance_lease=_get_active_lease(leader, leader.maintenance_lease),
+        learners=tuple(learners),
+        cluster_level=leader.cluster_level.level,
     )
 
 
@@ -182,7 +185,7 @@ def _build_replica_status(
         detail = f"is {format_duration(member.lag_ms / 1000)} behind the leader"
     else:
         healthy = True
-        serving = response.serving == SERVING_STATE_SERVING
+        serving = is_in_service(response)
         # A follower learns of the end of its drain slightly later than the leader.
         is_drain_ending = find_drain_lease(response, member.node_id) and not find_drain_lease(leader, member.node_id)
         transient = response.serving == SERVING_STATE_CATCHING_UP or bool(is_drain_ending)
@@ -214,6 +217,7 @@ def _build_replica_status(
         long_reads=status.long_reads,
         diverged=diverged,
         has_disk_problem=status.disk.full or status.disk_latency.slow or status.disk_latency.hanging,
+        is_backup_replica=member.backup_replica,
     )
 
 
@@ -241,7 +245,7 @@ def is_in_maintenance(status: NodeStatus) -> bool:
 def has_returned(status: NodeStatus) -> bool:
     """Return whether a replica is back in service, as far as the backup is concerned."""
     has_other_obstacle = status.disk_latency.slow or bool(status.readiness.problem) or is_in_maintenance(status)
-    return status.serving == SERVING_STATE_SERVING or has_other_obstacle
+    return is_in_service(status) or has_other_obstacle
 
 
 async def await_serving(nodes: DaemonAdmin, node_id: int) -> NodeStatus:
@@ -361,14 +365,17 @@ class ReplicaVerification:
     ) -> bool:
         """Return whether the snapshot's own node and the nodes that have confirmed it so far form a majority.
 
-        A store and its copy count once, because the silent node may be the only one that can contradict them.
+        A store and its copy count once, because the silent node may be the only one that can contradict them. A learner
+        does not count.
         """
         results = [self._build_result(node, task) for node, task in tasks.items() if task.done()]
         if self._request.digests_suffice:
             matching = [result for result in results if not _contradicts(result, snapshot)]
         else:
             matching = [result for result in results if result.content_id == snapshot.content_id]
-        stores = [snapshot.provenance, *(result.provenance for result in matching if _has_vote(result))]
+        stores = [result.provenance for result in matching if _has_vote(result)]
+        if not snapshot.is_learner:
+            stores.append(snapshot.provenance)
         return not snapshot.mismatched and count_witnesses(stores, against="") >= self._majority
 
     def _build_result(self, node_id: int, task: asyncio.Task[ReplicaContentId]) -> ReplicaContentId:

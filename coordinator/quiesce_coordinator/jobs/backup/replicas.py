@@ -9,11 +9,19 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 
-from quiesce.errors import ClusterDegraded, QuiesceError, ReplicaDiverged, UnknownNode
+from quiesce.errors import (
+    ClusterDegraded,
+    LevelTooLow,
+    QuiesceError,
+    ReplicaDiverged,
+    SnapshotNotConfirmed,
+    UnknownNode,
+)
 from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.text import format_node_ids
 from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, DRAIN_AUTO, DRAIN_NEVER, Drain
 from quiesce.v1.node_pb2 import ReplicaLease
+from quiesce_core.base.leases import LEARNER_BACKUP_LEVEL
 from quiesce_core.snapshot.witnesses import can_overrule, list_tied_stores
 
 # Lag is compared in steps of this many log entries. Smaller differences are noise, and must not cause the same replica
@@ -23,11 +31,12 @@ LAG_STEP = 1_024
 
 @dataclass(frozen=True, slots=True)
 class ReplicaStatus:
-    """A voter of the cluster, as the coordinator sees it."""
+    """A member of the cluster, as the coordinator sees it."""
 
     node_id: int
     # The node responded and is ready, and the leader has heard from it recently.
     healthy: bool
+    # The node serves clients, or is a backup replica that is ready for a backup.
     serving: bool
     match_index: int = 0
     backup_priority: int = 0
@@ -43,6 +52,8 @@ class ReplicaStatus:
     diverged: bool = False
     # The node's disk is full, slow or hanging.
     has_disk_problem: bool = False
+    # The node is a learner that an operator has reserved for backups.
+    is_backup_replica: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,9 +62,12 @@ class ClusterSurvey:
 
     cluster_id: str
     leader_id: int
+    # The voters. Only their health decides whether a replica can be drained.
     replicas: tuple[ReplicaStatus, ...]
     backup_lease: ReplicaLease | None = None
     maintenance_lease: ReplicaLease | None = None
+    learners: tuple[ReplicaStatus, ...] = ()
+    cluster_level: int = 0
 
     def is_in_maintenance(self, node_id: int) -> bool:
         """Return whether an operator has drained this node."""
@@ -65,8 +79,14 @@ class ClusterSurvey:
         has_transient_problem = any(replica.transient for replica in self.replicas)
         return has_transient_problem and all(replica.healthy or replica.transient for replica in self.replicas)
 
+    def list_usable_learners(self, requested_id: int) -> list[ReplicaStatus]:
+        """Return the learners that a backup may read: the requested one or, if `requested_id` is 0, backup replicas."""
+        if requested_id:
+            return [learner for learner in self.learners if learner.node_id == requested_id]
+        return [learner for learner in self.learners if learner.is_backup_replica]
+
     def compute_lag(self, replica: ReplicaStatus) -> int:
-        """Return how many log entries a replica is behind the most advanced one."""
+        """Return how many log entries a replica is behind the most advanced voter."""
         return max(0, max(other.match_index for other in self.replicas) - replica.match_index)
 
 
@@ -107,6 +127,8 @@ class ReplicaCandidate:
     drain_reason: str = ""
     # An operator has drained the replica.
     in_maintenance: bool = False
+    # For a voter: why no backup replica can be used instead. Empty if the cluster has none, or if one can be used.
+    fallback_reason: str = ""
 
     @property
     def needs_drain(self) -> bool:
@@ -129,13 +151,76 @@ def choose_replica(survey: ClusterSurvey, criteria: ReplicaCriteria) -> ReplicaC
 
     Raises:
         UnknownNode: the requested node is not in the cluster.
+        LevelTooLow: the requested node is a learner, and the cluster level does not allow a lease on it.
         ClusterDegraded: no replica can be backed up as requested.
     """
     return rank_candidates(survey, criteria)[0]
 
 
 def rank_candidates(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[ReplicaCandidate]:
-    """Return all replicas ordered from best to worst, with ineligible replicas last.
+    """Return the replicas ordered from best to worst, with ineligible replicas last.
+
+    A healthy backup replica comes before all voters. Any other learner is listed only if the request specifies it.
+
+    Raises:
+        UnknownNode, LevelTooLow, ClusterDegraded: see `choose_replica`.
+    """
+    node_ids = {replica.node_id for replica in (*survey.replicas, *survey.learners)}
+    if criteria.node_id and criteria.node_id not in node_ids:
+        known_ids = ", ".join(map(str, sorted(node_ids)))
+        raise UnknownNode(node_id=criteria.node_id, known=known_ids or "none")
+
+    learners = _rank_learners(survey, criteria)
+    if not learners:
+        return _rank_voters(survey, criteria)
+    if survey.cluster_level < LEARNER_BACKUP_LEVEL:
+        raise LevelTooLow(level=survey.cluster_level, needed=LEARNER_BACKUP_LEVEL)
+    if criteria.node_id:
+        if not learners[0].eligible:
+            raise ClusterDegraded(detail=f"node {criteria.node_id} {learners[0].reason}")
+        return learners
+
+    try:
+        voters = _rank_voters(survey, criteria)
+    except ClusterDegraded:
+        if not criteria.wait_for_spare:
+            # No voter can take over, so a backup replica that has failed in this job gets another chance.
+            learners = _rank_learners(survey, replace(criteria, tried=frozenset(), unreachable=frozenset()))
+        if not learners[0].eligible:
+            raise
+        return learners
+    if not learners[0].eligible:
+        fallback_reason = "; ".join(f"node {learner.node_id} {learner.reason}" for learner in learners)
+        voters = [replace(voter, fallback_reason=fallback_reason) for voter in voters]
+    return sorted([*learners, *voters], key=lambda candidate: not candidate.eligible)
+
+
+def _rank_learners(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[ReplicaCandidate]:
+    """Rank the learners that this backup may read. A learner is never drained."""
+    learners = survey.list_usable_learners(criteria.node_id)
+    exclusions = {learner.node_id: _find_learner_exclusion(survey, learner, criteria) for learner in learners}
+    if all(learner.is_backup_replica for learner in learners):
+        drain_reason = "it is a backup replica, which serves no clients"
+    else:
+        drain_reason = "it is a learner, and keeps serving reads"
+    return _sort_candidates(survey, criteria, exclusions, drain=False, drain_reason=drain_reason)
+
+
+def _find_learner_exclusion(survey: ClusterSurvey, learner: ReplicaStatus, criteria: ReplicaCriteria) -> str:
+    """Return why a learner cannot be used, or an empty string if it is eligible."""
+    if reason := _find_exclusion_reason(survey, learner, criteria):
+        return reason
+    if criteria.drain == DRAIN_ALWAYS and not learner.is_backup_replica:
+        return "is a learner that serves reads, and only voters can be drained"
+    if criteria.node_id:
+        return ""
+    if learner.has_disk_problem:
+        return "has a full or slow disk"
+    return "cannot reach the repository" if learner.node_id in criteria.unreachable else ""
+
+
+def _rank_voters(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[ReplicaCandidate]:
+    """Rank the voters, and decide whether to drain one.
 
     Preferred replicas have not failed in this job, can reach the repository, are followers, and did not fail their last
     backup. Ties are broken by backup priority, number of long reads and lag, and then by avoiding the node that the
@@ -147,13 +232,8 @@ def rank_candidates(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[Re
     During maintenance, the backup drains no replica. It prefers the replica that the operator has drained.
 
     Raises:
-        UnknownNode, ClusterDegraded: see `choose_replica`.
+        ClusterDegraded: no voter can be backed up as requested.
     """
-    node_ids = {replica.node_id for replica in survey.replicas}
-    if criteria.node_id and criteria.node_id not in node_ids:
-        known_ids = ", ".join(map(str, sorted(node_ids)))
-        raise UnknownNode(node_id=criteria.node_id, known=known_ids or "none")
-
     if survey.maintenance_lease is not None:
         return _rank_during_maintenance(survey, criteria, survey.maintenance_lease)
     if criteria.drain == DRAIN_NEVER:
@@ -229,7 +309,7 @@ def _require_eligible_replica(exclusions: Mapping[int, str], criteria: ReplicaCr
 def _sort_candidates(
     survey: ClusterSurvey, criteria: ReplicaCriteria, exclusions: Mapping[int, str], *, drain: bool, drain_reason: str
 ) -> list[ReplicaCandidate]:
-    """Return a candidate for each replica, best first.
+    """Return a candidate for each replica in `exclusions`, best first.
 
     `exclusions` maps each node id to the reason why it cannot be used, or to an empty string if it is eligible.
     """
@@ -254,6 +334,7 @@ def _sort_candidates(
             replica.node_id,
         )
 
+    replicas = [replica for replica in (*survey.replicas, *survey.learners) if replica.node_id in exclusions]
     return [
         ReplicaCandidate(
             node_id=replica.node_id,
@@ -263,12 +344,12 @@ def _sort_candidates(
             drain=drain,
             drain_reason=drain_reason,
         )
-        for replica in sorted(survey.replicas, key=build_sort_key)
+        for replica in sorted(replicas, key=build_sort_key)
     ]
 
 
 def _find_exclusion_reason(survey: ClusterSurvey, replica: ReplicaStatus, criteria: ReplicaCriteria) -> str:
-    """Return why a healthy replica cannot be used, or an empty string if it is eligible."""
+    """Return why a replica cannot be used, or an empty string if it is eligible."""
     if survey.is_in_maintenance(replica.node_id) and not replica.diverged:
         # The drain hides whether the node would be fit to serve.
         if replica.has_disk_problem:
@@ -290,6 +371,8 @@ def _describe_candidate(
     """Describe the factors that determined an eligible replica's rank, for the job's events and for previews."""
     if survey.is_in_maintenance(replica.node_id):
         remarks = ["is already drained for maintenance"]
+    elif replica in survey.learners:
+        remarks = ["is a backup replica" if replica.is_backup_replica else "is a learner"]
     elif replica.node_id != survey.leader_id:
         remarks = ["is a follower"]
     elif drain:
@@ -335,6 +418,8 @@ class ReplicaContentId:
     # An earlier backup found that the node had diverged, so it read all its records this time.
     was_diverged: bool = False
     provenance: Provenance = field(default_factory=Provenance)
+    # The node is a learner. Its data is compared with the voters' data, but it has no vote.
+    is_learner: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -354,7 +439,9 @@ class ReplicaComparison:
     events: tuple[str, ...]
 
 
-def compare_replicas(snapshot: ReplicaContentId, others: Sequence[ReplicaContentId]) -> ReplicaComparison:
+def compare_replicas(
+    snapshot: ReplicaContentId, others: Sequence[ReplicaContentId], *, voter_count: int
+) -> ReplicaComparison:
     """Decide by majority vote whether a snapshot may be published, and which replicas have diverged.
 
     `snapshot` holds the digests from the node that uploaded it. The nodes that responded vote in three rounds: on their
@@ -369,10 +456,13 @@ def compare_replicas(snapshot: ReplicaContentId, others: Sequence[ReplicaContent
     * only B: it is refused, because a tie does not show which node is right.
     * A from a copy of its own store, and B: it is refused, because that is a tie too.
     * nothing: it is accepted without verification, unless its node is known to be in a tie.
+
+    A learner has no vote, so it can neither outvote a voter, nor cause or break a tie. Its snapshot is accepted, or
+    the learner is found to have diverged, only by a majority of all `voter_count` voters.
     """
     node_id = snapshot.node_id
     results = [snapshot, *others]
-    faulty = {result.node_id for result in results if result.damaged or result.mismatched or result.was_diverged}
+    non_voting = {result.node_id for result in results if not _may_vote(result)}
     checksums = {result.node_id: result.checksum for result in results if result.checksum}
     schemas = {result.node_id: result.definitions_digest for result in results if result.definitions_digest}
     content_ids = {result.node_id: result.content_id for result in results if result.content_id}
@@ -383,27 +473,37 @@ def compare_replicas(snapshot: ReplicaContentId, others: Sequence[ReplicaContent
     # For the error message: the votes of each round that the snapshot lost.
     lost_rounds = []
     for kind, digests in (("checksum", checksums), ("schema", schemas)):
-        majority_digest = _find_majority_digest(digests, stores, excluded_nodes=faulty | outvoted.keys())
+        majority_digest = _find_majority_digest(digests, stores, excluded_nodes=non_voting | outvoted.keys())
         outvoted = _describe_differences(kind, digests, majority_digest) | outvoted
         if node_id in digests and digests[node_id] != majority_digest:
             lost_rounds.append(_format_digests_by_node(digests, majority_digest))
 
-    majority_id = _find_majority_digest(content_ids, stores, excluded_nodes=faulty | outvoted.keys())
+    majority_id = _find_majority_digest(content_ids, stores, excluded_nodes=non_voting | outvoted.keys())
     outvoted |= _describe_differences("content id", content_ids, majority_id)
     if snapshot.content_id != majority_id:
         lost_rounds.append(_format_digests_by_node(content_ids, majority_id))
 
     agreeing = {node for node in content_ids if content_ids[node] == majority_id} - outvoted.keys()
+    refusal: QuiesceError | None = ReplicaDiverged(node_id=node_id, detail=lost_rounds[0]) if lost_rounds else None
+    agreeing_voters = agreeing - non_voting
+    if snapshot.is_learner and 2 * len(agreeing_voters) <= voter_count:
+        confirmed_count = 0 if refusal else len(agreeing_voters)
+        refusal = SnapshotNotConfirmed(node_id=node_id, confirmed=confirmed_count, voters=voter_count)
+        outvoted.pop(node_id, None)
+
     diverged = _list_diverged_nodes(results, outvoted=outvoted.keys(), agreeing=agreeing)
     events = [event for result in others for event in _describe_replica_result(result)]
     events += [f"node {node} has diverged: {text}" for node, text in sorted(outvoted.items())]
 
-    if lost_rounds:
-        refusal = ReplicaDiverged(node_id=node_id, detail=lost_rounds[0])
+    if refusal is not None:
         return ReplicaComparison(refusal=refusal, diverged=diverged, agreeing=(), events=tuple(events))
     if len(content_ids) > 1:
         events.append(f"{format_node_ids(agreeing)} confirm the content id {_shorten_digest(snapshot.content_id)}")
     return ReplicaComparison(refusal=None, diverged=diverged, agreeing=tuple(sorted(agreeing)), events=tuple(events))
+
+
+def _may_vote(result: ReplicaContentId) -> bool:
+    return not (result.is_learner or result.damaged or result.mismatched or result.was_diverged)
 
 
 def _list_diverged_nodes(

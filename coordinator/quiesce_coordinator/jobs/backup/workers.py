@@ -146,6 +146,7 @@ async def confirm_with_replicas(
     snapshot: ReplicaContentId,
     voters: Sequence[int],
     *,
+    voter_count: int,
     index: int,
     stall_s: float,
     upload_s: float,
@@ -153,6 +154,7 @@ async def confirm_with_replicas(
     """Compare an uploaded snapshot with the other voters, and record the outcome in the job and in the cluster.
 
     Replicas that differ from the majority stop serving reads, and diverged replicas that match again return to service.
+    `voters` are the healthy voters, whereas `voter_count` includes the others.
     `index` is the snapshot's log index, `stall_s` the step's idle timeout, and `upload_s` the duration of the upload.
 
     Returns:
@@ -167,14 +169,14 @@ async def confirm_with_replicas(
         ComputeContentIdRequest(
             epoch=backup.epoch, databases=backup.request.databases, rate_limit=backup.request.rate_limit
         ),
-        majority=backup.replicas // 2 + 1,
+        majority=voter_count // 2 + 1,
         # Give up on a slow node before the whole step times out.
         stall_s=stall_s / 2,
         on_progress=runner.report_progress,
     )
     # A slow replica must not delay the backup indefinitely, so it gets twice as long as the upload took.
     others = await verification.collect_results(snapshot, timeout_s=max(stall_s / 2, 2 * upload_s))
-    comparison = compare_replicas(snapshot, others)
+    comparison = compare_replicas(snapshot, others, voter_count=voter_count)
 
     already_diverged = {replica.node_id for replica in others if replica.was_diverged}
     newly_diverged = sorted(set(comparison.diverged) - already_diverged)

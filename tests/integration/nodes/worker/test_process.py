@@ -273,6 +273,7 @@ async def test_worker_is_notified_when_clients_leave_and_return(
 def build_workers(checkpoint: Path) -> CheckpointWorkers:
     """Return the workers of a node that is drained under the epoch 7."""
     return CheckpointWorkers(
+        is_backup_replica=lambda: False,
         node_id=2,
         cluster_id="c1",
         data=Mock(find_checkpoint=lambda _: (checkpoint, ManifestPosition(3, 1000, 5, 7))),

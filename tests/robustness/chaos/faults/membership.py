@@ -28,6 +28,9 @@ class ReplaceNode(Fault):
 
     async def begin(self, field: FaultContext, rng: Random) -> str:
         (self._old,) = await choose(field, rng, self._who)
+        if self._old == field.nodes.backup_replica:
+            # The new node will vote, so it must replace a voter.
+            self._old = rng.choice(field.nodes.voter_ids)
         self._new = field.nodes.new()
         self._replacing = asyncio.create_task(self._replace(field))
         return f"replace node {self._old} ({self._who}) by {self._new} at {field.place(self._new)}"

@@ -44,7 +44,7 @@ class MajorityPartition(Partition):
     async def begin(self, field: FaultContext, rng: Random) -> str:
         leader = await field.leader()
         ids = field.nodes.ids
-        few = rng.sample([node for node in ids if node != leader], (len(ids) - 1) // 2)
+        few = rng.sample([node for node in ids if node != leader], (len(field.nodes.voter_ids) - 1) // 2)
         if rng.random() < 0.6:
             few[0] = self._deposed = leader
         self._minority = few

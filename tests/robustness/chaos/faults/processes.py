@@ -19,7 +19,7 @@ async def choose(field: FaultContext, rng: Random, who: str) -> list[int]:
         case "all":
             return list(ids)
         case _:
-            return sorted(rng.sample(ids, 1 if who == "one" else (len(ids) - 1) // 2))
+            return sorted(rng.sample(ids, 1 if who == "one" else (len(field.nodes.voter_ids) - 1) // 2))
 
 
 class Kill(Fault):
@@ -91,7 +91,7 @@ class LeaderTransfer(Fault):
         try:
             for _ in range(3):
                 leader = await field.leader()
-                to = rng.choice([node for node in field.nodes.ids if node != leader])
+                to = rng.choice([node for node in field.nodes.voter_ids if node != leader])
                 try:
                     now = await raw.transfer(leader, to)
                 except QuiesceError as error:

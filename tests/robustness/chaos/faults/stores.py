@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from random import Random
 
-from quiesce.v1.node_pb2 import SERVING_STATE_SERVING
+from quiesce_core.base.leases import is_in_service
 from tests.robustness.chaos.fault_context import DamagedNode, FaultContext, FaultIneffective
 from tests.robustness.chaos.faults.fault import Fault
 from tests.robustness.chaos.faults.processes import choose
@@ -79,7 +79,7 @@ async def wait_for_repair(field: FaultContext) -> None:
         if node not in field.nodes.ids or recorder.violated.is_set():
             return True
         status = watch.status.get(node)
-        if status is None or status.serving != SERVING_STATE_SERVING:
+        if status is None or not is_in_service(status):
             return False
         return min(watch.read_at[node], watch.status_at[node]) > damaged.since_s
 

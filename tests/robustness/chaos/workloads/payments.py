@@ -177,6 +177,11 @@ class PaymentWorkload:
         recorder.note(f"snapshot {job.snapshot_id} is checked: {len(state) - ACCOUNTS} payments")
         recorder.count("snapshot", "ok")
         recorder.checked_backups.append((began_s, ended_s))
+        backup_replica = self._world.nodes.backup_replica
+        if job.backup.node_id == backup_replica:
+            recorder.learner_backups += 1
+        elif backup_replica and not job.backup.fallback_reason:
+            recorder.violate(f"backup {job.id} has read the voter {job.backup.node_id}, and gives no reason")
 
     def _restore_ledger(self, snapshot_id: str, database: str) -> LedgerState:
         directory = self._directory / f"restored-{snapshot_id}"

@@ -473,3 +473,19 @@ def test_address_of_another_site_gets_no_call() -> None:
     router.confirm_route(TUNNEL)
     router.handle_event(NodeFailed(TUNNEL), 0)
     assert router.choose_node(RoutingTarget.LEADER, 0, tried={TUNNEL}) is None
+
+
+def test_backup_replica_gets_only_the_calls_that_name_it() -> None:
+    router = Router([C], Random(1))
+    report_reachable_members(router, MembersReported(MEMBERS, 1, backup_replicas=frozenset({3})))
+    assert {router.choose_node(RoutingTarget.SERVING, 0.0) for _ in range(6)} == {A, B}
+    assert router.list_routes(3, 0.0)[0] == C
+    assert not router.may_be_load_balancer(C)
+
+    # Its refusal would hide why the other nodes have failed.
+    for address in (A, B):
+        router.handle_event(NodeFailed(address), 0.0)
+    assert router.choose_node(RoutingTarget.SERVING, 0.0, tried={A, B}) is None
+
+    router.handle_event(MembersReported(MEMBERS, 1), 0.0)
+    assert router.choose_node(RoutingTarget.SERVING, 0.0) == C

@@ -52,9 +52,10 @@ class FakeAdmin:
         ]
 
 
-def test_survey_excludes_learners() -> None:
+def test_survey_lists_learners_apart_from_voters() -> None:
     found = asyncio.run(survey_cluster(cast("DaemonAdmin", FakeAdmin())))
     assert [replica.node_id for replica in found.replicas] == [1, 2]
+    assert [(learner.node_id, learner.healthy) for learner in found.learners] == [(3, False)]
 
 
 def test_new_leader_makes_no_follower_look_behind() -> None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from quiesce.errors import ClusterDegraded, QuiesceError, UnknownNode
+from quiesce.errors import ClusterDegraded, LevelTooLow, QuiesceError, UnknownNode
 from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, DRAIN_NEVER
 from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce_coordinator.jobs.backup.replicas import (
@@ -189,3 +189,57 @@ def test_choice_fails_if_no_eligible_replica_serves() -> None:
         )
     with pytest.raises(ClusterDegraded, match="node 3 does not answer"):
         choose_replica(cluster(n3={"healthy": False, "detail": "does not answer"}), ReplicaCriteria(node_id=3))
+
+
+def with_learner(survey: ClusterSurvey, **changes: object) -> ClusterSurvey:
+    """Add node 4 as a healthy backup replica. `changes` overrides its fields."""
+    learner = ReplicaStatus(4, healthy=True, serving=True, match_index=10_000, is_backup_replica=True)
+    return replace(survey, learners=(replace(learner, **changes),), cluster_level=5)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("survey", "criteria"),
+    [
+        (cluster(n2={"backup_priority": 100}), ReplicaCriteria()),
+        (cluster(), ReplicaCriteria(failed={4}, last_used=4)),
+        (cluster(), ReplicaCriteria(drain=DRAIN_NEVER)),
+        (in_maintenance(3), ReplicaCriteria()),
+        (cluster(n2={"healthy": False}), ReplicaCriteria(drain=DRAIN_ALWAYS, wait_for_spare=True)),
+        (cluster(n1={"nobackup": True}, n2={"nobackup": True}, n3={"nobackup": True}), ReplicaCriteria(tried={4})),
+    ],
+)
+def test_backup_replica_is_preferred_and_not_drained(survey: ClusterSurvey, criteria: ReplicaCriteria) -> None:
+    replica = choose_replica(with_learner(survey), criteria)
+    assert (replica.node_id, replica.drain, replica.fallback_reason) == (4, False, "")
+
+
+@pytest.mark.parametrize(
+    ("changes", "criteria", "reason"),
+    [
+        ({"healthy": False, "serving": False, "detail": "is 12 s behind"}, ReplicaCriteria(), "is 12 s behind"),
+        ({"has_disk_problem": True}, ReplicaCriteria(), "has a full or slow disk"),
+        ({}, ReplicaCriteria(tried={4}), "already failed in this backup"),
+        ({}, ReplicaCriteria(unreachable={4}), "cannot reach the repository"),
+    ],
+)
+def test_fallback_to_a_voter_has_a_reason(changes: dict[str, object], criteria: ReplicaCriteria, reason: str) -> None:
+    replica = choose_replica(with_learner(cluster(), **changes), criteria)
+    assert (replica.node_id, replica.drain, replica.fallback_reason) == (2, True, f"node 4 {reason}")
+
+
+def test_learner_without_the_mark_is_read_only_on_request() -> None:
+    survey = with_learner(cluster(), is_backup_replica=False)
+    assert [candidate.node_id for candidate in rank_candidates(survey, ReplicaCriteria())] == [2, 3, 1]
+    replica = choose_replica(survey, ReplicaCriteria(node_id=4))
+    assert (replica.node_id, replica.drain) == (4, False)
+    with pytest.raises(ClusterDegraded, match="only voters can be drained"):
+        choose_replica(survey, ReplicaCriteria(node_id=4, drain=DRAIN_ALWAYS))
+    with pytest.raises(LevelTooLow):
+        choose_replica(replace(survey, cluster_level=4), ReplicaCriteria(node_id=4))
+
+
+def test_requested_node_has_no_fallback() -> None:
+    survey = with_learner(cluster(), healthy=False, serving=False, detail="does not answer")
+    assert choose_replica(survey, ReplicaCriteria(node_id=3)).fallback_reason == ""
+    with pytest.raises(ClusterDegraded, match="node 4 does not answer"):
+        choose_replica(survey, ReplicaCriteria(node_id=4))

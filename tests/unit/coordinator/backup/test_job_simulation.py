@@ -11,7 +11,7 @@ import pytest
 from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_SUCCEEDED
 from quiesce_coordinator.jobs.backup.lease import build_lease_owner
 from quiesce_coordinator.jobs.backup.steps import BackupStep
-from tests.support.coordinator.job_world import World
+from tests.support.coordinator.job_world import LEARNER, World
 from tests.support.sampling import EXHAUSTIVE
 
 SEEDS = range(20_000 if EXHAUSTIVE else 500)
@@ -30,7 +30,7 @@ def outcomes(seeds: range) -> Iterator[World]:
 @pytest.mark.extended
 def test_every_order_of_events_keeps_the_invariants() -> None:
     verdicts: dict[int, int] = dict.fromkeys((JOB_STATE_SUCCEEDED, JOB_STATE_FAILED, JOB_STATE_CANCELLED), 0)
-    elsewhere = late = survived = settled = suspended = 0
+    elsewhere = late = survived = settled = suspended = on_learner = fallbacks = 0
     for world in outcomes(SEEDS):
         verdicts[world.job.state] += 1
         elsewhere += world.job.state == JOB_STATE_SUCCEEDED and bool(world.job.backup.failed_nodes)
@@ -38,6 +38,8 @@ def test_every_order_of_events_keeps_the_invariants() -> None:
         survived += len(world.coordinators) > 1 and world.job.state == JOB_STATE_SUCCEEDED
         settled += any(event.step == BackupStep.SETTLE for event in world.job.events)
         suspended += any("was suspended" in event.text for event in world.job.events)
+        on_learner += world.job.state == JOB_STATE_SUCCEEDED and world.job.backup.node_id == LEARNER
+        fallbacks += bool(world.job.backup.fallback_reason)
     # The injected faults must produce every possible outcome, or the simulation proves nothing.
     assert min(verdicts.values()) > 25
     assert elsewhere > 2
@@ -45,6 +47,8 @@ def test_every_order_of_events_keeps_the_invariants() -> None:
     assert survived > 50
     assert settled > 12
     assert suspended > 12
+    assert on_learner > 12
+    assert fallbacks > 2
 
 
 def test_small_sample_keeps_the_invariants() -> None:

@@ -12,7 +12,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quiesce.errors import ChecksumMismatch, DamagedStore, NoCheckpoint, ReplicaDiverged, Unavailable
+from quiesce.errors import (
+    ChecksumMismatch,
+    DamagedStore,
+    NoCheckpoint,
+    ReplicaDiverged,
+    SnapshotNotConfirmed,
+    Unavailable,
+)
 from quiesce.internal.v1.checkpoints_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.v1.backup_job_pb2 import BackupReport, CreateBackupRequest
@@ -47,11 +54,40 @@ def make_replica_results(**said: str) -> list[ReplicaContentId]:
 
 
 def compare(node_id: int, content_id: str, others: Sequence[ReplicaContentId], **fields: Any) -> ReplicaComparison:
-    return compare_replicas(ReplicaContentId(node_id, content_id, mismatched=not content_id, **fields), others)
+    return compare_replicas(
+        ReplicaContentId(node_id, content_id, mismatched=not content_id, **fields), others, voter_count=3
+    )
 
 
 def outcome(judgement: ReplicaComparison) -> tuple[bool, tuple[int, ...], tuple[int, ...]]:
     return judgement.refusal is None, judgement.diverged, judgement.agreeing
+
+
+@pytest.mark.parametrize(
+    ("voters", "refusal", "diverged"),
+    [
+        ((A, A, A), None, ()),
+        ((A, A, "-"), None, ()),
+        ((A, A, B), None, (3,)),
+        # Too few voters respond, either to confirm the learner or to overrule it.
+        (("-", "-", "-"), SnapshotNotConfirmed, ()),
+        ((A, "-", "-"), SnapshotNotConfirmed, ()),
+        ((B, "-", "-"), SnapshotNotConfirmed, ()),
+        # The learner does not break a tie between voters.
+        ((A, B, "-"), SnapshotNotConfirmed, ()),
+        ((A, B, C), SnapshotNotConfirmed, ()),
+        # The learner does not turn a majority into a tie.
+        ((A, B, B), ReplicaDiverged, (1, 4)),
+        ((B, B, B), ReplicaDiverged, (4,)),
+    ],
+)
+def test_only_a_majority_of_all_voters_decides_about_a_learner(
+    voters: tuple[str, str, str], refusal: type | None, diverged: tuple[int, ...]
+) -> None:
+    first, second, third = voters
+    comparison = compare(4, A, make_replica_results(n1=first, n2=second, n3=third), is_learner=True)
+    assert isinstance(comparison.refusal, refusal or type(None))
+    assert comparison.diverged == diverged
 
 
 def test_majority_of_responding_replicas_wins() -> None:
@@ -209,7 +245,9 @@ class NodesWithChecksums:
     async def verify(self, held: Held, timeout_s: float = 5.0) -> tuple[bool, tuple[int, ...], tuple[int, ...]]:
         snapshot = ReplicaContentId(2, mismatched=not held.content_id, **held._asdict())
         verification = ReplicaVerification(self, (1, 3), ComputeContentIdRequest(epoch=1), majority=2, stall_s=1.0)
-        return outcome(compare_replicas(snapshot, await verification.collect_results(snapshot, timeout_s)))
+        return outcome(
+            compare_replicas(snapshot, await verification.collect_results(snapshot, timeout_s), voter_count=3)
+        )
 
 
 @pytest.fixture

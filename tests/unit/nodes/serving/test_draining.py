@@ -9,6 +9,7 @@ from quiesce.v1 import node_pb2
 from quiesce_node.membership.checks import MAX_TTL_MS, check_can_drain, check_ttl
 from quiesce_node.raft import PeerProgress
 from quiesce_node.serving.gate import (
+    BackupMarkReported,
     CaughtUp,
     FellBehind,
     GateState,
@@ -40,6 +41,22 @@ def make_serving_gate():
     gate, time = make_gate()
     assert gate.step(CaughtUp(1)) == [ServingEffect.START_SERVING]
     return gate, time
+
+
+def test_backup_replica_admits_no_reads_in_any_state():
+    gate, _ = make_serving_gate()
+    assert gate.step(BackupMarkReported(is_backup_replica=True)) == [ServingEffect.STOP_SERVING]
+    for event, state in [
+        (ReadinessChanged("it lags"), GateState.NOT_READY),
+        (ReadinessChanged(""), GateState.BACKUPS_ONLY),
+        (FellBehind("its disk hangs"), GateState.CATCHING_UP),
+        (CaughtUp(2), GateState.BACKUPS_ONLY),
+    ]:
+        assert ServingEffect.START_SERVING not in gate.step(event)
+        assert (gate.state, gate.try_begin_read()) == (state, False)
+
+    assert gate.step(BackupMarkReported(is_backup_replica=False)) == [ServingEffect.START_SERVING]
+    assert gate.try_begin_read()
 
 
 def test_gate_starts_closed_and_opens_when_caught_up():

@@ -5,10 +5,21 @@ from pathlib import Path
 import pytest
 
 from quiesce.internal.v1 import peer_pb2
-from quiesce_node.state.membership import MAX_NODES, MAX_VOTERS
+from quiesce.v1.node_pb2 import ClusterLevel, SetBackupReplicaRequest
+from quiesce_node.state.membership import MAX_NODES, MAX_VOTERS, is_backup_replica, plan_replacement
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META
-from tests.support.nodes.entries import Replica, acquire_lease, adopt, change, command, dump_store, readdress, tick
+from tests.support.nodes.entries import (
+    Replica,
+    acquire_backup_lease,
+    acquire_lease,
+    adopt,
+    change,
+    command,
+    dump_store,
+    readdress,
+    tick,
+)
 
 
 @pytest.fixture
@@ -189,3 +200,48 @@ def test_membership_bytes_are_equal_on_all_replicas(tmp_path: Path) -> None:
         replica(change(remove=1), change(add=(9, "n:9")), readdress({3: "m:3", 2: "m:2"}))
     assert dump_store(one.state.store) == dump_store(two.state.store)
     assert one.state.store.engine.get(META, keys.MEMBERSHIP)
+
+
+def mark(node_id: int, *, enabled: bool = True) -> peer_pb2.Command:
+    return command(set_backup_replica=SetBackupReplicaRequest(node_id=node_id, enabled=enabled))
+
+
+def test_only_a_learner_can_be_a_backup_replica(three: Replica) -> None:
+    assert three.apply_refused(mark(3))[0] == "MEMBERSHIP_CHANGE_REFUSED"
+    assert three.apply_refused(mark(4))[0] == "UNKNOWN_NODE"
+    three.apply_ok(change(add=(4, "n:4")), mark(4), mark(4))
+    assert three.apply_refused(change(promote=4))[0] == "MEMBERSHIP_CHANGE_REFUSED"
+    three.apply_ok(mark(4, enabled=False), change(promote=4))
+
+    for step in plan_replacement(three.state.membership, 3, ""):
+        three.apply_ok(command(change_membership=step))
+    assert three.apply_refused(mark(1003))[0] == "MEMBERSHIP_CHANGE_REFUSED"
+
+
+def test_backup_mark_survives_a_move_a_restart_and_a_replacement(three: Replica) -> None:
+    three.apply_ok(change(add=(4, "n:4")), mark(4), readdress({4: "m:4"}))
+    three.reopen()
+    assert is_backup_replica(three.state.membership, 4)
+
+    # The replacement is interrupted after the removal.
+    removal, _ = plan_replacement(three.state.membership, 4, "")
+    three.apply_ok(command(change_membership=removal))
+    [addition] = plan_replacement(three.state.membership, 4, "")
+    three.apply_ok(command(change_membership=addition))
+    assert is_backup_replica(three.state.membership, 1004)
+
+
+def test_lease_on_a_learner_needs_level_5_and_never_drains(three: Replica) -> None:
+    three.apply_ok(change(add=(4, "n:4")))
+    assert three.apply_refused(acquire_backup_lease(4, keep_serving=True))[0] == "UNKNOWN_NODE"
+    three.apply_ok(command(raise_level=ClusterLevel(level=5)))
+    assert three.apply_refused(acquire_backup_lease(4))[0] == "UNKNOWN_NODE"
+    assert three.apply_refused(acquire_lease(4))[0] == "UNKNOWN_NODE"
+    three.apply_ok(acquire_backup_lease(4, keep_serving=True))
+
+
+@pytest.mark.parametrize(("level", "diverged"), [(4, []), (5, [4])])
+def test_learner_is_marked_as_diverged_only_from_level_5(three: Replica, level: int, diverged: list[int]) -> None:
+    three.apply_ok(change(add=(4, "n:4")), command(raise_level=ClusterLevel(level=level)))
+    three.apply_ok(command(record_verification={"diverged_nodes": [4]}))
+    assert list(three.state.store.state.diverged.named_at) == diverged

@@ -24,6 +24,7 @@ from quiesce_cli.terminal.formatting import (
     build_snapshot_properties,
     format_diverged_nodes,
     format_drain_decision,
+    format_fallback,
     format_job_event,
     format_properties,
 )
@@ -109,7 +110,7 @@ class _BackupCommand(MutatingCommand):
     shell_complete=complete_nodes,
     type=click.IntRange(min=1),
     metavar="ID",
-    help="Node to read the backup from (default: chosen automatically).",
+    help="Voter or learner to read the backup from (default: chosen automatically).",
 )
 @click.option("--full", is_flag=True, help="Upload all records instead of reusing data from earlier snapshots.")
 @click.option(
@@ -161,7 +162,9 @@ def run_backup(
 
     The backup drains one replica (takes it out of service), reads a consistent snapshot from it, and returns it to
     service. If no replica can be spared, because a node is down or the cluster has only one node, the backup reads
-    from a serving replica at low priority. If another backup is running, this one waits for its turn.
+    from a serving replica at low priority. If the cluster has a healthy backup replica (see `quiesce nodes
+    backup-replica`), the backup reads that node and drains none. If another backup is running, this one waits for its
+    turn.
 
     Ctrl-C does not cancel the backup. Use `quiesce jobs` to follow its progress. To see each step, add `--output wide`.
     """
@@ -272,6 +275,7 @@ def _build_brief_properties(job: Job, summary: SnapshotSummary) -> dict[str, str
         **{name: properties[name] for name in ("Snapshot", "Label", "Databases")},
         "Size": f"{size}, uploaded {format_size(summary.bytes_uploaded)}",
         "Read from": source,
+        "Fallback": format_fallback(job.backup.fallback_reason),
         "Protection": properties["Protection"],
     }
 

@@ -585,6 +585,27 @@ def promote_node(output: Output, node_id: int, cluster: str) -> None:
     output.print_result({"node_id": node_id, "learner": False}, f"Node {node_id} is now a voter.")
 
 
+@nodes_group.command("backup-replica", cls=MutatingCommand)
+@_node_id_argument
+@click.option("--off", is_flag=True, help="Remove the mark, so that the learner serves reads again.")
+@cluster_option
+@pass_output
+def set_backup_replica(output: Output, node_id: int, off: bool, cluster: str) -> None:
+    """Reserve a learner for backups.
+
+    $ quiesce nodes backup-replica 4
+
+    A backup replica serves no clients. Backups read it instead of draining a voter, and the voters confirm each
+    snapshot. If the backup replica is down, lags or has diverged, backups read a voter.
+    """
+    connect_cluster(cluster).admin.set_backup_replica(node_id, not off)
+    if off:
+        text = f"Node {node_id} is not a backup replica, and serves reads."
+    else:
+        text = f"Node {node_id} is a backup replica. It serves no clients, and backups prefer it."
+    output.print_result({"node_id": node_id, "backup_replica": not off}, text)
+
+
 @nodes_group.command("remove", cls=MutatingCommand)
 @_node_id_argument
 @click.option(

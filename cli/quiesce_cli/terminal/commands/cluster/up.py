@@ -55,7 +55,7 @@ from quiesce_cli.terminal.formatting import get_os_user_name
 from quiesce_cli.terminal.options import DIRECTORY, FIRST_PORT, NEW_REPOSITORY, count_option, resolve_addresses
 from quiesce_cli.terminal.output import Output
 from quiesce_cli.terminal.supervisor import COORDINATOR, Supervisor
-from quiesce_core.base.leases import find_drain_lease
+from quiesce_core.base.leases import find_drain_lease, is_in_service
 from quiesce_core.base.network import list_listener_hosts
 from quiesce_core.base.paths import parse_named_repositories
 from quiesce_core.repository.storage.storage import check_repository_user
@@ -494,7 +494,7 @@ def _is_node_ready(status: NodeStatus) -> bool:
     # diverged and needs the running cluster for its repair.
     has_lease = find_drain_lease(status, status.node_id) is not None
     is_drained = has_lease or status.serving == ServingState.SERVING_STATE_DRAINED
-    return status.serving == ServingState.SERVING_STATE_SERVING or is_drained
+    return is_in_service(status) or is_drained
 
 
 async def _wait_for_coordinator(layout: ClusterLayout) -> None:
