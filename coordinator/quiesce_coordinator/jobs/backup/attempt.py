@@ -103,7 +103,7 @@ _REPLICA_ERRORS = (
     SnapshotNotConfirmed,
 )
 # Errors that can result from a suspended coordinator alone, because its calls time out and its lease expires.
-_SUSPENSION_ERRORS = (LeaseLost, DeadlineExceeded, *_RESTART_ERRORS)
+_SUSPENSION_ERRORS = (LeaseLost, DeadlineExceeded, SnapshotNotConfirmed, *_RESTART_ERRORS)
 # After these errors the manifest was certainly not written. After any other error it may have been.
 _NOT_PUBLISHED_ERRORS = (
     LeaseLost,

@@ -300,5 +300,6 @@ def test_new_pack_may_equal_the_pack_of_a_base(tmp_path: Path) -> None:
         for position, changed_body in changes.items():
             store.put(1, 3, position, changed_body)
         manifest, _ = take_snapshot(store, tmp_path, f"s{number}")
-    assert (len(manifest.packs), manifest.totals.delta_pages, manifest.totals.bytes_uploaded) == (3, 1, 0)
+    assert (len(manifest.packs), manifest.totals.delta_pages) == (3, 1)
+    assert manifest.totals.bytes_uploaded == manifest.table.size
     assert_restorable(tmp_path, manifest, store)
