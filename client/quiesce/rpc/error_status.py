@@ -118,7 +118,8 @@ def from_rpc_error(
             return errors.InvalidRequest(detail=text)
         case grpc.StatusCode.UNIMPLEMENTED:
             detail = (
-                f"{addresses} does not offer this service. Check that node and coordinator addresses are not swapped"
+                f"{addresses} does not offer this service. Check that node and coordinator addresses are not swapped, "
+                "and that the daemon is not older than this client"
             )
             return errors.InvalidRequest(detail=detail)
         case _:

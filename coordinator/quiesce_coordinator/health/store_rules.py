@@ -38,7 +38,7 @@ def check_stores(state: HealthState) -> Iterator[Condition]:
     diverged_nodes = list_diverged_nodes(state)
     for member, answer in state.nodes:
         if isinstance(answer, NodeStatus):
-            yield from _check_faults(answer, has_diverged=member.node_id in diverged_nodes)
+            yield from _check_faults(answer, has_diverged=member.node_id in diverged_nodes, is_learner=member.learner)
             yield from _check_repairs(answer)
             yield from _check_scrub(answer)
         elif isinstance(answer, NodeRepairing):
@@ -109,13 +109,14 @@ def _build_diverged_condition(node: int, detail: str) -> Condition:
     return Condition(Kind.NODE_DIVERGED, str(node), Severity.ERROR, summary, _REPAIR_REMEDY, detail=detail)
 
 
-def _check_faults(status: NodeStatus, *, has_diverged: bool) -> Iterator[Condition]:
+def _check_faults(status: NodeStatus, *, has_diverged: bool, is_learner: bool) -> Iterator[Condition]:
     """Yield a condition if the node's store is damaged, or if its data differs from other replicas."""
     node = status.node_id
     obstacle = f"The repair has not started because {status.repair.obstacle}" if status.repair.obstacle else ""
     if status.scrub.damage:
         sentences = [f"The scrub found that {status.scrub.damage}"]
-        if node in status.diverged_nodes:
+        # A damaged learner stops serving by itself, without being marked as diverged.
+        if is_learner or node in status.diverged_nodes:
             sentences.append("The node has stopped serving reads")
         else:
             sentences.append("The node is still serving clients and may return wrong results")

@@ -119,7 +119,7 @@ def set_backup_replica(membership: Membership | None, request: SetBackupReplicaR
         role = "replaces a voter" if member.learner else "is a voter"
         raise MembershipChangeRefused(
             detail=f"node {member.node_id} {role}, but only a learner can be a backup replica. To add a learner, "
-            "run `quiesce nodes add` without --promote"
+            "see `quiesce nodes add --help`"
         )
     member.backup_replica = request.enabled
     return changed

@@ -401,6 +401,13 @@ self.store.commit(self.pending.drain_to_batch(), state)
     ),
     # P5: Verified by replicas.
     Mutant(
+        "a-learner-votes",
+        breaks="a learner confirms its own snapshot, and can cause or break a tie between voters",
+        kill="pytest tests/unit/coordinator/backup/test_verification.py -k learner",
+        where="quiesce_coordinator.jobs.backup.replicas:_may_vote",
+        changes={"result.is_learner": "False"},
+    ),
+    Mutant(
         "a-tie-is-published",
         breaks="a snapshot is published although no majority of the replicas confirms it",
         kill="pytest tests/unit/coordinator/backup/test_verification.py -k refused_without_majority",
