@@ -129,6 +129,14 @@ def make_unreachable_node(number: int) -> tuple[Member, Unavailable]:
     return Member(node_id=number), Unavailable(addresses="x", seconds=2, detail="refused")
 
 
+def test_backup_replica_is_not_out_of_service() -> None:
+    member, status = make_node(4, ServingState.SERVING_STATE_BACKUPS_ONLY)
+    member.backup_replica = True
+    headline = build_nodes_headline([make_node(1), (member, status)])
+    assert headline.level is Urgency.GOOD
+    assert headline.parts == ("None. All nodes are serving clients, except node 4, reserved for backups.",)
+
+
 def test_nodes_headline() -> None:
     whole = [make_node(1), make_node(2), make_node(3)]
     assert build_nodes_headline(whole).parts == ("None. All 3 nodes are serving clients.",)
