@@ -39,7 +39,7 @@ _log = structlog.get_logger(__name__)
 _BUSY = "it is busy with another state transfer"
 _SPACE_CHECK_TTL_S = 300.0
 _RETRY_MS = 1000
-_WATCH_INTERVAL_S = 1.0
+WATCH_INTERVAL_S = 1.0
 # The weight of the last interval in the average rate, which therefore covers about ten intervals.
 _RATE_WEIGHT = 0.1
 # One restart is normal after the loss of a sender. From this number on, the transfer may never finish.
@@ -332,7 +332,7 @@ class CheckpointReceiver:
 
     async def _watch_transfer(self) -> None:
         """Measure and report the progress, and end a transfer that is over or hopeless. Runs until cancelled."""
-        interval_s = min(_WATCH_INTERVAL_S, self._options.checkpoint_stall_s / 4)
+        interval_s = min(WATCH_INTERVAL_S, self._options.checkpoint_stall_s / 4)
         with subscribe(self._offer_accepted) as offers:
             while True:
                 await asyncio.sleep(interval_s)

@@ -271,7 +271,7 @@ async def test_silent_sender_is_given_up_only_while_there_is_a_leader(tmp_path):
 
 @pytest.mark.parametrize("first_fault", ["sender", "quorum"])
 async def test_sender_that_is_down_is_given_up_only_while_the_quorum_waits(tmp_path, monkeypatch, first_fault):
-    monkeypatch.setattr(checkpoint_receiver, "_WATCH_INTERVAL_S", 0.01)
+    monkeypatch.setattr(checkpoint_receiver, "WATCH_INTERVAL_S", 0.01)
     world = await start_receiver(tmp_path, checkpoint_stall_s=600)
     await world.interrupt_transfer(world.sender(2))
     world.leader = 3
