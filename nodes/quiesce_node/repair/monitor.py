@@ -311,10 +311,11 @@ class ReplicaMonitor:
         mark_request = RecordVerificationRequest(index=applied_index, diverged_nodes=[node_id])
         if replicas.is_outvoted(node_id):
             return mark_request
-        # Damage found by the scrub could be a bug that affects all nodes, so only the first node leaves service.
+        # Damage found by the scrub could be a bug that affects all nodes, so only the first voter leaves service.
         # `only_first` repeats that check when the request is applied, in case several nodes ask at the same time.
         mark_request.only_first = True
-        return mark_request if self.scrubber.get_status().damage and not diverged_nodes else None
+        is_first_voter = set(replicas.voters).isdisjoint(diverged_nodes)
+        return mark_request if self.scrubber.get_status().damage and is_first_voter else None
 
     async def _scrub_log_periodically(self) -> None:
         store_scrub_period_s = self.scrubber.get_status().period_ms / 1000

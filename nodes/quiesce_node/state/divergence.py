@@ -23,14 +23,14 @@ def apply_verification(state: StoreState, request: RecordVerificationRequest, lo
     The replicas were compared at log index `request.index`, and the result is committed at `log_index`. It can mark
     nodes as diverged and clear nodes that match again. Removed nodes are dropped from the set, and so are
     learners below the cluster level that allows backups from them. With `request.only_first`, the result is ignored if
-    any member is already marked.
+    any voter is already marked.
 
     Raises:
         ClusterDegraded: no voter would be left to serve reads.
     """
-    if request.only_first and list_diverged_members(state):
-        return state.diverged
     voters = set(membership.list_voter_ids(state.membership)) if state.membership is not None else set()
+    if request.only_first and voters.intersection(state.diverged.named_at):
+        return state.diverged
     markable_nodes = set(voters)
     if state.membership is not None and can_back_up_learners(state.level):
         markable_nodes.update(membership.list_learner_ids(state.membership))

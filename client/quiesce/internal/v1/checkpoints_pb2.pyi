@@ -408,7 +408,7 @@ class RecordVerificationRequest(_message.Message):
     index: _builtins.int
     """The index of the log position at which the replicas were compared."""
     only_first: _builtins.bool
-    """Do nothing if any node is already marked as diverged. A node sets this when its own scrub finds damage, because
+    """Do nothing if any voter is already marked as diverged. A node sets this when its own scrub finds damage, because
     the cause may be a bug that affects all nodes.
     """
     @_builtins.property

@@ -245,3 +245,11 @@ def test_learner_is_marked_as_diverged_only_from_level_5(three: Replica, level: 
     three.apply_ok(change(add=(4, "n:4")), command(raise_level=ClusterLevel(level=level)))
     three.apply_ok(command(record_verification={"diverged_nodes": [4]}))
     assert list(three.state.store.state.diverged.named_at) == diverged
+
+
+def test_diverged_learner_does_not_keep_a_damaged_voter_in_service(three: Replica) -> None:
+    three.apply_ok(change(add=(4, "n:4")), command(raise_level=ClusterLevel(level=5)))
+    three.apply_ok(command(record_verification={"diverged_nodes": [4]}))
+    for voter in (1, 2):
+        three.apply_ok(command(record_verification={"diverged_nodes": [voter], "only_first": True}))
+    assert sorted(three.state.store.state.diverged.named_at) == [1, 4]
