@@ -27,7 +27,7 @@ GENERATED = (
     "client/quiesce/models.py",
 )
 THREAD_MODULES = {
-    # Reads of the store.
+    # Reads of the store, and the files of a backup's checkpoint.
     "nodes/quiesce_node/daemon.py",
     # In the process of a worker.
     "nodes/quiesce_node/worker/heartbeat.py",

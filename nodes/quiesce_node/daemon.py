@@ -123,6 +123,7 @@ from quiesce_node.store.engine import FULL_WORKSPACE_BYTES, close_on_error
 from quiesce_node.store.store import StoreFileSystem
 from quiesce_node.store.verification import verify_store_file
 from quiesce_node.worker.runner import CheckpointWorkers
+from quiesce_node.worker.trimming import trim_checkpoint
 
 _POLL_INTERVAL_S = 0.1
 _WARNING_INTERVAL_S = 10.0
@@ -428,6 +429,7 @@ class RunningNode:
         self._server = server
         self._peer_server = peer_server
         self._read_executor = ThreadPoolExecutor(READ_THREADS, thread_name_prefix="read")
+        self._checkpoint_executor = ThreadPoolExecutor(1, thread_name_prefix="checkpoints")
 
         # The watermark tracks free disk space, and decides which writes still fit.
         watermark = Watermark(lambda: read_free_bytes(data.path), _get_reserve_bytes(config))
@@ -444,6 +446,7 @@ class RunningNode:
             # A checkpoint pins disk space, so on a nearly full disk, take none just to verify another node's snapshot.
             may_verify=lambda: not watermark.nearly_exhausted,
             on_checkpoint=partial(self._on_checkpoint, data),
+            run_in_background=self._run_on_checkpoint_thread,
         )
         self._state = ReplicatedState(data.path, identity.node_id, files, hooks=hooks)
 
@@ -519,6 +522,7 @@ class RunningNode:
             on_removed=self._on_removed,
             options=replace(options, on_fatal=partial(self._on_fatal, options.on_fatal)),
             transfer_checks=StateTransferChecks(
+                trim_checkpoint=partial(trim_checkpoint, identity.node_id),
                 verify_file=verify_store_file,
                 verify_records=partial(verify_checkpoint_records, identity.node_id),
                 on_damage_found=lambda: self._scrubber.record_damage(),  # noqa: PLW0108 - it is created later
@@ -824,6 +828,15 @@ class RunningNode:
         data.record_log_position(log_position)
         self._workers.capture_digests(epoch, self._state.store, self._read_executor)
 
+    def _run_on_checkpoint_thread(self, work: Callable[[], None]) -> None:
+        def run_work() -> None:
+            try:
+                work()
+            except QuiesceError as error:
+                self._failure.get_loop().call_soon_threadsafe(self._stop_with_error, error)
+
+        self._checkpoint_executor.submit(run_work)
+
     def _on_removed(self) -> None:
         # Persist the removal first, so that it survives a crash.
         try:
@@ -888,6 +901,7 @@ class RunningNode:
         await self._replica_monitor.check_log_before_stop(_STOP_STEP_TIMEOUT_S)
         await self._consensus.stop()
         self._read_executor.shutdown()
+        self._checkpoint_executor.shutdown()
         self._state.close()
         _log.info("stopped")
 

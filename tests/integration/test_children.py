@@ -39,6 +39,7 @@ from quiesce_node.index_build.builder import SORTER
 from quiesce_node.scrub.progress import ScrubPosition, ScrubTask
 from quiesce_node.scrub.scheduler import SCRUB
 from quiesce_node.worker.runner import SNAPSHOT, VERIFICATION
+from quiesce_node.worker.trimming import TRIMMER, TrimTask
 from tests.support.children import is_dead
 from tests.support.cleanup import set_python_path
 from tests.support.nodes.snapshots import build_worker_task
@@ -58,6 +59,7 @@ TASKS: dict[ChildProgram[Any], object] = {
     SNAPSHOT: build_worker_task(Path(), Path()),
     VERIFICATION: msgspec.structs.replace(build_worker_task(Path(), Path()), request=ComputeContentIdRequest()),
     SORTER: Path(),
+    TRIMMER: TrimTask(Path(), 1),
     SCRUB: ScrubTask(Path(), ScrubPosition(), 1.0),
 }
 # The statement that a child runs, and the error that follows.

@@ -47,6 +47,8 @@ from quiesce_node.worker.repository_check import RepositoryWriteChecks
 from quiesce_node.worker.runner import CheckpointWorkers
 
 _DRAIN_CHECK_TIMEOUT_S = 1.0
+# A third of the time that the coordinator allows for a backup's checkpoint step.
+_PREPARATION_TIMEOUT_S = 5.0
 _POLL_INTERVAL_S = 0.05
 # A follower usually applies an entry a few milliseconds after the leader.
 _FIRST_LAG_POLL_S = 0.001
@@ -260,6 +262,8 @@ class NodeService(
     ) -> node_pb2.CheckpointPosition:
         """Propose a checkpoint command, and return its log position together with the wall-clock time."""
         timeout_s = self.calls.admit_change(context, request)
+        await self.serving_control.wait_for_checkpoint_preparation(min(timeout_s / 2, _PREPARATION_TIMEOUT_S))
+        timeout_s = get_remaining_timeout_s(context)
         taken_ms = self.proposals.calendar_ms()
         applied = (await self.proposals.propose(timeout_s=timeout_s, checkpoint=request)).log_position
         # Modify a copy, because the outcome is shared with the state machine.

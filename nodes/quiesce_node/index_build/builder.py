@@ -114,7 +114,7 @@ class IndexBuilder:
     async def _sort_and_propose(self) -> None:
         """Take a checkpoint, run the sorter on it, and propose each step that the sorter reports."""
         checkpoint = self._directory / "checkpoint"
-        await asyncio.to_thread(self._state.create_checkpoint, checkpoint, durable=False)
+        await asyncio.to_thread(self._state.create_local_checkpoint, checkpoint)
         async with run_child(SORTER, checkpoint, silence_s=_SILENCE_S) as child:
             async for step in child:
                 # Acknowledge first, so that the child prepares the next step while this step is being applied.

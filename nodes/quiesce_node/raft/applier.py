@@ -45,7 +45,7 @@ class CheckpointMetadata:
 
 
 class StateMachine(Protocol):
-    """The replicated state. All methods except `create_checkpoint` are called on the applier thread."""
+    """The replicated state. Only the applier thread changes it, through `apply` and `install_checkpoint`."""
 
     @property
     def applied(self) -> tuple[int, int]:
@@ -87,7 +87,7 @@ class StateMachine(Protocol):
         ...
 
     def sync_applied_entries(self) -> int:
-        """Make the applied entries durable, and return the last index. The log may drop entries up to it."""
+        """Make the applied entries durable, and return the index up to which the log may drop them. Thread-safe."""
         ...
 
 
@@ -111,13 +111,14 @@ _QueueItem = _EntryBatch | Callable[[], None] | None
 
 
 class Applier:
-    """Applies entries in order on its own thread, and reports their outcomes. All callbacks run on that thread.
+    """Applies entries in order on its own thread, and reports their outcomes through callbacks on that thread.
 
     Args:
         applied: the index of the last entry that `state` has already applied.
         max_bytes: the queue size limit. Callers must check `can_accept_entries` before they submit.
         on_membership: called instead of `on_outcomes` when the membership may have changed.
         wake: wakes the Raft thread when it is waiting for queue capacity or for an index to be applied.
+        run_in_background: runs a function on a worker thread. An exception from the function is fatal.
         awaited_ids: the proposals that have a waiting caller, or None to report all outcomes. Another thread may
             modify it.
     """
@@ -132,6 +133,7 @@ class Applier:
         on_membership: OnMembership,
         wake: Callable[[], None],
         on_fatal: Callable[[BaseException], None],
+        run_in_background: Callable[[Callable[[], None]], None],
         awaited_ids: Container[int] | None = None,
     ) -> None:
         """Set up the queue through which the Raft thread passes committed entries to the applier thread."""
@@ -147,6 +149,7 @@ class Applier:
         self._membership = state.membership
         self._wake = wake
         self._on_fatal = on_fatal
+        self._run_in_background = run_in_background
         self._queue: queue.SimpleQueue[_QueueItem] = queue.SimpleQueue()
         # Holds at most one item, which was dequeued but could not be merged into the current batch.
         self._deferred: list[_QueueItem] = []
@@ -202,8 +205,15 @@ class Applier:
         self._queue.put(install_and_report)
 
     def request_sync(self, on_synced: Callable[[int], None]) -> None:
-        """Make the applied entries durable. The applier thread then calls `on_synced` with their last index."""
-        self._queue.put(lambda: on_synced(self._state.sync_applied_entries()))
+        """Apply the queued entries, and make them durable. A worker thread then calls `on_synced` with the last index.
+
+        The applier continues during the sync, so the state may be far ahead of that index, or even be replaced.
+        """
+
+        def sync_and_report() -> None:
+            on_synced(self._state.sync_applied_entries())
+
+        self._queue.put(lambda: self._run_in_background(sync_and_report))
 
     def wake_when_applied(self, index: int | None) -> None:
         """Request a wake-up as soon as `index` is applied. None cancels the request."""

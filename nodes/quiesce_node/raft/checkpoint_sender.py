@@ -343,9 +343,10 @@ class CheckpointSender:
 
     @contextlib.asynccontextmanager
     async def _create_checkpoint(self, transfer: _OutgoingTransfer) -> AsyncIterator[CheckpointMetadata]:
-        """Create the checkpoint of a transfer, and remove it on exit. Raises DamagedStore if a suspicion holds."""
+        """Create the checkpoint of a transfer, and remove it on exit. Raises DamagedStore if a check of it fails."""
         try:
             metadata = await transfer.run_in_thread(self._write_checkpoint, transfer.directory)
+            await self._checks.trim_checkpoint(transfer.directory, metadata.index)
             # Check first, so that a damaged store is not sent again and again.
             if self._suspect_name and (suspect := transfer.directory / self._suspect_name).exists():
                 await transfer.run_in_thread(self._checks.verify_file, suspect, suspect.name)

@@ -254,6 +254,7 @@ class Consensus:
         core, log, applied = recover_raft_state(
             self.node_id, self._directory, self._state, self._options, priority=self._priority
         )
+        run_in_background = partial(self._call_on_loop, self._run_in_background)
         self._applier = Applier(
             self._state,
             applied,
@@ -262,6 +263,7 @@ class Consensus:
             on_membership=self._on_membership_applied,
             wake=self._thread.wake,
             on_fatal=self._options.on_fatal,
+            run_in_background=run_in_background,
             awaited_ids=self._outcome_futures,
         )
 
@@ -285,7 +287,7 @@ class Consensus:
                 on_leader_changed=partial(self._call_on_loop, self._on_leader_changed),
                 probe_peers=partial(self._call_on_loop, self.peers.probe_all),
                 query_acknowledged_index=partial(self._call_on_loop, self._query_acknowledged_index),
-                run_in_background=partial(self._call_on_loop, self._run_in_background),
+                run_in_background=run_in_background,
             ),
             post=self._post,
             options=self._options,

@@ -575,7 +575,7 @@ class RaftNode:
         self.core.advance_apply_to(self._membership.limit_applied_index(self._applier.applied))
 
     def _check_log_size(self) -> None:
-        """Start a log compaction if one is due. The applier thread first syncs the store, then `_compact_log` runs."""
+        """Start a log compaction if one is due. A worker thread first syncs the store, then `_compact_log` runs."""
         self._size_check_threshold = max(self._size_check_threshold, self.log.size + self._options.segment_bytes)
         is_due = self.log.size > self._options.compact_bytes and not self._sync_requested
         # The log may be retained for days, so only sync the store if that would allow a compaction.

@@ -33,6 +33,9 @@ class StateTransferChecks:
     forgotten check would silently accept every checkpoint.
     """
 
+    # Reduces a new checkpoint to files that no longer change, and that the receiver needs. Raises DamagedStore unless
+    # they contain the state at the given log index.
+    trim_checkpoint: Callable[[Path, int], Awaitable[None]]
     # Verifies each file of a state transfer, at both ends.
     verify_file: VerifyFile
     # Raises DamagedStore if the records of the checkpoint in a directory do not match their rolling checksums.

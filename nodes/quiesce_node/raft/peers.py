@@ -62,6 +62,7 @@ class DiskState(NamedTuple):
     fsync_ms: int = 0
     disk_slow: bool = False
     not_ready: bool = False
+    preparing_checkpoint: bool = False
 
 
 _get_disk_fields = attrgetter(*DiskState._fields)

@@ -31,6 +31,7 @@ from quiesce_node.scrub.scheduler import verify_checkpoint_records
 from quiesce_node.serving.calls import start_rejecting_server
 from quiesce_node.store.store import StoreFileSystem, replace_damaged_store
 from quiesce_node.store.verification import verify_store_file
+from quiesce_node.worker.trimming import trim_checkpoint
 
 _POLL_INTERVAL_S = 0.1
 _STOP_GRACE_S = 0.5
@@ -115,6 +116,7 @@ class RepairingNode:
             on_removed=self._removed.set,
             options=replace(options, has_store=False, get_spare_bytes=self._get_spare_log_bytes),
             transfer_checks=StateTransferChecks(
+                trim_checkpoint=partial(trim_checkpoint, identity.node_id),
                 verify_file=verify_store_file,
                 verify_records=partial(verify_checkpoint_records, identity.node_id),
                 check_store_sender=self._check_store_sender,

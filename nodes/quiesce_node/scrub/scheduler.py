@@ -238,7 +238,7 @@ class Scrubber:
         store_id = self._progress.store_id
         task = ScrubTask(self._data.scrub_checkpoint, self._progress.position, STEP_S, bool(self._progress.damage))
         try:
-            await asyncio.to_thread(self._create_checkpoint)
+            await asyncio.to_thread(self._state.create_local_checkpoint, task.checkpoint)
             self._obstacle = ""
             report = await run_worker(
                 SCRUB,
@@ -270,13 +270,6 @@ class Scrubber:
             _log.error("scrub found damage", damage=report.damage, remedy="see docs/runbooks/node-damaged.md")
         elif is_pass_finished:
             _log.info("scrub found no damage")
-
-    def _create_checkpoint(self) -> None:
-        checkpoint = self._data.scrub_checkpoint
-        try:
-            self._state.create_checkpoint(checkpoint, durable=False)
-        except OSError as error:
-            raise build_disk_error("writing", checkpoint, error) from error
 
     def _get_store_id(self) -> str:
         return f"{self._identity.cluster_id}/{self._state.store.engine.directory.name}"

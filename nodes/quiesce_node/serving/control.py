@@ -105,6 +105,7 @@ class ServingControl:
             tasks.create_task(self._watch_lease())
             tasks.create_task(self._advance_log_time_periodically())
             tasks.create_task(self._step_down_while_drained())
+            tasks.create_task(self._report_checkpoint_preparation())
 
     async def wait_for_drain_change(self, drained_node_id: int, timeout_s: float) -> None:
         """Wait until the drained node differs from `drained_node_id` (0 for none), this node stops, or a timeout."""
@@ -113,6 +114,35 @@ class ServingControl:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     await self._drain_changed.wait()
+
+    async def wait_for_checkpoint_preparation(self, timeout_s: float) -> None:
+        """Wait until this node and the reachable voters have linked their tables for a backup, or until a timeout.
+
+        A node that receives the checkpoint command earlier applies nothing until it has linked the rest.
+        """
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                with subscribe(self._state.checkpoints.changed, self._consensus.peers.disks_changed) as changes:
+                    while self._state.checkpoints.is_preparing or self._is_other_voter_preparing():
+                        # Nothing announces that a voter has become unreachable.
+                        await changes.wait(_POLL_INTERVAL_S)
+
+    def _is_other_voter_preparing(self) -> bool:
+        disks = self._consensus.peers.get_voter_disk_states()
+        voters = self._leadership.get_voter_progress()
+        return any(node in disks and disks[node].preparing_checkpoint for node in voters if voters[node].active)
+
+    async def _report_checkpoint_preparation(self) -> None:
+        peers = self._consensus.peers
+        checkpoints = self._state.checkpoints
+        with subscribe(checkpoints.changed) as changes:
+            while True:
+                is_preparing = checkpoints.is_preparing
+                if is_preparing != peers.disk_state.preparing_checkpoint:
+                    peers.report_disk_state(peers.disk_state._replace(preparing_checkpoint=is_preparing))
+                    # The backup would otherwise wait for the next heartbeat.
+                    peers.probe_all()
+                await changes.wait()
 
     def _wake_drain_watchers(self) -> None:
         self._drain_changed.set()

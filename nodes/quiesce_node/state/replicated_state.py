@@ -1,9 +1,6 @@
 """The state machine that Raft's applier drives: applies each committed log entry to the store exactly once.
 
 Changes are buffered, and are flushed together with the applied index, so that a restart resumes at the right command.
-
-This module also takes the node's checkpoints. A checkpoint for a backup belongs to the backup lease, and its directory
-is named after the lease's epoch.
 """
 
 from __future__ import annotations
@@ -11,13 +8,14 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from quiesce.errors import DamagedStore
+from quiesce.errors import DamagedStore, StoreClosed
 from quiesce.internal.v1.peer_pb2 import DivergedNodes, Membership, Outcome, TermHistory
 from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel
@@ -26,6 +24,7 @@ from quiesce_core.schema.system import SYSTEM
 from quiesce_node.notifier import Notifier
 from quiesce_node.raft.applier import CheckpointMetadata, CommittedEntry
 from quiesce_node.state import change_log, membership
+from quiesce_node.state.checkpoints import Checkpoints, RunInBackground
 from quiesce_node.state.commands import CommandPosition, apply_command, decode_commands
 from quiesce_node.state.divergence import compute_replica_digest
 from quiesce_node.state.sessions import SESSION_NUMBER_BITS
@@ -43,9 +42,6 @@ FLUSH_BYTES = 1 << 20
 FLUSH_INDEX_BYTES = 1 << 20
 # Likewise for rewritten records. This exceeds the record size limit, so that many edges at one vertex share a flush.
 FLUSH_REWRITTEN_BYTES = 16 << 20
-# Sync the store after this many entries or bytes. This roughly bounds how much is reapplied after a power failure.
-SYNC_ENTRIES = 65_536
-SYNC_BYTES = 16 << 20
 # The number of recent digests to keep. A replica that lags by this many comparisons can no longer be compared.
 _KEPT_DIGESTS = 8
 
@@ -61,18 +57,28 @@ class StateHooks:
     may_verify: Callable[[], bool]
     # Called with the lease epoch and the log position after a checkpoint is taken.
     on_checkpoint: Callable[[int, CheckpointPosition], None]
+    # Takes over the linking and the removal of a checkpoint's tables. The work must have ended before `close`.
+    run_in_background: RunInBackground
 
 
 # For replaying a log outside a running node, where no client waits and no backup reads the checkpoints.
-OFFLINE_HOOKS = StateHooks(before_write=lambda: None, may_verify=lambda: True, on_checkpoint=lambda _, __: None)
+OFFLINE_HOOKS = StateHooks(
+    before_write=lambda: None,
+    may_verify=lambda: True,
+    on_checkpoint=lambda _, __: None,
+    run_in_background=lambda work: work(),
+)
 
 
 class ReplicatedState:
     """The state machine in `<directory>/store`, with its checkpoints in `<directory>/checkpoints`.
 
-    Only the applier's thread may call `apply`, `install_checkpoint` and `sync_applied_entries`. Any thread may call
-    `create_checkpoint` or use store views. Callbacks run on the applier's thread, after the change that they report has
-    been written to the store.
+    Only the applier's thread may call `apply` and `install_checkpoint`. Any thread may create a checkpoint, sync the
+    store, or use store views. Callbacks run on the applier's thread, after the change that they report has been written
+    to the store.
+
+    `apply` syncs only to create a column family, because its entries are durable in the Raft log. RocksDB syncs its
+    write-ahead log whenever it flushes a memtable, which bounds how much is applied again after a power failure.
 
     Raises:
         DirectoryInUse, DamagedStore, DiskFailed: the store cannot be opened.
@@ -103,26 +109,27 @@ class ReplicatedState:
         self.installed_index = 0
 
         self.store = Store(directory / "store", files)
-        self.checkpoints = Checkpoints(directory / "checkpoints", files)
-        # Held during `apply`, so that other threads can only take checkpoints between calls.
+        # Held during `apply`, so that other threads can only complete checkpoints between calls. Clients wait for this
+        # lock, so another thread must not sync while it holds it.
         self._lock = threading.Lock()
+        # Keeps the store from being replaced or closed while another thread syncs or links it. Take it before `_lock`.
+        self._replacement_lock = threading.Lock()
         with close_on_error(self.store.close):
             self._working = WorkingState(self.store)
             self.provenance = ProvenanceFile(self.store, node_id, files)
+            self.checkpoints = Checkpoints(
+                directory / "checkpoints",
+                files,
+                lambda work: self.hooks.run_in_background(work),  # noqa: PLW0108 - the hooks can be replaced
+                self._get_lease_epoch(),
+            )
         # The log position of a checkpoint that must be taken as soon as its entry is applied.
         self._pending_checkpoint: CheckpointPosition | None = None
-        # Entries and bytes that were applied since the last sync of the store.
-        self._unsynced_entries = 0
-        self._unsynced_bytes = 0
         self._notified_metadata = self._get_metadata()
         # The leases when checkpoints were last removed.
         self._previous_leases = self.store.state.leases
-        # Whether a checkpoint was taken since then. Its lease may begin and end within one batch of entries.
+        # Whether a checkpoint was begun since then. Its lease may begin and end within one batch of entries.
         self._has_new_checkpoint = False
-
-        # The previous process may have stopped between the end of a lease and the deletion of its checkpoint.
-        with close_on_error(self.store.close):
-            self.checkpoints.remove_all_except(self._get_lease_epoch())
 
     @property
     def applied(self) -> tuple[int, int]:
@@ -206,8 +213,6 @@ class ReplicatedState:
                     continue
                 self._apply_entry(entry, awaited_ids, outcomes)
                 unflushed_bytes += len(entry.data)
-                self._unsynced_entries += 1
-                self._unsynced_bytes += len(entry.data)
                 if self._pending_checkpoint is not None:
                     # This also flushes.
                     self._create_checkpoint()
@@ -224,25 +229,41 @@ class ReplicatedState:
             # Stop charging apply time to the user of the last command.
             self.stopwatch.switch_user(None)
 
-        # The entries are durable in the Raft log, so syncing only bounds how much is reapplied after a power failure.
-        if self._unsynced_entries >= SYNC_ENTRIES or self._unsynced_bytes >= SYNC_BYTES:
-            self.sync_applied_entries()
         self._handle_metadata_changes()
         return outcomes
 
-    def create_checkpoint(self, directory: Path, *, durable: bool = True) -> CheckpointMetadata:
-        """Write a copy of the store to `directory`, which must not exist. For `durable`, see `Store.create_checkpoint`.
-
-        A durable checkpoint can become the store of another node, so both stores record their common origin.
+    def create_local_checkpoint(self, directory: Path) -> None:
+        """Write a copy of the store to `directory`, which must not exist, for a worker process on this node.
 
         Raises:
-            DiskFailed: a disk operation failed, or the disk is full.
+            DamagedStore, DiskFailed: a file of the store is missing, a disk operation failed, or the disk is full.
+            StoreClosed: the store is closed.
         """
-        with self._lock:
-            self.store.create_checkpoint(directory, durable=durable)
-            if durable:
-                self.provenance.record_copy(directory, self.applied[0])
-            return CheckpointMetadata(*self.store.state.applied, self.membership)
+        with self._hold_store():
+            self.store.create_checkpoint(directory, self._lock)
+
+    def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
+        """Write a copy of the store that can become the store of another node. See `create_local_checkpoint`.
+
+        Both stores durably record their common origin. The copy itself is not synced, because its receiver does that.
+        """
+        with self._hold_store():
+            # Otherwise the copy would include up to 64 MiB of uncompressed write-ahead logs.
+            self.store.engine.flush()
+            state = self.store.create_checkpoint(directory, self._lock)
+            index, term = state.applied
+            # The origin describes this store at `index`, so a power failure must not roll the store back before it.
+            self.store.engine.sync()
+            self.provenance.record_copy(directory, index)
+        return CheckpointMetadata(index, term, state.membership)
+
+    @contextmanager
+    def _hold_store(self) -> Iterator[None]:
+        """Keep the current store open during the block, while entries are applied to it. Raises StoreClosed."""
+        with self._replacement_lock:
+            if self.store.engine.closed:
+                raise StoreClosed
+            yield
 
     def install_checkpoint(self, directory: Path) -> None:
         """Replace the state with the checkpoint in `directory`, which is moved. Open views keep seeing the old state.
@@ -252,7 +273,8 @@ class ReplicatedState:
             NodeBelowLevel: the checkpoint needs a newer version of this program. The old state is kept.
             DiskFailed: a disk operation failed, or the disk is full.
         """
-        with self._lock, self.provenance.replace_store():
+        self.checkpoints.cancel_preparation()
+        with self._replacement_lock, self._lock, self.provenance.replace_store():
             self.store.replace_with_checkpoint(directory)
             self._working = WorkingState(self.store)
             self._pending_checkpoint = None
@@ -284,17 +306,21 @@ class ReplicatedState:
     def sync_applied_entries(self) -> int:
         """Make all applied entries durable, and return the last index. The Raft log is not needed up to that index.
 
+        Entries may be applied meanwhile. If the store is closed, this returns 0.
+
         Raises:
             DiskFailed: a disk operation failed.
         """
-        index = self.store.state.applied[0]
-        self.store.engine.sync()
-        self._unsynced_entries = self._unsynced_bytes = 0
-        return index
+        with suppress(StoreClosed), self._hold_store():
+            # Read the index first, because the sync may miss the writes that begin after it.
+            index, _ = self.applied
+            self.store.engine.sync()
+            return index
+        return 0
 
     def close(self) -> None:
         """Make everything durable and close the store."""
-        with self._lock:
+        with self._replacement_lock, self._lock:
             self.store.close()
 
     def _apply_entry(
@@ -350,11 +376,23 @@ class ReplicatedState:
                 working.flush(commands_done=number + 1)
 
         working.set_applied(entry.index, entry.term)
+        self._plan_checkpoint(entry.index, seen_kinds)
+        if "compare_replicas" in seen_kinds:
+            self._record_digest(entry.index)
+
+    def _plan_checkpoint(self, index: int, kinds: Container[str | None]) -> None:
+        """After an entry with these kinds of commands, prepare a backup's checkpoint, or give up a needless one."""
         if self._pending_checkpoint is not None and self._get_lease_epoch() != self._pending_checkpoint.epoch:
             # A later command in this entry ended the lease, so the checkpoint is no longer needed.
             self._pending_checkpoint = None
-        if "compare_replicas" in seen_kinds:
-            self._record_digest(entry.index)
+        if "checkpoint" in kinds and self._pending_checkpoint is None:
+            self.checkpoints.cancel_preparation()
+            return
+        # A lease's epoch is the index of the entry that granted it. Its holder requests the checkpoint next.
+        has_new_lease = "acquire_backup_lease" in kinds and self._get_lease_epoch() == index
+        if has_new_lease and (self._is_leased_node() or self._should_checkpoint_for_verification()):
+            self.checkpoints.prepare(self.store, index)
+            self._has_new_checkpoint = True
 
     def _record_digest(self, index: int) -> None:
         self._working.flush()
@@ -434,37 +472,3 @@ class UserStopwatch:
             self.seconds[self.user] = self.seconds.get(self.user, 0.0) + now_s - self._switched_at_s
         self.user = user
         self._switched_at_s = now_s
-
-
-class Checkpoints:
-    """Manages the checkpoint directories `<data>/checkpoints/<epoch>`. Each is either complete or absent."""
-
-    def __init__(self, directory: Path, files: StoreFileSystem) -> None:
-        self.directory = directory
-        self._files = files
-
-    def create(self, store: Store, epoch: int) -> None:
-        """Take a checkpoint of the store. It replaces an earlier one of the same epoch.
-
-        Raises:
-            DiskFailed: a disk operation failed, or the disk is full.
-        """
-        directory = self.get_path(epoch)
-        self._files.remove_tree(directory)
-        # A durable checkpoint would block the store for too long. Skipping the sync is safe, because
-        # `DataDirectory.find_checkpoint` ignores the checkpoint after a power failure.
-        store.create_checkpoint(directory, durable=False)
-
-    def list_epochs(self) -> list[int]:
-        """Return the epochs that have a checkpoint, in ascending order."""
-        return sorted(int(entry.name) for entry in self._files.list_directories(self.directory) if entry.name.isdigit())
-
-    def get_path(self, epoch: int) -> Path:
-        """Return the path of an epoch's checkpoint, which may not exist."""
-        return self.directory / str(epoch)
-
-    def remove_all_except(self, epoch: int | None) -> None:
-        """Remove all checkpoints except the one for `epoch`, including incomplete checkpoints left by a crash."""
-        for entry in self._files.list_directories(self.directory):
-            if entry.name != str(epoch):
-                self._files.remove_tree(entry)

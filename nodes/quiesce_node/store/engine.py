@@ -7,10 +7,8 @@ write-ahead log. docs/decisions/0201 lists the problems in the rocksdict binding
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import resource
-import shutil
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -23,7 +21,6 @@ from rocksdict import (
     BlockBasedOptions,
     BottommostLevelCompaction,
     Cache,
-    Checkpoint,
     CompactOptions,
     DataBlockIndexType,
     DBCompressionType,
@@ -39,11 +36,11 @@ from rocksdict import (
     WriteOptions,
 )
 
-from quiesce.errors import DamagedStore, DirectoryInUse, DiskFailed, FileAccessDenied, NoSpaceOnDevice, build_disk_error
+from quiesce.errors import DamagedStore, DirectoryInUse, DiskFailed, FileAccessDenied, NoSpaceOnDevice
 from quiesce.limits import CONNECTIONS, MEBIBYTE, RESERVED_FILES
-from quiesce_core.base.durable_files import remove_tree, sync_directory
+from quiesce_node.store.checkpoint import trim_linked_wal
 from quiesce_node.store.keys import APPLIED
-from quiesce_node.store.rocksdb_files import check_manifest, check_wal_order, find_manifest
+from quiesce_node.store.rocksdb_files import check_manifest, check_wal_order
 from quiesce_node.store.write_stamps import ANCHOR_KEY, STAMPS_END, encode_stamp_key, find_last_write_number
 
 RECORDS = "records"
@@ -67,14 +64,11 @@ _LEVEL_0_STOP_TABLES = 36
 _MIN_OPEN_FILES = 512
 _MAX_OPEN_FILES = 16_384
 _INFO_LOG_BYTES = 4 * MEBIBYTE
-_LINK_ATTEMPTS = 5
 # A table is compacted if any window of `_TOMBSTONE_WINDOW` consecutive entries contains this many tombstones. A seek
 # takes about 20 ms to skip over them.
 _DENSE_TOMBSTONES = 36_000
 _TOMBSTONE_WINDOW = 40_000
 _READ_AHEAD_BYTES = 128 << 10
-# A hard-linked WAL's name records how many of its bytes belong to the checkpoint, as in `000008.first-512.log`.
-_WAL_LENGTH_INFIX = ".first-"
 
 Batch = WriteBatch
 # I/O errors that mean data loss. Reads fail with EIO on a bad sector, or if a checksumming file system finds damage.
@@ -134,8 +128,8 @@ class Engine:
 
     Args:
         directory: created if it does not exist.
-        read_only: do not modify the data. Opening may still write RocksDB's configuration file, and finish the WAL copy
-            that `create_unsynced_checkpoint` deferred.
+        read_only: do not modify the data. Opening may still write RocksDB's configuration file, and trim the linked WAL
+            of a checkpoint.
         strict_wal: require every WAL record to be valid, as it must be in a complete checkpoint. Otherwise, the WAL is
             replayed up to the first invalid record, and the rest is reapplied from the Raft log.
         workspace_bytes: the disk space reserved for flushes and compactions, which are sized to fit.
@@ -181,9 +175,8 @@ class Engine:
         # Check for the kinds of damage that RocksDB would silently accept.
         if read_only and not (directory / "CURRENT").exists():
             raise DamagedStore(path=directory, detail="it does not contain a store")
-        if read_only:
-            # A checkpoint hard-links the live store's write-ahead log, so cut off whatever was appended since.
-            _replace_wal_link_with_copy(directory)
+        # A checkpoint hard-links the live store's write-ahead log, so cut off whatever was appended since.
+        trim_linked_wal(directory)
         is_new = check_manifest(directory) is None
         check_wal_order(directory)
 
@@ -379,12 +372,12 @@ class Engine:
             self.deleted_ranges.append((self._unwritten_ranges.pop(), self.get_sequence_number()))
 
     def sync(self) -> None:
-        """Make all previous writes durable."""
+        """Make all previous writes durable. Releases the GIL, and writes may continue meanwhile."""
         with self.translate_errors("fsync"):
             self._db.flush_wal(True)
 
     def flush(self) -> None:
-        """Write the memtables of all column families to files, durably."""
+        """Write the memtables of all column families to files, durably. Releases the GIL."""
         with self.translate_errors("flushing"):
             for family in list(self._families.values()):
                 family.flush(True)
@@ -463,60 +456,7 @@ class Engine:
             return 0
         return column_family.property_int_value(f"rocksdb.{name}") or 0
 
-    # --- checkpoints
-
-    def create_checkpoint(self, directory: Path) -> None:
-        """Copy the store to `directory` with hard links. `directory` must not exist. The copy is durable on return."""
-        with self.translate_errors("checkpoint"):
-            Checkpoint(self._db).create_checkpoint(str(directory))
-            sync_directory(directory)
-            sync_directory(directory.parent)
-
-    def create_unsynced_checkpoint(self, directory: Path) -> None:
-        """Copy the store to `directory` within a few milliseconds. No write may run during this call.
-
-        `directory` must not exist. The copy survives a process crash, but a power failure may destroy it.
-
-        RocksDB's own checkpoint flushes the memtables and syncs, all while rocksdict holds the GIL. This method
-        includes the WAL instead, which RocksDB replays when it opens the copy.
-        """
-        for _ in range(_LINK_ATTEMPTS):
-            with contextlib.suppress(OSError):
-                if self._link_files(directory):
-                    return
-            remove_tree(directory)
-        # Fall back to RocksDB's checkpoint, for example if the file system does not support hard links.
-        self.create_checkpoint(directory)
-
-    def _link_files(self, directory: Path) -> bool:
-        """Hard-link or copy the live store's files into `directory`. Return False if the copy may be incomplete.
-
-        RocksDB can delete files in the background, but it always updates the MANIFEST first. The copy is therefore
-        complete if the MANIFEST did not change while the files were being linked.
-        """
-        manifest = find_manifest(self.directory)
-        if manifest is None:
-            return False
-        manifest_bytes = manifest.stat().st_size
-        directory.mkdir()
-        names = [path.name for path in self.directory.iterdir()]
-        # RocksDB still appends to the newest WAL, whereas tables and older WALs are immutable.
-        wal_names = [name for name in names if name.endswith(".log")]
-        newest_wal = max(wal_names, key=lambda name: (len(name), name), default="")
-
-        for name in names:
-            with contextlib.suppress(FileNotFoundError):
-                if name == newest_wal:
-                    # Copying it can take 30 ms, so only record its current length, and let the reader make the copy.
-                    # See `_replace_wal_link_with_copy`.
-                    length = (self.directory / name).stat().st_size
-                    wal_number = name.removesuffix(".log")
-                    os.link(self.directory / name, directory / f"{wal_number}{_WAL_LENGTH_INFIX}{length}.log")
-                elif name in (manifest.name, "CURRENT", "rocksdict-config.json"):
-                    shutil.copyfile(self.directory / name, directory / name)
-                elif name.endswith((".sst", ".log")):
-                    os.link(self.directory / name, directory / name)
-        return find_manifest(self.directory) == manifest and manifest.stat().st_size == manifest_bytes
+    # --- loading and closing
 
     def ingest_tables(self, family: str, paths: list[Path]) -> None:
         """Move table files into a column family. No view may be open, because it could see the new entries."""
@@ -577,22 +517,6 @@ def write_table(path: Path, parts: Iterable[Iterable[tuple[bytes, bytes]]]) -> N
     finally:
         # Otherwise the traceback of an error would keep the file open.
         del writer
-
-
-def _replace_wal_link_with_copy(directory: Path) -> None:
-    """Replace a checkpoint's hard-linked WAL with a copy that omits anything the live store has appended since."""
-    for link in directory.glob(f"*{_WAL_LENGTH_INFIX}*.log"):
-        number, _, length = link.stem.partition(_WAL_LENGTH_INFIX)
-        temporary_path = directory / f"{number}.{os.getpid()}.part"
-        try:
-            with link.open("rb") as source, temporary_path.open("wb") as copy:
-                remaining_bytes = int(length)
-                while remaining_bytes and (chunk := source.read(min(remaining_bytes, MEBIBYTE))):
-                    remaining_bytes -= copy.write(chunk)
-            temporary_path.replace(directory / f"{number}.log")
-            link.unlink()
-        except OSError as error:
-            raise build_disk_error("copy", link, error) from error
 
 
 def scan_range(cursor: Cursor, begin: bytes, end: bytes, directory: Path) -> Iterator[tuple[bytes, bytes]]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 import struct
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -112,9 +113,13 @@ def find_manifest(directory: Path) -> Path | None:
     if match is None:
         raise DamagedStore(path=directory / _CURRENT, detail=f"it contains {content[:40]!r} instead of a MANIFEST name")
     manifest = directory / match[1].decode()
-    if not manifest.exists():
-        raise DamagedStore(path=directory / _CURRENT, detail=f"it refers to {manifest.name}, which does not exist")
-    return manifest
+    if manifest.exists():
+        return manifest
+    # If the store is open, RocksDB may have just switched to a new MANIFEST.
+    with suppress(OSError):
+        if (directory / _CURRENT).read_bytes() != content:
+            return find_manifest(directory)
+    raise DamagedStore(path=directory / _CURRENT, detail=f"it refers to {manifest.name}, which does not exist")
 
 
 def validate_log(data: bytes) -> LogEnd:

@@ -18,8 +18,9 @@ import shutil
 import threading
 import zlib
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from rocksdict import RdictIter, Snapshot
@@ -27,6 +28,7 @@ from rocksdict import RdictIter, Snapshot
 from quiesce.errors import ChangeLogOff, DamagedStore, StoreClosed, build_disk_error
 from quiesce_core.base import durable_files
 from quiesce_node.store.change_log import KEYS_END, ChangeLogView
+from quiesce_node.store.checkpoint import PendingCheckpoint
 from quiesce_node.store.engine import CACHE_BYTES, CHANGES, FULL_WORKSPACE_BYTES, Batch, Cursor, Engine, close_on_error
 from quiesce_node.store.metadata import StoreState, load_state
 from quiesce_node.store.view import StoreView
@@ -35,6 +37,7 @@ CURRENT_FILE = "CURRENT"
 FIRST_GENERATION = "store-1"
 _CURRENT_CONTENT = re.compile(r"(store-[1-9][0-9]*) ([0-9a-f]{8})\n")
 _MAX_SPARE_ITERATORS = 64
+_NO_LOCK = nullcontext()
 
 
 class Store:
@@ -127,24 +130,30 @@ class Store:
             self.state = state
             self._publish_state(generation, state)
 
-    def create_checkpoint(self, directory: Path, *, durable: bool = True) -> None:
-        """Copy the store to `directory`, which must not exist, with hard links. No commit may run during this call.
+    def begin_checkpoint(self, directory: Path) -> PendingCheckpoint:
+        """Return a checkpoint to be assembled in `directory`. It must not be completed once the store is replaced."""
+        return self._files.begin_checkpoint(self.engine.directory, directory)
 
-        Without `durable`, this takes only a few milliseconds, but a power failure may destroy the copy.
+    def create_checkpoint(self, directory: Path, commit_lock: AbstractContextManager[object] = _NO_LOCK) -> StoreState:
+        """Copy the store to `directory`, which must not exist, and return the state that the copy contains.
+
+        If another thread commits, it must do so under `commit_lock`, which is held only for the last step. The store
+        must not be replaced during this call. The copy is not synced.
 
         Raises:
-            DiskFailed: a disk operation failed, or the disk is full. In that case, `directory` is not created.
+            DamagedStore, DiskFailed: see `PendingCheckpoint`. In that case, `directory` is not created.
         """
         temporary_path = directory.with_name(f".{directory.name}.part")
-        self._files.remove_tree(temporary_path)
-        self._files.make_directory(directory.parent)
-        if durable:
-            self.engine.create_checkpoint(temporary_path)
-        else:
-            self.engine.create_unsynced_checkpoint(temporary_path)
-        self._files.move(temporary_path, directory)
-        if durable:
-            self._files.sync_directory(directory.parent)
+        remove_temporary_files = partial(self._files.remove_tree, temporary_path)
+        remove_temporary_files()
+        pending = self.begin_checkpoint(temporary_path)
+        with close_on_error(remove_temporary_files):
+            pending.link_tables()
+            with commit_lock:
+                pending.complete()
+                state = self.state
+            self._files.move(temporary_path, directory)
+        return state
 
     def replace_with_checkpoint(self, directory: Path) -> None:
         """Atomically replace the store's contents with the checkpoint in `directory`, which is moved into the store.
@@ -290,6 +299,10 @@ class StoreFileSystem:
             compactions_paused=self._compactions_paused,
             cache_bytes=self._cache_bytes,
         )
+
+    def begin_checkpoint(self, source: Path, directory: Path) -> PendingCheckpoint:
+        """Return a checkpoint of an open RocksDB directory, without touching the disk yet."""
+        return PendingCheckpoint(source, directory)
 
     def make_directory(self, directory: Path) -> None:
         """Create a directory and its missing parents."""

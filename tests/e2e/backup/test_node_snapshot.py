@@ -15,6 +15,7 @@ from quiesce.errors import AwaitingRestore, LeaseLost, NotAwaitingRestore, Snaps
 from quiesce.internal.v1 import checkpoints_pb2
 from quiesce.v1 import databases_pb2, node_pb2, records_pb2
 from quiesce_core.repository import open_repository
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.manifest import decode_manifest
 from tests.support.e2e.raw import collected, leader_of, raw_nodes, refusal, typed, wait_until_all_serve
 
@@ -183,3 +184,41 @@ async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp
             await new[1].is_in(SERVING)
     finally:
         restored.stop()
+
+
+# Python runs this at its start. The thread that links the tables creates a file, and hangs until that file is removed.
+_SLOW_LINKS = """
+import pathlib, time
+from quiesce_node.store.checkpoint import PendingCheckpoint
+
+def link_tables(checkpoint, link_at_once=PendingCheckpoint.link_tables):
+    flag = pathlib.Path({flag!r})
+    flag.touch()
+    while flag.exists():
+        time.sleep(0.01)
+    link_at_once(checkpoint)
+
+PendingCheckpoint.link_tables = link_tables
+"""
+
+
+async def test_leader_waits_for_a_follower_that_is_still_linking(tmp_path: Path) -> None:
+    flag = tmp_path / "linking"
+    cluster = Cluster(tmp_path, node_options=STABLE_LEADER)
+    cluster.nodes[2].add_startup_code(_SLOW_LINKS.format(flag=str(flag)), tmp_path / "startup")
+    with cluster, cluster.client() as client:
+        client.admin.transfer_leadership(1)
+        async with DaemonClient(list(cluster.members.values())) as daemons:
+            lease = await daemons.admin.acquire_backup_lease(1, "test", "backup", 60, keep_serving=True)
+            await async_until(flag.exists, 30)
+            # Node 2 keeps applying entries. Its replies tell the leader that it is still linking.
+            client.create_database("meanwhile")
+            index = client.admin.status(1).applied_index
+            await async_until(lambda: client.admin.status(2).applied_index >= index, 30)
+
+            request = asyncio.create_task(daemons.admin.checkpoint(lease.epoch, verify=True))
+            await asyncio.wait([request], timeout=0.3)
+            assert not request.done()
+            flag.unlink()
+            await request
+        await async_until(lambda: list(client.admin.status(2).checkpoints) == [lease.epoch], 30)

@@ -185,6 +185,13 @@ _move_checkpoint(directory, new_directory, files)
         changes={"self.store.engine.sync()": "pass"},
     ),
     Mutant(
+        "entries-applied-during-a-sync-count-as-durable",
+        breaks="the log drops entries that the sync of the store has missed",
+        kill="pytest tests/integration/nodes/state/test_state.py -k during_a_sync",
+        where="quiesce_node.state.replicated_state:ReplicatedState.sync_applied_entries",
+        changes={"return index": "return self.applied[0]"},
+    ),
+    Mutant(
         "applied-index-in-a-batch-of-its-own",
         breaks="entries are applied twice after a crash between two batches",
         kill=_SIMULATION,
@@ -309,8 +316,8 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "checkpoint-lacks-a-table",
         breaks="RocksDB deletes a file before the checkpoint has a link to it",
         kill="pytest tests/integration/nodes/store/test_store.py -k rocksdb_deletes",
-        where="quiesce_node.store.engine:Engine._link_files",
-        changes={"find_manifest(self.directory) == manifest and manifest.stat().st_size == manifest_bytes": "True"},
+        where="quiesce_node.store.checkpoint:PendingCheckpoint._try_to_complete",
+        changes={"not self._is_unchanged(manifest, len(content))": "False"},
     ),
     Mutant(
         "new-records-stamp-their-first-page-only",
@@ -345,8 +352,8 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "the-store-stops-for-a-checkpoint",
         breaks="clients wait while a backup's checkpoint is flushed and synced",
         kill="pytest tests/integration/nodes/state/test_state.py -k not_synced",
-        where="quiesce_node.state.replicated_state:Checkpoints.create",
-        changes={"store.create_checkpoint(directory, durable=False)": "store.create_checkpoint(directory)"},
+        where="quiesce_node.state.checkpoints:Checkpoints.create",
+        changes={"pending.complete()": "store.engine.flush()\npending.complete()"},
     ),
     # P3: Never stuck.
     Mutant(

@@ -10,8 +10,8 @@ import pytest
 from dev.harness.cluster import set_variables, use_test_certificate, without_test_certificate
 from dev.harness.daemon import Daemon
 from dev.harness.launcher import Launcher
+from dev.harness.sync_monitor import SyncMonitor
 from tests.robustness.power_cuts.machine import Machine, enter_mount_namespace
-from tests.robustness.power_cuts.sync_monitor import SyncMonitor
 from tests.support.sampling import EXHAUSTIVE
 
 

@@ -13,6 +13,7 @@ import pytest
 from dev.harness import archiving
 from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
+from dev.harness.sync_monitor import SyncMonitor
 from dev.harness.waiting import until
 from quiesce import RID
 from quiesce.client.coordinator.jobs import is_unfinished
@@ -25,7 +26,6 @@ from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.repository.snapshots.targets import resolve_target
 from tests.robustness.crashes.history import RecordingWriter, judge
 from tests.robustness.power_cuts.machine import Machine
-from tests.robustness.power_cuts.sync_monitor import SyncMonitor
 from tests.support.e2e.people import DATABASE, make_database
 from tests.support.sampling import sample
 

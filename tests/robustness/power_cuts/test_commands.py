@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from dev.harness.cluster import Cluster
+from dev.harness.sync_monitor import Sync, SyncMonitor
 from dev.harness.waiting import until
 from tests.robustness.power_cuts.commands import COMMANDS, DISKS, PEOPLE, Command, Source, Workspace
 from tests.robustness.power_cuts.machine import Machine
 from tests.robustness.power_cuts.sync_audit import SyncAudit
-from tests.robustness.power_cuts.sync_monitor import SyncMonitor
 from tests.support.e2e.people import make_database
 from tests.support.sampling import EXHAUSTIVE
 
@@ -43,7 +43,10 @@ def workspace(tmp_path: Path, source: Source) -> Workspace:
 def test_everything_is_synced(command: Command, workspace: Workspace, monitor: SyncMonitor) -> None:
     for line in command.before:
         workspace.run(line)
-    with contextlib.closing(SyncAudit(workspace.root)) as audit, monitor.observe(audit.record_sync):
+    with (
+        contextlib.closing(SyncAudit(workspace.root)) as audit,
+        monitor.observe(lambda sync: audit.record_sync(sync.path)),
+    ):
         workspace.run(command.line)
         assert audit.find_unsynced_changes() == {}
 
@@ -55,7 +58,7 @@ def test_command_can_be_rerun_after_power_cut(
     for name in DISKS:
         machine.add_disk(workspace.root / name)
     reset_disks(command, workspace, machine)
-    syncs: list[Path] = []
+    syncs: list[Sync] = []
     with monitor.observe(syncs.append):
         workspace.run(command.line)
     assert syncs

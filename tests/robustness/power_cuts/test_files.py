@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.sync_monitor import SyncMonitor
 from quiesce_core.base.durable_files import write_durably
 from quiesce_node.raft.disk import Disk
 from quiesce_node.store.engine import RECORDS
 from quiesce_node.store.store import StoreFileSystem
 from tests.robustness.power_cuts.machine import Machine
 from tests.robustness.power_cuts.sync_audit import SyncAudit
-from tests.robustness.power_cuts.sync_monitor import SyncMonitor
 
 # This script exits without closing the store, because closing would flush it.
 _WRITE_TO_STORE = """
@@ -53,7 +53,7 @@ def test_cut_loses_unsynced_data(machine: Machine, tmp_path: Path, commit_journa
 
 def test_audit_finds_unsynced_contents_and_names(monitor: SyncMonitor, tmp_path: Path) -> None:
     script = "mkdir good bad; echo 1 > good/file; echo 2 > bad/file; sync good/file good ."
-    with contextlib.closing(SyncAudit(tmp_path)) as audit, monitor.observe(audit.record_sync):
+    with contextlib.closing(SyncAudit(tmp_path)) as audit, monitor.observe(lambda sync: audit.record_sync(sync.path)):
         subprocess.run(["/bin/sh", "-c", script], cwd=tmp_path, check=True)
         assert audit.find_unsynced_changes().keys() == {"bad", "bad/file"}
 

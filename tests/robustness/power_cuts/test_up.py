@@ -8,11 +8,11 @@ import pytest
 
 from dev.harness.cluster import free_port_range, set_variables, without_test_certificate
 from dev.harness.daemon import Daemon
+from dev.harness.sync_monitor import SyncMonitor
 from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.contexts import read_contexts
 from tests.robustness.power_cuts.machine import Machine
-from tests.robustness.power_cuts.sync_monitor import SyncMonitor
 from tests.support.e2e.people import contents, make_database
 from tests.support.sampling import sample
 

@@ -133,7 +133,7 @@ class NodeEffects:
     def run_in_background(self, work: Callable[[], None]) -> None:
         """Run the work late enough that compactions, truncations and state transfers can overtake it."""
         node = self._node
-        self._world.counts["log files read or deleted"] += 1
+        self._world.counts["background tasks"] += 1
 
         def run() -> None:
             node.attempt(work)

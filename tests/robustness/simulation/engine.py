@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.errors import DamagedStore, DirectoryInUse
+from quiesce_node.store.checkpoint import PendingCheckpoint
 from quiesce_node.store.engine import FAMILIES, META, Cursor, Engine
 from quiesce_node.store.keys import APPLIED, APPLIED_VALUE
 from tests.robustness.simulation.disk import OpaqueDirectory, SimulatedDisk
@@ -157,6 +158,7 @@ class SimulatedEngine(Engine):
 
     def __init__(self, disk: SimulatedDisk, directory: Path) -> None:
         self.directory = directory
+        self.closed = False
         self._disk = disk
         image = disk.names.get(directory)
         if image is None:
@@ -257,18 +259,38 @@ class SimulatedEngine(Engine):
     def flush(self) -> None:
         self.sync()
 
-    def create_checkpoint(self, directory: Path) -> None:
-        self._disk.operation("checkpoint", directory)
-        assert directory not in self._disk.names, f"{directory} exists"
-        self._disk.change(StoreImage(self.image.newest), target=directory)
-        self._disk.operation("checkpoint", directory)
-        self._disk.sync_directory(directory.parent)
-
-    def create_unsynced_checkpoint(self, directory: Path) -> None:
-        self._disk.operation("checkpoint", directory)
-        assert directory not in self._disk.names, f"{directory} exists"
-        self._disk.change(StoreImage(self.image.newest, synced=False), target=directory)
-        self._disk.operation("checkpoint", directory)
-
     def close(self) -> None:
+        self.closed = True
         self.image.opened = False
+
+
+class SimulatedCheckpoint(PendingCheckpoint):
+    """A checkpoint that is damaged until it is complete, and again after a power loss."""
+
+    def __init__(self, disk: SimulatedDisk, source: Path, directory: Path) -> None:
+        self.directory = directory
+        self._disk = disk
+        self._store = source
+        self._image = StoreImage(synced=False)
+        self._image.damaged = True
+        self._is_closed = False
+
+    def link_tables(self) -> None:
+        if not self._is_closed and self._disk.names.get(self.directory) is not self._image:
+            self._disk.make_directory(self.directory.parent)
+            self._disk.operation("checkpoint", self.directory)
+            assert self.directory not in self._disk.names, f"{self.directory} exists"
+            self._disk.change(self._image, target=self.directory)
+
+    def complete(self) -> None:
+        self.link_tables()
+        self._is_closed = True
+        source = self._disk.names.get(self._store)
+        assert isinstance(source, StoreImage), "a checkpoint is completed after its store was removed"
+        assert source.opened, "a checkpoint is completed after its store was replaced"
+        self._disk.operation("checkpoint", self.directory)
+        self._image.versions = [source.newest]
+        self._image.damaged = False
+
+    def cancel(self) -> None:
+        self._is_closed = True

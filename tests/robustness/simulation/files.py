@@ -10,7 +10,7 @@ from quiesce_node.store.engine import Engine
 from quiesce_node.store.provenance import PROVENANCE_FILE
 from quiesce_node.store.store import StoreFileSystem
 from tests.robustness.simulation.disk import Directory, File, SimulatedDisk
-from tests.robustness.simulation.engine import SimulatedEngine, StoreImage
+from tests.robustness.simulation.engine import SimulatedCheckpoint, SimulatedEngine, StoreImage
 
 
 class SimulatedFileSystem(StoreFileSystem):
@@ -21,6 +21,9 @@ class SimulatedFileSystem(StoreFileSystem):
 
     def open_engine(self, directory: Path, *, strict_wal: bool = False) -> Engine:
         return SimulatedEngine(self._disk, directory)
+
+    def begin_checkpoint(self, source: Path, directory: Path) -> SimulatedCheckpoint:
+        return SimulatedCheckpoint(self._disk, source, directory)
 
     def make_directory(self, directory: Path) -> None:
         self._disk.make_directory(directory)

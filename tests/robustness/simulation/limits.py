@@ -19,7 +19,6 @@ _SMALL_LIMITS: list[tuple[ModuleType, str, tuple[int, ...]]] = [
     (sessions, "OUTCOMES_BYTES", (200, 1_000)),
     (replicated_state, "FLUSH_BYTES", (1, 300)),
     (replicated_state, "FLUSH_INDEX_BYTES", (1, 60)),
-    (replicated_state, "SYNC_ENTRIES", (1, 20)),
     (applier, "MERGED_BYTES", (0, 300)),
     # Some writes of two records are above these budgets, depending on the stored records and the indexes.
     (write_budget, "WRITE_WORK", (186_000, 262_000)),

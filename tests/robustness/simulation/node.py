@@ -121,7 +121,8 @@ class SimulatedNode:
         self.options = replace(self.options, has_store=self.has_store)
         observed: StateMachine
         if self.has_store:
-            self.state = ReplicatedState(self.root, self.id, files, hooks=OFFLINE_HOOKS)
+            hooks = replace(OFFLINE_HOOKS, run_in_background=self.effects.run_in_background)
+            self.state = ReplicatedState(self.root, self.id, files, hooks=hooks)
             observed = ObservedState(self, self.state, self.world.applied)
         else:
             observed = MissingStore(DataDirectory(self.root), files, partial(self.world.repairs.finish_repair, self))
@@ -141,6 +142,7 @@ class SimulatedNode:
             on_membership=self.effects.on_membership_applied,
             wake=self._plan_driver,
             on_fatal=_fatal,
+            run_in_background=self.effects.run_in_background,
         )
         life = rng.getrandbits(64)
         counter = itertools.count()

@@ -53,7 +53,7 @@ class ObservedState:
 
     def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
         made = self._state.create_checkpoint(directory)
-        self._check_image(self._node.disk.durable.get(directory), (made.index, made.term))
+        self._check_image(self._node.disk.names.get(directory), (made.index, made.term))
         return made
 
     def install_checkpoint(self, directory: Path) -> None:

@@ -48,6 +48,7 @@ class InstantPeers:
     """The methods of `Peers` that the services use. No disk is full, and all clocks agree."""
 
     disk_state = DiskState()
+    disks_changed = Notifier()
 
     def __init__(self, log: InstantLog) -> None:
         self._log = log

@@ -41,6 +41,7 @@ from tests.support.nodes.unguarded import build_consensus_options
 CLUSTER_ID = "c1"
 # The state machines of these tests have neither rolling checksums nor ties, so only their files can be verified.
 FILE_CHECKS = StateTransferChecks(
+    trim_checkpoint=lambda _directory, _index: asyncio.sleep(0),
     verify_file=verify_store_file,
     verify_records=lambda _: asyncio.sleep(0),
     check_store_sender=lambda _: None,

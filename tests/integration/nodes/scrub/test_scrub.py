@@ -327,7 +327,7 @@ def test_lack_of_file_descriptors_is_no_damage(scrubbed: ScrubbedNode, tmp_path:
     for _ in range(19):
         scrubbed.replica.write(entries.create("Person"))
         engine.flush()
-    scrubbed.replica.state.create_checkpoint(tmp_path / "checkpoint", durable=False)
+    scrubbed.replica.state.create_local_checkpoint(tmp_path / "checkpoint")
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     failed_operations = set[str]()
     report = None

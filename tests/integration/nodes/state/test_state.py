@@ -19,7 +19,7 @@ from quiesce.v1 import databases_pb2, records_pb2
 from quiesce_core.base import durable_files
 from quiesce_node.data_directory import DataDirectory
 from quiesce_node.raft.applier import CommittedEntry
-from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState, replicated_state
+from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState
 from quiesce_node.store import CheckpointReader
 from quiesce_node.store.engine import Engine
 from tests.support.nodes.entries import (
@@ -45,7 +45,6 @@ from tests.support.nodes.entries import (
     update,
     write,
 )
-from tests.support.nodes.entries import alter as alter_schema
 from tests.support.nodes.rows import read_page_records
 from tests.support.sampling import examples
 
@@ -277,7 +276,7 @@ def test_the_store_is_not_synced_for_the_checkpoint_of_a_backup(
 
     replica = Replica(tmp_path)
     [outcome] = replica.apply_ok(acquire_backup_lease(1))
-    for name in ("create_checkpoint", "flush", "sync"):
+    for name in ("flush", "sync"):
         monkeypatch.setattr(Engine, name, stop)
     monkeypatch.setattr(os, "fsync", stop)
     data = DataDirectory(tmp_path)
@@ -434,47 +433,26 @@ def test_durable_index(tmp_path: Path) -> None:
     assert replica.state.sync_applied_entries() == 1
 
 
-@pytest.fixture
-def syncs(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
-    seen: list[Path] = []
+def test_entries_applied_during_a_sync_do_not_count_as_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    replica = Replica(tmp_path)
+    replica.apply_ok(new_database())
     sync = Engine.sync
 
-    def noted(self: Engine) -> None:
-        sync(self)
-        seen.append(self.directory)
+    def sync_and_apply(engine: Engine) -> None:
+        sync(engine)
+        replica.apply_ok(new_database("later"))
 
-    monkeypatch.setattr(Engine, "sync", noted)
-    return seen
+    with monkeypatch.context() as patch:
+        patch.setattr(Engine, "sync", sync_and_apply)
+        assert replica.state.sync_applied_entries() == 1
+    assert replica.state.applied == (2, 1)
 
 
-def test_store_is_synced_after_entry_threshold(
-    tmp_path: Path, syncs: list[Path], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(replicated_state, "SYNC_ENTRIES", 10)
+def test_sync_that_arrives_after_the_close_reports_nothing_as_durable(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    for number in range(9):
-        replica.apply_ok(tick(number))
-    assert not syncs
-    for number in range(11):
-        replica.apply_ok(tick(number))
-    assert len(syncs) == 2
-
-
-def test_store_is_synced_after_byte_threshold(
-    tmp_path: Path, syncs: list[Path], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(replicated_state, "SYNC_BYTES", 10_000)
-    replica = Replica(tmp_path)
-    replica.apply_ok(new_database(), alter_schema(new_class("Person")))
-    for _ in range(9):
-        replica.apply_ok(write(create("Person", text="x" * 1000)))
-    assert not syncs
-    replica.apply_ok(write(create("Person", text="x" * 1000)))
-    assert len(syncs) == 1
-    # A sync that the log requests also counts.
-    replica.state.sync_applied_entries()
-    replica.apply_ok(write(create("Person", text="x" * 9000)))
-    assert len(syncs) == 2
+    replica.apply_ok(new_database())
+    replica.state.close()
+    assert replica.state.sync_applied_entries() == 0
 
 
 def test_only_writes_of_clients_make_workers_pause(tmp_path: Path) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import random
 import re
-import shutil
 import subprocess
 import sys
 import threading
@@ -40,7 +39,8 @@ from quiesce.v1 import records_pb2
 from quiesce.v1.records_pb2 import RecordId
 from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState
 from quiesce_node.store import CheckpointReader, Store, StoreLoader, keys
-from quiesce_node.store.engine import META, PAGES, RECORDS, Engine
+from quiesce_node.store.engine import META, PAGES, RECORDS, Engine, KeyRange
+from quiesce_node.store.rocksdb_files import find_manifest
 from quiesce_node.store.store import encode_current_file
 from quiesce_node.store.view import pack_record_range
 from tests.robustness.simulation.engine import SimulatedIterator, Table
@@ -327,37 +327,74 @@ def test_rocksdb_deletes_files_while_a_checkpoint_links_them(
     people: Replica, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = people.state.store
-    calls = 0
+    link = os.link
 
-    def flushing(real: Callable[[Path, Path], object]) -> Callable[[Path, Path], object]:
-        def copy(source: Path, target: Path) -> object:
-            nonlocal calls
-            calls += 1
-            if calls == 1:
-                # The flush replaces the WAL with a table that is missing from the checkpoint's file list.
-                store.engine.flush()
-            return real(source, target)
-
-        return copy
+    def flush_and_link(source: str, target: str) -> None:
+        monkeypatch.undo()
+        # The flush replaces the WAL with a table that is missing from the checkpoint's file list.
+        store.engine.flush()
+        link(source, target)
 
     fill(people, 100)
-    monkeypatch.setattr(os, "link", flushing(os.link))
-    monkeypatch.setattr(shutil, "copyfile", flushing(shutil.copyfile))
-    store.create_checkpoint(tmp_path / "cp", durable=False)
+    pending = store.begin_checkpoint(tmp_path / "cp")
+    pending.link_tables()
+    monkeypatch.setattr(os, "link", flush_and_link)
+    pending.complete()
     people.write(create("Person", name="later"))
     assert count_records(tmp_path / "cp") == 100
 
 
-def test_checkpoints_do_not_need_hard_links(people: Replica, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*_: object) -> None:
-        raise PermissionError
+def refuse_link(*_: object) -> None:
+    raise PermissionError
 
+
+@pytest.mark.parametrize("has_hard_links", [True, False])
+def test_checkpoint_includes_what_changed_after_its_tables_were_linked(
+    people: Replica, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_hard_links: bool
+) -> None:
+    if not has_hard_links:
+        monkeypatch.setattr(os, "link", refuse_link)
+    engine = people.state.store.engine
     fill(people, 100)
-    people.state.store.engine.flush()
-    people.write(create("Person", name="in the WAL"))
-    monkeypatch.setattr(os, "link", refuse)
-    people.state.store.create_checkpoint(tmp_path / "cp", durable=False)
-    assert count_records(tmp_path / "cp") == 101
+    engine.flush()
+    pending = people.state.store.begin_checkpoint(tmp_path / "cp")
+    pending.link_tables()
+    people.apply_ok(write(create("Person", name="in a new table", city="a")))
+    engine.compact_range(KeyRange(RECORDS, b"", b"\xff" * 20))
+    people.apply_ok(write(create("Person", name="in the WAL", city="b")))
+    pending.complete()
+    people.apply_ok(write(create("Person", name="later", city="c")))
+    assert count_records(tmp_path / "cp") == 102
+
+
+@pytest.mark.parametrize("has_hard_links", [True, False])
+def test_table_that_was_unfinished_at_first_is_complete_in_the_checkpoint(
+    people: Replica, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_hard_links: bool
+) -> None:
+    if not has_hard_links:
+        monkeypatch.setattr(os, "link", refuse_link)
+    table = people.state.store.engine.directory / "999999.sst"
+    table.write_bytes(b"begin")
+    pending = people.state.store.begin_checkpoint(tmp_path / "cp")
+    pending.link_tables()
+    with table.open("ab") as file:
+        file.write(b" and end")
+    pending.complete()
+    assert (tmp_path / "cp" / table.name).read_bytes() == b"begin and end"
+
+
+def test_manifest_that_rocksdb_has_just_replaced_is_no_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "CURRENT").write_text("MANIFEST-000001\n")
+    read_bytes = Path.read_bytes
+
+    def read_and_switch(path: Path) -> bytes:
+        content = read_bytes(path)
+        (tmp_path / "MANIFEST-000002").touch()
+        (tmp_path / "CURRENT").write_text("MANIFEST-000002\n")
+        return content
+
+    monkeypatch.setattr(Path, "read_bytes", read_and_switch)
+    assert find_manifest(tmp_path) == tmp_path / "MANIFEST-000002"
 
 
 def test_a_page_with_large_records_has_several_segments(tmp_path: Path) -> None:

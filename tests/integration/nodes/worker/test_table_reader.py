@@ -21,6 +21,7 @@ from quiesce_core.snapshot.manifest import Manifest, ManifestPosition
 from quiesce_core.snapshot.pages import SEGMENT_BYTES
 from quiesce_node.offline.restore import restore_node
 from quiesce_node.store import CheckpointReader, keys
+from quiesce_node.store.checkpoint import PendingCheckpoint
 from quiesce_node.store.engine import PAGES, RECORDS, Engine, KeyRange, write_table
 from quiesce_node.store.rocksdb_files import list_wal_files
 from quiesce_node.store.table_reader import TableReader
@@ -121,7 +122,7 @@ def test_pages_equal_those_of_rocksdb(steps: list[tuple[str, int]], seed: int) -
         with closing(store.engine):
             for step, cluster in steps:
                 getattr(store, step)(cluster)
-            store.engine.create_unsynced_checkpoint(checkpoint)
+            PendingCheckpoint(store.engine.directory, checkpoint).complete()
             # The checkpoint shares the write-ahead log, but must not see this.
             store.write(CLUSTERS[0])
             store.views.clear()
@@ -148,7 +149,7 @@ def test_logs_with_only_flushed_records_are_skipped(tmp_path: Path) -> None:
             engine.add_changes(batch, {RECORDS: {keys.RECORD.pack(DATABASE, 3, position << keys.PAGE_SHIFT): value}})
             engine.write(batch)
         until(lambda: engine.list_tables(RECORDS))
-        engine.create_unsynced_checkpoint(checkpoint)
+        PendingCheckpoint(engine.directory, checkpoint).complete()
 
     with closing(Engine(checkpoint, read_only=True, strict_wal=True)) as engine:
         list_wal_files(checkpoint)[0].write_bytes(b"reading this would fail")

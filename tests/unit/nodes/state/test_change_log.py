@@ -264,7 +264,7 @@ def test_column_family_exists_only_after_the_log_was_on(tmp_path: Path) -> None:
     store = replica.state.store
     assert CHANGES not in Rdict.list_cf(str(store.engine.directory))
     replica.apply_ok(set_change_log(), write(create("Person")))
-    store.create_checkpoint(tmp_path / "backup", durable=False)
+    store.create_checkpoint(tmp_path / "backup")
     copy_open_store(store.directory, tmp_path / "killed" / "store")
     replica.state.create_checkpoint(tmp_path / "transfer")
     with contextlib.closing(Engine(tmp_path / "backup", read_only=True, strict_wal=True)) as engine:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from quiesce.errors import DamagedStore, DiskFailed
+from quiesce_node.store.checkpoint import PendingCheckpoint
 from quiesce_node.store.engine import RECORDS, Engine
 from quiesce_node.store.verification import verify_store_file
 
@@ -22,7 +23,8 @@ def create_checkpoint(root: Path, records: int) -> Path:
         engine.delete_range(batch, RECORDS, b"x", b"y")
         engine.add_changes(batch, {RECORDS: {b"k%09d" % number: rng.randbytes(40) for number in range(records)}})
         engine.write(batch)
-        engine.create_checkpoint(root / "checkpoint")
+        engine.flush()
+        PendingCheckpoint(engine.directory, root / "checkpoint").complete()
     return root / "checkpoint"
 
 

@@ -12,9 +12,21 @@ import threading
 import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
-# The process id and the file descriptor.
-_MESSAGE = struct.Struct("ii")
+# The fields of `Sync`, with a file descriptor in place of the path.
+_MESSAGE = struct.Struct("iiii")
+
+
+class Sync(NamedTuple):
+    """An fsync that is about to begin."""
+
+    pid: int
+    path: Path
+    # Whether the calling thread holds Python's interpreter lock.
+    holds_gil: bool
+    # What that thread has last passed to `set_thread_marks` in the library.
+    thread_marks: int
 
 
 class SyncMonitor(socketserver.ThreadingUnixStreamServer):
@@ -31,19 +43,19 @@ class SyncMonitor(socketserver.ThreadingUnixStreamServer):
         subprocess.run(command, check=True, timeout=120)
         super().__init__(f"\0{name}", socketserver.BaseRequestHandler)
         self.library = library
-        self._observer: Callable[[Path], None] | None = None
+        self._observer: Callable[[Sync], None] | None = None
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def finish_request(self, request, client_address) -> None:
         # The process may have been killed meanwhile.
         with contextlib.suppress(OSError, struct.error):
-            pid, descriptor = _MESSAGE.unpack(request.recv(_MESSAGE.size))
+            pid, descriptor, holds_gil, thread_marks = _MESSAGE.unpack(request.recv(_MESSAGE.size))
             if observer := self._observer:
-                observer(Path(f"/proc/{pid}/fd/{descriptor}").readlink())
+                observer(Sync(pid, Path(f"/proc/{pid}/fd/{descriptor}").readlink(), bool(holds_gil), thread_marks))
 
     @contextlib.contextmanager
-    def observe(self, observer: Callable[[Path], None]) -> Iterator[None]:
-        """Call `observer` with the path of each fsync during the block. The fsync waits until the call returns."""
+    def observe(self, observer: Callable[[Sync], None]) -> Iterator[None]:
+        """Call `observer` for each fsync during the block. The fsync waits until the call returns."""
         self._observer = observer
         try:
             yield
@@ -58,14 +70,14 @@ class SyncMonitor(socketserver.ThreadingUnixStreamServer):
         ended = threading.Event()
         count = 0
 
-        def count_sync(path: Path) -> None:
+        def count_sync(sync: Sync) -> None:
             nonlocal count
-            if not fnmatch.fnmatch(str(path), pattern):
+            if not fnmatch.fnmatch(str(sync.path), pattern):
                 return
             with lock:
                 count += 1
                 if count == number:
-                    held.append(path)
+                    held.append(sync.path)
                     ended.wait()
 
         try:
