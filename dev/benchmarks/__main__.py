@@ -16,7 +16,7 @@ from pathlib import Path
 import click
 import pytest
 
-from dev.benchmarks import orientdb_cases, page
+from dev.benchmarks import housekeeping, orientdb_cases, page
 from dev.benchmarks.cases import CASES
 from dev.benchmarks.cgroups import LimitsUnavailable
 from dev.benchmarks.etcd.cluster import require_etcd
@@ -43,6 +43,7 @@ PEERS = {
     "postgresql": require_postgresql,
     "orientdb": orientdb_cases.require_orientdb,
     "restic": require_restic,
+    housekeeping.OLD_VERSION: housekeeping.require_old_version,
 }
 CASES_BY_NAME = {case.name: case for case in CASES}
 

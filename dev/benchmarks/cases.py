@@ -13,6 +13,7 @@ from dev.benchmarks import (
     backup_latency,
     backup_speed,
     drain,
+    housekeeping,
     links,
     orientdb_cases,
     request_rates,
@@ -323,6 +324,30 @@ _ORIENTDB = Case(
     ],
 )
 
+_HOUSEKEEPING = Case(
+    "housekeeping",
+    "Pauses for checkpoints",
+    housekeeping.measure,
+    minutes=2,
+    peers=[housekeeping.OLD_VERSION],
+    rows=[
+        Row(
+            "The applier's pauses for a checkpoint and its removal, with {table_files} table files",
+            "quiesce pause_ms",
+            f"{housekeeping.OLD_VERSION} pause_ms",
+            f"version {housekeeping.OLD_VERSION}",
+            10,
+        ),
+        Row(
+            f"Longest time without a write as a state transfer starts, with syncs of {housekeeping.SYNC_MS} ms",
+            "transfer gap_ms",
+            "control gap_ms",
+            "no transfer",
+            1 / 3,
+        ),
+    ],
+)
+
 # In the order of the table.
 CASES = [
     _FULL_BACKUPS,
@@ -331,6 +356,7 @@ CASES = [
     _BACKUP_LATENCY,
     _SCATTERED_CHANGES,
     _FAST_LINK,
+    _HOUSEKEEPING,
     _RESTORE_POINTS,
     _SMALL_UNDO,
     _LIVE_DIFF,

@@ -59,13 +59,15 @@ class Plan:
     series_records: int = 200_000
     # The data that crosses the link to a distant bucket.
     fast_link_mb: int = 500
+    # As many as a store of a terabyte has.
+    table_files: int = 10_000
 
 
 # Shows that the cases run. Its figures mean nothing.
 TRIAL = Plan(
     records=4_000, small_records=1_000, drain_records=40_000, rounds=2, long_rounds=2, load_s=1, cycles=2,
     series_backups=2, series_records=3_000, fast_link_mb=20, medium_records=2_000, huge_records=4_000,
-    request_records=1_000, undo_records=1_000, preloaded_records=4_000,
+    request_records=1_000, undo_records=1_000, preloaded_records=4_000, table_files=100,
 )  # fmt: skip
 
 

@@ -26,6 +26,7 @@ NAMES = {
     "postgresql": "PostgreSQL",
     "orientdb": "OrientDB",
     "restic": "restic",
+    "0.6.0": "Quiesce",
 }
 _HEADER = ["", "Quiesce", "compared with", "ratio (95 % interval)", "goal", "result"]
 

@@ -80,10 +80,8 @@ def wait_until_quiet() -> None:
 def start_preloaded_cluster(directory: Path, records: int) -> Iterator[PreloadedCluster]:
     """Yield a running cluster with this number of records. Afterwards, stop it and delete `directory`."""
     daemons = Cluster(directory)
-    database = _define_database()
-    [record_cluster] = next(definition.cluster_ids for definition in database.classes if definition.name == CLASS)
-    store = _load_store(directory / "loaded", database, record_cluster, records)
-    _create_nodes(daemons, store)
+    store, record_cluster = load_store(directory / "loaded", records)
+    create_nodes(daemons, store)
     with (
         daemons,
         daemons.client(timeout_s=TIMEOUT_S) as client,
@@ -91,6 +89,13 @@ def start_preloaded_cluster(directory: Path, records: int) -> Iterator[Preloaded
     ):
         yield PreloadedCluster(daemons, client, coordinator, records, record_cluster)
     shutil.rmtree(directory)
+
+
+def load_store(directory: Path, records: int) -> tuple[Path, int]:
+    """Create a store in `directory`. Return the directory of its RocksDB files, and the id of its record cluster."""
+    database = _define_database()
+    [record_cluster] = next(definition.cluster_ids for definition in database.classes if definition.name == CLASS)
+    return _load_store(directory, database, record_cluster, records), record_cluster
 
 
 def _scatter(position: int) -> int:
@@ -122,7 +127,7 @@ def _load_store(directory: Path, database: Database, record_cluster: int, record
     return loader.directory
 
 
-def _create_nodes(daemons: Cluster, store: Path) -> None:
+def create_nodes(daemons: Cluster, store: Path) -> None:
     """Create the data directory of each node, with hard links to the table files of `store`."""
     lineage = Lineage(generate_cluster_id(), daemons.name)
     members = daemons.members

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
-import subprocess
-import sys
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 
-from dev.harness.daemon import Daemon
+from dev.harness.builds import Build, VersionUnavailable, build_version
 from dev.harness.paths import ROOT
 from quiesce_node.levels import FIRST_LEVEL, LEVEL
 
@@ -24,34 +20,6 @@ sys.executable = {python!r}
 """
 
 
-class NoLastVersion(Exception):
-    """The last version cannot be built here. The message says why."""
-
-
-@dataclass(frozen=True, slots=True)
-class Build:
-    """A version that can be started."""
-
-    name: str
-    directory: Path = ROOT
-    python: str = sys.executable
-    environment: Mapping[str, str] = field(default_factory=dict)
-
-    def daemon(self, like: Daemon) -> Daemon:
-        """Return a process of this version with the arguments and the log of another one."""
-        environment = {**os.environ, **self.environment}
-        # A plain daemon is forked from a launcher, which has imported the code of this version already.
-        through = ["env"] if self.environment else []
-        return Daemon(
-            like.arguments,
-            like.log,
-            through=through,
-            directory=self.directory,
-            python=self.python,
-            environment=environment,
-        )
-
-
 def list_published_versions() -> dict[str, tuple[str, int]]:
     """Return the commit and the cluster level of each published version in CHANGELOG.md, the latest first."""
     rows = _RELEASED.findall((ROOT / "CHANGELOG.md").read_text())
@@ -62,22 +30,12 @@ def last_version() -> Build:
     """Build the last published version of CHANGELOG.md beside this one, unless that was done earlier.
 
     Raises:
-        NoLastVersion: there is none, it is too old for a rolling upgrade, or the clone lacks its commit.
+        VersionUnavailable: there is none, it is too old for a rolling upgrade, or the clone lacks its commit.
     """
     version, (commit, level) = next(iter(list_published_versions().items()), ("", ("", 0)))
     if level < FIRST_LEVEL:
-        raise NoLastVersion("no published version can run in a cluster with this one")
-    if _git("cat-file", "-e", f"{commit}^{{commit}}") != 0:
-        raise NoLastVersion(f"this clone lacks the commit of version {version}: git fetch --unshallow")
-    directory = ROOT / "build" / version
-    if not directory.exists():
-        _git("worktree", "prune")
-        if _git("worktree", "add", "--detach", str(directory), commit) != 0:
-            raise NoLastVersion(f"git cannot check out version {version} in {directory}")
-    print(f"Building version {version} in {directory}. The first time takes some minutes.", flush=True)
-    if subprocess.run(["make", "build"], cwd=directory, check=False).returncode != 0:
-        raise NoLastVersion(f"version {version} cannot be built")
-    return Build(version, directory, str(directory / ".venv" / "bin" / "python"))
+        raise VersionUnavailable("no published version can run in a cluster with this one")
+    return build_version(version, commit)
 
 
 def next_version(scratch: Path) -> Build:
@@ -99,7 +57,3 @@ def _at_start(scratch: Path, code: str) -> dict[str, str]:
     scratch.mkdir()
     (scratch / "sitecustomize.py").write_text(code)
     return {"PYTHONPATH": str(scratch)}
-
-
-def _git(*arguments: str) -> int:
-    return subprocess.run(["git", *arguments], cwd=ROOT, stderr=subprocess.DEVNULL, check=False).returncode

@@ -11,11 +11,11 @@ import hypothesis
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 
+from dev.harness.builds import Build
 from dev.harness.paths import ROOT
 from quiesce.internal.v1.peer_pb2 import Command, LogEntry, Outcome
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_node.levels import get_required_level
-from tests.compat.upgrade.builds import Build
 from tests.support.nodes.hostile_commands import COMMANDS, prelude
 
 _LOGS = 100

@@ -8,8 +8,8 @@ import subprocess
 import time
 from pathlib import Path
 
+from dev.harness.builds import Build
 from quiesce.errors import NodeBelowLevel
-from tests.compat.upgrade.builds import Build
 from tests.robustness.crashes.harness import CrashHarness, InvariantViolated
 
 _SERVES_S = 90.0

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.builds import Build
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
 from dev.harness.paths import ROOT
@@ -15,7 +16,6 @@ from quiesce import Client
 from quiesce.errors import ConstraintViolated, DuplicateKey, InvalidDocument, InvalidSchemaChange
 from quiesce.v1.databases_pb2 import IndexDefinition, IndexField, SchemaChange
 from quiesce_node.levels import LEVEL
-from tests.compat.upgrade.builds import Build
 from tests.compat.upgrade.replay import differences, made_logs
 from tests.support.e2e.pythons import python_with_quiesce
 from tests.support.nodes import entries

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.builds import Build, VersionUnavailable
 from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
@@ -23,7 +24,7 @@ from tests.compat.upgrade.rolling import Upgrade
 from tests.robustness.crashes.harness import CrashHarness
 
 SEED = int(os.environ.get("SEED") or 1)
-THIS = builds.Build("this")
+THIS = Build("this")
 TOO_OLD_ARCHIVE = get_archive_path("0c82c39b")
 
 
@@ -50,7 +51,7 @@ def test_rolling_upgrade_to_the_next_level(tmp_path: Path, rollback_count: int) 
 def test_rolling_upgrade_from_the_last_published_version(tmp_path: Path) -> None:
     try:
         last = builds.last_version()
-    except builds.NoLastVersion as error:
+    except VersionUnavailable as error:
         pytest.skip(str(error))
     _, last_level = builds.list_published_versions()[last.name]
     assert not differences(made_logs(SEED, last_level), last, THIS)

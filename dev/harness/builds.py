@@ -1,0 +1,64 @@
+"""Builds an earlier version beside this one, and runs daemons of it."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from dev.harness.daemon import Daemon
+from dev.harness.paths import ROOT
+
+
+class VersionUnavailable(Exception):
+    """A version cannot be built here. The message says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class Build:
+    """A version that can be started."""
+
+    name: str
+    directory: Path = ROOT
+    python: str = sys.executable
+    environment: Mapping[str, str] = field(default_factory=dict)
+
+    def daemon(self, like: Daemon) -> Daemon:
+        """Return a process of this version with the arguments and the log of another one."""
+        environment = {**os.environ, **self.environment}
+        # A plain daemon is forked from a launcher, which has imported the code of this version already.
+        through = ["env"] if self.environment else []
+        return Daemon(
+            like.arguments,
+            like.log,
+            through=through,
+            directory=self.directory,
+            python=self.python,
+            environment=environment,
+        )
+
+
+def build_version(version: str, commit: str) -> Build:
+    """Build a commit in `build/VERSION`, unless that was done earlier.
+
+    Raises:
+        VersionUnavailable: the clone lacks the commit, or the build failed.
+    """
+    if _git("cat-file", "-e", f"{commit}^{{commit}}") != 0:
+        raise VersionUnavailable(f"this clone lacks the commit of version {version}: git fetch --unshallow")
+    directory = ROOT / "build" / version
+    if not directory.exists():
+        _git("worktree", "prune")
+        if _git("worktree", "add", "--detach", str(directory), commit) != 0:
+            raise VersionUnavailable(f"git cannot check out version {version} in {directory}")
+    print(f"Building version {version} in {directory}. The first time takes some minutes.", flush=True)
+    if subprocess.run(["make", "build"], cwd=directory, check=False).returncode != 0:
+        raise VersionUnavailable(f"version {version} cannot be built")
+    return Build(version, directory, str(directory / ".venv" / "bin" / "python"))
+
+
+def _git(*arguments: str) -> int:
+    return subprocess.run(["git", *arguments], cwd=ROOT, stderr=subprocess.DEVNULL, check=False).returncode
