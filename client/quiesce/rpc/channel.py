@@ -91,4 +91,6 @@ async def wait_for_pending_results() -> None:
     """
     async with grpc.aio.insecure_channel("127.0.0.1:1") as idle_channel:
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(idle_channel.wait_for_state_change(grpc.ChannelConnectivity.READY), _FLUSH_TIMEOUT_S)
+            # Before Python 3.12, `asyncio.wait_for` loses a cancellation that coincides with the result (gh-86296).
+            async with asyncio.timeout(_FLUSH_TIMEOUT_S):
+                await idle_channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
