@@ -26,7 +26,7 @@ from quiesce.records import create
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_node.store import keys
-from quiesce_node.store.engine import RECORDS, Engine, write_table
+from quiesce_node.store.engine import RECORDS, Engine, open_table_writer
 
 # The last version whose applier linked and removed all files of a checkpoint.
 OLD_VERSION = "0.6.0"
@@ -85,7 +85,8 @@ def _create_store_with_tables(directory: Path, table_count: int) -> Path:
     paths = [directory / f"{number}.sst" for number in range(table_count)]
     for position, path in enumerate(paths, 1):
         key = keys.RECORD.pack(_DATABASE_ID, record_cluster, position)
-        write_table(path, [[(key, keys.RECORD_HEADER.pack(1, 1))]])
+        with open_table_writer(path) as add_entries:
+            add_entries([(key, keys.RECORD_HEADER.pack(1, 1))])
     with closing(Engine(store)) as engine:
         engine.ingest_tables(RECORDS, paths)
     return store

@@ -269,7 +269,7 @@ KEYS = (
     ConfigKey("cache_size", _parse_memory_size, "64MiB", "Size of the store's block cache.", SIZE, rare=True),
     ConfigKey(
         "restore_workers", make_integer_parser(0, 64), 0,
-        "Number of processes that load a snapshot during a restore. 0 means one per CPU, up to 4.", rare=True,
+        "Number of processes that load a snapshot during a restore. 0 means one per CPU, up to 8.", rare=True,
     ),
     ConfigKey(
         "disk_reserve", _parse_optional_size, "",

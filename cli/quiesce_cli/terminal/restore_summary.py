@@ -47,7 +47,10 @@ def describe_cluster_after_failure(statuses: list[NodeStatus], member_count: int
         state = describe_partial_cluster(finished_ids, member_count)
     else:
         state = "The restore did not finish, and the new cluster is not running"
-    return f"{state}. The nodes keep their downloads, so do not wipe them. Run the same command again to continue."
+    return (
+        f"{state}. Do not wipe the nodes. They keep their downloads, as far as they have free space. Run the same "
+        "command again to continue."
+    )
 
 
 class RestoreSummary:

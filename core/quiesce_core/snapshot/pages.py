@@ -24,6 +24,7 @@ from google.protobuf import json_format
 
 from quiesce.errors import SnapshotTooLarge, SnapshotUnreadable
 from quiesce.v1.databases_pb2 import Database, DatabaseState, IdAllocation
+from quiesce_core._native import segment_digest
 from quiesce_core.snapshot.containers import MAX_PACK_BYTES, MAX_SEGMENT_BYTES, MalformedObject, decompress_frame
 
 # A page is an aligned range of this many positions in one record cluster.
@@ -315,6 +316,26 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
     def has_key_owners(self) -> bool:
         """Whether the segment is an owner page."""
         return self.cluster == DATABASE_PAGE and self.page > 0
+
+
+def describe_segment(
+    cluster: int, page: int, segment: int, raw: bytes, checksum: bytes = b"", *, database: int = 0
+) -> SegmentRow:
+    """Return a row for a segment that is not stored in a pack. Raises MalformedObject if it has no valid header."""
+    return SegmentRow(
+        database=database,
+        cluster=cluster,
+        page=page,
+        segment=segment,
+        digest=segment_digest(raw),
+        records=0 if cluster == DATABASE_PAGE else parse_record_count(raw),
+        raw_length=len(raw),
+        pack=0,
+        offset=0,
+        stored_length=0,
+        stamp=0,
+        checksum=checksum,
+    )
 
 
 # The location of a frame in a pack, with the digest and length of its content.

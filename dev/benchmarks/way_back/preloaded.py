@@ -8,14 +8,16 @@ from __future__ import annotations
 import os
 import shutil
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from random import Random
 
-from dev.benchmarks.records import CLASS, DATABASE, body, build_changed_body
-from dev.harness.cluster import Cluster
+from dev.benchmarks.records import CLASS, DATABASE, RECORD_BYTES, body, build_changed_body
+from dev.harness.cluster import Cluster, set_variables
+from dev.harness.paths import ROOT
 from dev.harness.reference_segments import encode_segments
 from quiesce import RID, Client
 from quiesce.client import Coordinator
@@ -30,13 +32,15 @@ from quiesce.v1.databases_pb2 import (
     SchemaChange,
 )
 from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT
+from quiesce_core.daemon.process_pool import ProcessPool, TaskParent
 from quiesce_core.schema.changes import build_new_database, change_schema
 from quiesce_core.snapshot.lineage import Lineage, generate_cluster_id
+from quiesce_core.snapshot.pages import PAGE_POSITIONS
 from quiesce_node.data_directory import DataDirectory, NodeIdentity, write_identity
 from quiesce_node.offline.salvage import clone_store_directory
 from quiesce_node.raft import initialise_log
 from quiesce_node.store import StoreLoader
-from quiesce_node.store.restore_workers import start_restore_workers
+from quiesce_node.store.table_writers import ClusterKey, LoadTarget, WrittenRecords, open_record_writer
 
 TIMEOUT_S = 1_200
 # The log position of the loaded store.
@@ -60,7 +64,7 @@ class PreloadedCluster:
         """Give randomly chosen records new texts, in one write."""
         positions = random.sample(range(self.records), count)
         operations = [
-            update(RID(self.record_cluster, position), build_changed_body(_scatter(position), random))
+            update(RID(self.record_cluster, position), build_changed_body(scatter(position), random))
             for position in positions
         ]
         self.client.database(DATABASE).write(operations)
@@ -77,10 +81,10 @@ def wait_until_quiet() -> None:
 
 
 @contextmanager
-def start_preloaded_cluster(directory: Path, records: int) -> Iterator[PreloadedCluster]:
+def start_preloaded_cluster(directory: Path, records: int, *, as_vertices: bool = False) -> Iterator[PreloadedCluster]:
     """Yield a running cluster with this number of records. Afterwards, stop it and delete `directory`."""
     daemons = Cluster(directory)
-    store, record_cluster = load_store(directory / "loaded", records)
+    store, record_cluster = load_store(directory / "loaded", records, as_vertices=as_vertices)
     create_nodes(daemons, store)
     with (
         daemons,
@@ -91,25 +95,25 @@ def start_preloaded_cluster(directory: Path, records: int) -> Iterator[Preloaded
     shutil.rmtree(directory)
 
 
-def load_store(directory: Path, records: int) -> tuple[Path, int]:
+def load_store(directory: Path, records: int, *, as_vertices: bool = False) -> tuple[Path, int]:
     """Create a store in `directory`. Return the directory of its RocksDB files, and the id of its record cluster."""
-    database = _define_database()
+    database = _define_database(super_classes=["V"] if as_vertices else [])
     [record_cluster] = next(definition.cluster_ids for definition in database.classes if definition.name == CLASS)
     return _load_store(directory, database, record_cluster, records), record_cluster
 
 
-def _scatter(position: int) -> int:
+def scatter(position: int) -> int:
     """Return the unique key of a record. The modulus is prime, so no two positions below it get the same key."""
     return position * 2_654_435_761 % 1_000_000_007
 
 
-def _define_database() -> Database:
+def _define_database(super_classes: list[str]) -> Database:
     empty = build_new_database(DATABASE, 1, importing=False)
     field = IndexField(name="number", key_type="LONG", by=IndexField.BY_VALUE)
     index = IndexDefinition(name=f"{CLASS}.number", type="UNIQUE", class_name=CLASS, fields=[field], maintained=True)
     number = CreateProperty(class_name=CLASS, property=PropertyDefinition(name="number", type="LONG"))
     changes = [
-        SchemaChange(create_class=ClassDefinition(name=CLASS)),
+        SchemaChange(create_class=ClassDefinition(name=CLASS, super_classes=super_classes)),
         SchemaChange(create_property=number),
         SchemaChange(create_index=index),
     ]
@@ -118,13 +122,27 @@ def _define_database() -> Database:
 
 def _load_store(directory: Path, database: Database, record_cluster: int, records: int) -> Path:
     """Create a store in `directory`, and return the directory of its RocksDB files."""
-    rows = ((position, 1, RECORD_KIND_DOCUMENT, body(_scatter(position))) for position in range(records))
-    with start_restore_workers(2, on_wait=lambda: None) as workers:
+    # The workers import this module, which is not installed.
+    with set_variables(PYTHONPATH=str(ROOT)):
+        workers = ProcessPool(__name__, 2)
+    with closing(workers):
         loader = StoreLoader(directory, workers=workers)
         loader.add_database(database)
-        loader.load_records(database.id, record_cluster, encode_segments(rows))
+        pages = [range(first, min(first + PAGE_POSITIONS, records)) for first in range(0, records, PAGE_POSITIONS)]
+        page_ranges = workers.split_work(pages, lambda positions: len(positions) * RECORD_BYTES)
+        write = partial(_write_records, loader.describe_target(), (database.id, record_cluster))
+        for written in workers.run([partial(write, page_range) for page_range in page_ranges]):
+            loader.add_records(written)
         loader.finish(_LOG_INDEX, _LOG_TERM)
     return loader.directory
+
+
+def _write_records(target: LoadTarget, cluster: ClusterKey, pages: Sequence[range], _: TaskParent) -> WrittenRecords:
+    rows = ((position, 1, RECORD_KIND_DOCUMENT, body(scatter(position))) for page in pages for position in page)
+    with open_record_writer(target) as writer:
+        for page, raw in encode_segments(rows):
+            writer.add_segment(cluster, page, raw)
+    return writer.written
 
 
 def create_nodes(daemons: Cluster, store: Path) -> None:

@@ -6,9 +6,9 @@ It reports them to `IndexBuilder` as steps, which are `BuildIndex` commands that
 from __future__ import annotations
 
 from collections.abc import Generator
-from contextlib import closing
 from functools import partial
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 
 from quiesce.errors import DuplicateKey, InvalidDocument
 from quiesce.indexing import plan_index
@@ -21,7 +21,7 @@ from quiesce_node.store import keys
 from quiesce_node.store.checkpoint_reader import SnapshotReader
 from quiesce_node.store.engine import Engine
 from quiesce_node.store.index_entries import check_key_work
-from quiesce_node.store.index_sort import BATCH_BYTES, IndexSorter
+from quiesce_node.store.index_sort import BATCH_BYTES, IndexMerger, IndexSorter
 from quiesce_node.store.metadata import load_state
 
 
@@ -58,7 +58,8 @@ def iter_build_steps(
     entry_count = 0
     build_step = partial(BuildIndex, database_id=schema.id, index_id=index.id)
     try:
-        with closing(IndexSorter(directory)) as sorter:
+        with NamedTemporaryFile(dir=directory) as sort_file:
+            sorter = IndexSorter(Path(sort_file.name))
             for cluster in sorted(schema.list_cluster_ids(definition.class_name)):
                 key_prefix = keys.CLUSTER.pack(schema.id, cluster)
                 for page, raw, count in reader.iter_verified_segments(schema.id, cluster):
@@ -69,7 +70,7 @@ def iter_build_steps(
                     record_count += count
                     yield build_step(records_read=record_count)
 
-            for batch in sorter.iter_batches(index, step_bytes):
+            for batch in IndexMerger(sorter.finish()).iter_batches(index, step_bytes):
                 entry_count += len(batch)
                 yield build_step(
                     records_read=record_count, entries_added=entry_count, keys=list(batch), values=list(batch.values())

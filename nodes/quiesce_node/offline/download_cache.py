@@ -130,9 +130,12 @@ class DownloadCache:
             return is_old
 
     def close(self) -> None:
-        """Stop writing to the cache. Existing files are kept."""
+        """Stop writing to the cache. Existing files are kept. If there are none, the directory is removed."""
         with self._lock:
             self._is_closed = True
+            # A full disk evicts everything, and an empty directory must not be mistaken for kept downloads.
+            with contextlib.suppress(OSError):
+                self._directory.rmdir()
 
     def _evict_until_free(self, needed_bytes: int) -> bool:
         while read_free_bytes(self._directory) < MIN_FREE_BYTES + needed_bytes:

@@ -3,8 +3,9 @@
 `restore_node` creates one node. It is called by a daemon that is waiting for a restore (`restore_mode.py`), and by
 `restore_local_cluster`, which creates all nodes of a cluster on this machine. The steps are:
 
-1. Pin the snapshot, and merge the archived changes into its pages (`SnapshotLoad.merge_changes`).
-2. Load the records into a new store, verifying every segment, and build the indexes (`load_store`).
+1. Pin the snapshot, and collect the archived changes.
+2. Load the records into a new store, verifying every segment and merging the changes, and build the indexes
+   (`load_store`). Worker processes share this step and the next one: see `restore_workers.py`.
 3. Read the store back, and compare it with the recovery point. See docs/formats/snapshot.md, "Restore".
 4. Create the Raft log, and finally the identity file, which makes the directory a valid node.
 
@@ -20,13 +21,11 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import groupby, islice
 from pathlib import Path
-from typing import Protocol
 
 import msgspec
 import structlog
@@ -43,6 +42,7 @@ from quiesce.errors import (
     QuiesceError,
     build_disk_error,
 )
+from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, ArchiveCursor, Replication, StandbySource
@@ -52,10 +52,11 @@ from quiesce_core._native import merge_segments
 from quiesce_core.base import event_log
 from quiesce_core.base.cgroups import count_usable_cores
 from quiesce_core.base.durable_files import make_directories, sync_directory, sync_path
+from quiesce_core.daemon.process_pool import ProcessPool
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.snapshots.names import find_snapshot
-from quiesce_core.repository.snapshots.pack_reads import Segment
+from quiesce_core.repository.snapshots.point_pages import PointPage
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase, pin_base_snapshot
 from quiesce_core.repository.snapshots.restore_check import check_exclusions, read_restored_accounts
 from quiesce_core.repository.storage import storage
@@ -70,8 +71,6 @@ from quiesce_core.schema.system import (
     SYSTEM,
     build_document_class_changes,
 )
-from quiesce_core.snapshot.checksums import sum_checksums
-from quiesce_core.snapshot.containers import compute_digest
 from quiesce_core.snapshot.lineage import Lineage, generate_cluster_id
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 from quiesce_core.snapshot.pages import (
@@ -82,9 +81,10 @@ from quiesce_core.snapshot.pages import (
     KeyOwner,
     PageTable,
     SegmentRow,
+    TableDatabase,
     compute_table_content_id,
+    describe_segment,
     encode_database_segments,
-    get_position_range,
 )
 from quiesce_node.data_directory import DataDirectory, NodeIdentity, require_identity, write_identity
 from quiesce_node.offline.cluster_layout import (
@@ -96,18 +96,27 @@ from quiesce_node.offline.cluster_layout import (
     write_layout,
 )
 from quiesce_node.offline.download_cache import DownloadCache
+from quiesce_node.offline.restore_workers import (
+    DatabaseUnreadable,
+    LoadProgress,
+    PackSource,
+    StoredPage,
+    count_progress_rows,
+    digest_pages,
+    load_pages,
+    start_restore_workers,
+)
 from quiesce_node.raft import INDEX_STEP, initialise_log
 from quiesce_node.store import CheckpointReader, StoreLoader, keys
-from quiesce_node.store.loader import UnfitIndex
-from quiesce_node.store.restore_workers import PageSegment, start_restore_workers
-from quiesce_node.worker.walk import compute_store_table
+from quiesce_node.store.loader import PageSegment
+from quiesce_node.store.table_writers import UnfitIndex
 
 _log = structlog.get_logger("restore")
 _IGNORED_FILES = frozenset(("lost+found", LOCK_FILE))
 # With less data than this per worker, starting another worker costs more time than it saves.
 BYTES_PER_WORKER = 64 << 20
-# A single process reads the snapshot for all workers, and cannot keep more than this many busy.
-_MAX_DEFAULT_WORKERS = 4
+# Each worker needs memory of its own, and a container may see many more cores than its memory limit was planned for.
+_MAX_DEFAULT_WORKERS = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,12 +164,12 @@ def restore_node(
         node_id: this node's id in `members`.
         cluster_id: the id of the new cluster.
         members: the addresses of all nodes of the new cluster, by node id.
-        progress: called after every segment. It may raise an error to cancel the restore.
+        progress: called frequently, also while a worker hangs. It may raise an error to cancel the restore.
         exclusions: the parts of the snapshot to leave out.
         cluster_name: defaults to the name of the snapshot's cluster.
         with_users: also load the user accounts. Otherwise they are only verified.
         until: also apply the archived changes up to this position, as returned by `resolve_target`.
-        workers: the maximum number of worker processes. 0 means one per CPU, up to 4.
+        workers: the maximum number of worker processes. 0 means one per CPU, up to 8.
         standby: make the cluster a standby that follows this archive.
         downloads: the cache that preserves downloads across attempts.
         restored_by: the restore request, which is saved in the node's identity.
@@ -197,7 +206,6 @@ def restore_node(
                 until=until, temporary_directory=data_directory, on_progress=lambda: report_progress(current)
             )
             load = SnapshotLoad(point, current, report_progress)
-            load.merge_changes()
             if standby is not None:
                 load.replication = _build_standby_state(standby, load.manifest, position)
             return load_store(data, load, node_id, with_users=with_users, workers=workers)
@@ -267,7 +275,6 @@ def load_store(
 
     See `restore_node` for `with_users`, `workers` and the errors.
     """
-    snapshot = load.point.snapshot
     manifest = load.manifest
     # Start the new Raft log far beyond the old one, so that old and new log indexes cannot be confused.
     index = manifest.log_position.index + INDEX_STEP
@@ -275,19 +282,16 @@ def load_store(
     load.progress.node_id = node_id
     accounts = load.accounts if with_users else []
     max_workers = workers or min(count_usable_cores(), _MAX_DEFAULT_WORKERS)
-    worker_count = min(max_workers, 1 + snapshot.totals.bytes_raw // BYTES_PER_WORKER)
+    worker_count = min(max_workers, 1 + load.estimated_bytes // BYTES_PER_WORKER)
 
-    with start_restore_workers(worker_count, load.report_progress) as pool:
+    with start_restore_workers(load.point, worker_count, load.report_progress) as pool:
         loader = StoreLoader(data.store, manifest.source.next_database, pool)
         with closing(loader):
             loader.add_accounts(accounts)
             if load.replication is not None:
                 loader.set_replication(load.replication)
-            _fill_store(loader, load, index, term)
-    with CheckpointReader(loader.directory) as reader:
-        if reader.list_accounts() != accounts:
-            raise DamagedStore(path=data.store, detail="its users differ from the users in the snapshot")
-        table = read_back_store(reader, load, data.store, worker_count)
+            _fill_store(loader, load, pool, index, term)
+        table = read_back_store(loader.directory, load, pool, accounts)
 
     if load.point.has_changes:
         # The archived changes altered the data, so the snapshot's content id no longer applies.
@@ -305,7 +309,7 @@ def load_store(
     )
 
 
-def _fill_store(loader: StoreLoader, load: SnapshotLoad, index: int, term: int) -> None:
+def _fill_store(loader: StoreLoader, load: SnapshotLoad, workers: ProcessPool, index: int, term: int) -> None:
     """Load the databases, build their indexes, and set the store's Raft log position to `index` and `term`.
 
     A snapshot does not contain the internal `system` database, so it is recreated from the policies and repositories
@@ -313,7 +317,7 @@ def _fill_store(loader: StoreLoader, load: SnapshotLoad, index: int, term: int) 
     """
     snapshot = load.point.snapshot
     try:
-        load.run(loader)
+        load.run(loader, workers)
         if snapshot.policies is not None or snapshot.repositories or load.replication is not None:
             # Use the lowest free id. The old cluster also spent an id on `system`, and allocating a new one would
             # shift the ids of databases that are created later.
@@ -331,19 +335,38 @@ def _fill_store(loader: StoreLoader, load: SnapshotLoad, index: int, term: int) 
     load.report_index_progress(entries - system_entries)
 
 
-def read_back_store(reader: CheckpointReader, load: SnapshotLoad, path: Path, cores: int) -> PageTable:
-    """Read a restored store as a backup would, and return its digests. Raises the errors of `load.compare_store`."""
-    read_table = partial(
-        compute_store_table, reader, lambda counts: load.report_check_progress(counts.records), cores=cores
-    )
-    table = read_table(tables=reader.open_table_reader())
+def read_back_store(directory: Path, load: SnapshotLoad, workers: ProcessPool, accounts: list[Account]) -> PageTable:
+    """Read the restored RocksDB directory as a backup would, and return its digests.
+
+    Raises:
+        DatabaseNotRestored, DamagedStore: the store differs from the recovery point, or its users from `accounts`.
+    """
+    store_path = directory.parent
+    pages = []
+    with CheckpointReader(directory) as reader:
+        if reader.list_accounts() != accounts:
+            raise DamagedStore(path=store_path, detail="its users differ from the users in the snapshot")
+        databases = [TableDatabase(database.name, database.id) for database in reader.list_databases()]
+        for number, database in enumerate(databases):
+            pages.append(StoredPage(number, DATABASE_PAGE, 0))
+            pages += (StoredPage(number, cluster, page) for cluster, page, _ in reader.iter_page_stamps(database.id))
+    page_ranges = workers.split_work(pages, lambda _: load.estimated_bytes // len(pages))
+
+    def read_table(*, use_table_reader: bool) -> PageTable:
+        load.progress.records_checked = 0
+        load.report_checked_records([])
+        tasks = [partial(digest_pages, directory, part, use_table_reader=use_table_reader) for part in page_ranges]
+        rows = [row for rows in workers.run(tasks, load.report_checked_records) for row in rows]
+        return PageTable(databases, [], rows)
+
+    table = read_table(use_table_reader=True)
     try:
-        load.compare_store(path, table)
+        load.compare_store(store_path, table)
     except QuiesceError as error:
         # A mistake of the table reader must not prevent a restore.
         event_log.warning("checking the restored store again, through RocksDB", reason=error.message())
-        table = read_table()
-        load.compare_store(path, table)
+        table = read_table(use_table_reader=False)
+        load.compare_store(store_path, table)
     return table
 
 
@@ -367,12 +390,12 @@ def write_log_and_identity(data: DataDirectory, manifest: Manifest, identity: No
 class SnapshotLoad:
     """Feeds the databases and records of a recovery point to a store loader, and tracks the progress.
 
-    Call `merge_changes`, then `run`, and finally `compare_store`.
+    Call `run`, and then `compare_store`.
 
     Args:
         point: the snapshot and the archived changes to load.
         progress: updated in place. Its `exclusions` specify what to leave out.
-        on_progress: called after every segment. It may raise an error to cancel the load.
+        on_progress: called frequently. It may raise an error to cancel the load.
 
     Raises:
         InvalidRequest: an excluded database or index is not in the snapshot.
@@ -401,37 +424,72 @@ class SnapshotLoad:
         # The loaded databases, by id.
         self._databases: dict[int, SnapshotDatabase] = {}
 
-    def merge_changes(self) -> None:
-        """Merge any archived changes into the snapshot's pages, which determines the segments to load.
+        self._pages = [page for name in self._names for page in point.list_record_pages(name)]
+        self.estimated_bytes = sum(page.estimate_bytes() for page in self._pages)
+        # The metadata pages count as done from the start, because they are not loaded as records.
+        snapshot_rows = (row for name in self._names for row in point.list_snapshot_rows(name))
+        progress.pages_done = sum(row.cluster == DATABASE_PAGE for row in snapshot_rows)
+        progress.pages_total = progress.pages_done + sum(map(count_progress_rows, self._pages))
 
-        Raises:
-            DamagedObject: an object is missing or damaged.
-            ChangesDoNotFit: the result does not match the checksums recorded by the nodes.
-        """
-        for name in self._names:
-            with self._add_exclusion_hint(name):
-                self._rows[name] = self.point.list_rows(name)
-        self.progress.pages_total = sum(map(len, self._rows.values()))
-
-    def run(self, loader: RecordLoader) -> None:
-        """Pass all databases and records to the loader.
+    def run(self, loader: StoreLoader, workers: ProcessPool) -> None:
+        """Add all databases to the loader, and let the workers write their records.
 
         Raises:
             DamagedObject: an object is missing or damaged. The data loaded so far must be discarded.
+            ChangesDoNotFit: the merged pages do not match the checksums recorded by the nodes.
             InvalidDatabaseName: the snapshot contains a name that no node could have written.
         """
-        # Read all databases in one pass, so that small databases share download requests.
+        definitions = self._add_databases(loader)
+        merged_rows = self._load_pages(loader, workers)
+        for definition in definitions:
+            with self._add_exclusion_hint(definition.name):
+                rows = self.point.complete_rows(definition.name, merged_rows[definition.id])
+            if len(definition.indexes) < len(self._databases[definition.id].definition.indexes):
+                rows = _adjust_metadata_rows(rows, definition)
+            self._rows[definition.name] = rows
+
+    def _add_databases(self, loader: StoreLoader) -> list[Database]:
+        """Add the databases without their excluded indexes, and return these definitions."""
+        definitions = []
+        # Read all definitions in one pass, so that small databases share download requests.
         databases = self.point.open_databases(self._names)
-        segments = self.point.read_segments(
-            [row for rows in self._rows.values() for row in rows if row.cluster != DATABASE_PAGE]
-        )
         for name in self._names:
             with self._add_exclusion_hint(name):
                 check_database_name(name)
-                self._load_database(loader, next(databases), segments)
+                database = next(databases)
+            definition = Database()
+            definition.CopyFrom(database.definition)
+            for index in database.definition.indexes:
+                if f"{name}/{index.name}" in self.progress.exclusions.indexes:
+                    definition.indexes.remove(index)
+            self._databases[loader.add_database(definition)] = database
+            definitions.append(definition)
+            self.report_progress()
+        return definitions
+
+    def _load_pages(self, loader: StoreLoader, workers: ProcessPool) -> dict[int, list[SegmentRow]]:
+        """Give each task a range of record pages. Return the new rows of the changed pages, by database id."""
+        source = PackSource(self.point.repository.location, self.point.snapshot, self.point.table.packs)
+        target = loader.describe_target()
+        page_ranges = workers.split_work(self._pages, PointPage.estimate_bytes)
+        tasks = [partial(load_pages, source, pages, target) for pages in page_ranges]
+        self.progress.bytes_read = self.point.bytes_read
+        try:
+            results = workers.run(tasks, self._report_loaded_pages)
+        except DatabaseUnreadable as failure:
+            name = self._databases[failure.database_id].definition.name
+            with self._add_exclusion_hint(name), self.point.explain_deletion():
+                raise failure.error from None
         if self.progress.pages_done != self.progress.pages_total:
             loaded = f"{self.progress.pages_done} of {self.progress.pages_total}"
-            raise AssertionError(f"the loader took {loaded} segments")
+            raise AssertionError(f"the workers loaded {loaded} segments")
+
+        merged_rows: dict[int, list[SegmentRow]] = {database_id: [] for database_id in self._databases}
+        for result in results:
+            loader.add_records(result.written)
+            for database_id, rows in result.merged_rows.items():
+                merged_rows[database_id] += rows
+        return merged_rows
 
     def read_key_owners(self, database_id: int, index_id: int) -> Iterator[list[KeyOwner]]:
         """Yield which record owns each key of a dictionary index, one page at a time. Raises DamagedObject."""
@@ -471,71 +529,18 @@ class SnapshotLoad:
         self.progress.index_entries = entry_count
         self.report_progress()
 
-    def report_check_progress(self, record_count: int) -> None:
-        """Report how many records were read back."""
+    def report_checked_records(self, record_counts: list[int]) -> None:
+        """Report that further records were read back."""
         self.progress.step = RestoreStep.RESTORE_STEP_CHECK
-        self.progress.records_checked = record_count
+        self.progress.records_checked += sum(record_counts)
         self.report_progress()
 
-    def _load_database(self, loader: RecordLoader, database: SnapshotDatabase, segments: Iterator[Segment]) -> None:
-        """Load one database, consuming its records from the front of the shared `segments` iterator."""
-        rows = self._rows[database.definition.name]
-        definition = Database()
-        definition.CopyFrom(database.definition)
-        self._exclude_indexes(definition)
-        database_id = loader.add_database(definition)
-        self._databases[database_id] = database
-        for cluster, cluster_rows in groupby(rows, key=lambda row: row.cluster):
-            checksums = [row.checksum for row in cluster_rows]
-            if cluster == DATABASE_PAGE:
-                self._report_loaded_segments(len(checksums))
-            else:
-                # Each segment's checksum is verified when it is read, so the loader need not hash the records again.
-                cluster_segments = self._check_order(islice(segments, len(checksums)))
-                loader.load_records(database_id, cluster, cluster_segments, sum_checksums(checksums))
-
-    def _exclude_indexes(self, database: Database) -> None:
-        """Remove the indexes that this restore excludes from `database`, and from the expected contents of the store.
-
-        The restored store is verified against `self._rows`, the digests in the snapshot's page table. That check would
-        fail without two adjustments to the metadata rows (those of the pseudo record cluster DATABASE_PAGE):
-
-        * Page 0 is the database definition. It changes here, so its digests are recomputed.
-        * The other pages list the record that owns each DICTIONARY key. An excluded index's pages are dropped.
-        """
-        prefix = f"{database.name}/"
-        excluded_names = {
-            name.removeprefix(prefix) for name in self.progress.exclusions.indexes if name.startswith(prefix)
-        }
-        if not excluded_names:
-            return
-        for index in [index for index in database.indexes if index.name in excluded_names]:
-            database.indexes.remove(index)
-
-        definition_rows = [
-            SegmentRow(
-                database=0,
-                cluster=DATABASE_PAGE,
-                page=0,
-                segment=segment,
-                digest=compute_digest(raw),
-                records=0,
-                raw_length=0,
-                pack=0,
-                offset=0,
-                stored_length=0,
-                stamp=0,
-            )
-            for segment, (raw, _) in enumerate(encode_database_segments(database))
-        ]
-        # The high bits of an owner page's number are its index id.
-        remaining_index_ids = {index.id for index in database.indexes}
-        record_and_owner_rows = [
-            row
-            for row in self._rows[database.name]
-            if row.cluster != DATABASE_PAGE or row.page >> OWNER_PAGE_BITS in remaining_index_ids
-        ]
-        self._rows[database.name] = definition_rows + record_and_owner_rows
+    def _report_loaded_pages(self, items: list[LoadProgress]) -> None:
+        for item in items:
+            self.progress.pages_done += item.rows
+            self.progress.records += item.records
+            self.progress.bytes_read += item.bytes_read
+        self.report_progress()
 
     @contextmanager
     def _add_exclusion_hint(self, name: str) -> Iterator[None]:
@@ -560,40 +565,33 @@ class SnapshotLoad:
     def _has_damage(self, name: str, pack: int) -> bool:
         """Return whether a database has a damaged segment in a pack."""
         try:
-            rows = (row for row in self.point.list_rows(name) if any(frame.pack == pack for frame in row.frames))
+            rows = self.point.list_snapshot_rows(name)
+            rows = [row for row in rows if any(frame.pack == pack for frame in row.frames)]
             for _ in self.point.read_segments(rows):
                 pass  # Reading a segment verifies it.
         except DamagedObject:
             return True
         return False
 
-    def _check_order(self, segments: Iterable[Segment]) -> Iterator[PageSegment]:
-        """Yield a record cluster's segments and report progress. Raise an error if their records are out of order."""
-        next_position = 0
-        for segment in segments:
-            positions = get_position_range(segment.row.page, segment.raw)
-            if positions.start < next_position:
-                detail = "its records are out of order relative to an earlier segment"
-                raise self.point.build_segment_error(segment.row, detail)
-            next_position = positions.stop
-            yield segment.row.page, segment.raw
-            self.progress.records += segment.row.records
-            self._report_loaded_segments(1)
 
-    def _report_loaded_segments(self, segment_count: int) -> None:
-        self.progress.pages_done += segment_count
-        self.progress.bytes_read = self.point.bytes_read
-        self.report_progress()
+def _adjust_metadata_rows(rows: list[SegmentRow], database: Database) -> list[SegmentRow]:
+    """Return the rows that the store must match, if `database` is a definition from which indexes were excluded.
 
+    Only the metadata rows (those of the pseudo record cluster DATABASE_PAGE) differ from the recovery point:
 
-class RecordLoader(Protocol):
-    """The part of `quiesce_node.store.StoreLoader` that `SnapshotLoad` uses."""
-
-    def add_database(self, database: Database) -> int:
-        """Create a database with its original id, and return the id."""
-
-    def load_records(self, database_id: int, cluster: int, segments: Iterable[PageSegment], checksum: bytes) -> None:
-        """Store records, which must be sorted by position. `checksum` is empty if it is unknown."""
+    * Page 0 is the database definition, so its digests are recomputed.
+    * The other pages list the record that owns each DICTIONARY key. An excluded index's pages are dropped.
+    """
+    definition_rows = [
+        describe_segment(DATABASE_PAGE, 0, segment, raw)
+        for segment, (raw, _) in enumerate(encode_database_segments(database))
+    ]
+    # The high bits of an owner page's number are its index id.
+    remaining_index_ids = {index.id for index in database.indexes}
+    record_and_owner_rows = [
+        row for row in rows if row.cluster != DATABASE_PAGE or row.page >> OWNER_PAGE_BITS in remaining_index_ids
+    ]
+    return definition_rows + record_and_owner_rows
 
 
 def load_system_database(loader: StoreLoader, manifest: Manifest, database_id: int, *, staging: bool) -> None:

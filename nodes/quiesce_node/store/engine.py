@@ -494,21 +494,28 @@ def close_on_error(close: Callable[[], None]) -> Iterator[None]:
         raise
 
 
-def write_table(path: Path, parts: Iterable[Iterable[tuple[bytes, bytes]]]) -> None:
-    """Write a table file for `Engine.ingest_tables`.
+AddEntries = Callable[[Iterable[tuple[bytes, bytes]]], None]
 
-    Each part yields (key, value) pairs. There must be at least one pair, and the keys must ascend across all parts.
+
+@contextlib.contextmanager
+def open_table_writer(path: Path) -> Iterator[AddEntries]:
+    """Write a table file for `Engine.ingest_tables`. Yield a function that adds (key, value) pairs to it.
+
+    There must be at least one pair, and the keys must ascend across all calls. The `with` block raises the errors.
 
     Raises:
         DamagedStore: the keys are not in order.
         DiskFailed: a disk operation failed, or the disk is full.
     """
     writer = SstFileWriter(_build_options(None, FULL_WORKSPACE_BYTES, large_memtable=False))
+
+    def add_entries(entries: Iterable[tuple[bytes, bytes]]) -> None:
+        for key, value in entries:
+            writer[key] = value  # noqa: F821 - it is deleted only after the block
+
     try:
         writer.open(str(path))
-        for part in parts:
-            for key, value in part:
-                writer[key] = value
+        yield add_entries
         writer.finish()
     except Exception as error:
         if type(error) is not Exception:

@@ -1,74 +1,52 @@
 """Builds a new store from the records of a snapshot, for a restore.
 
 Records arrive in key order and index entries are sorted, so both can be written to table files that RocksDB ingests
-directly, bypassing its WAL and memtables. Only `finish` writes the format marker, so an unfinished store cannot be
-mistaken for a complete one.
+directly, bypassing its WAL and memtables. Several processes can write these files: see `table_writers.py`. Only
+`finish` writes the format marker, so an unfinished store cannot be mistaken for a complete one.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import chain, islice
+from itertools import pairwise
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from quiesce.errors import DirectoryNotEmpty, DuplicateKey, InvalidDocument, InvalidRequest
-from quiesce.indexing import IndexPlan, plan_index
+from quiesce.errors import DirectoryNotEmpty, InvalidRequest
 from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.v1.changes_pb2 import Replication
-from quiesce.v1.databases_pb2 import Database, IndexDefinition
-from quiesce_core._native import segment_checksum
+from quiesce.v1.databases_pb2 import Database
 from quiesce_core.base import durable_files
 from quiesce_core.daemon.process_pool import ProcessPool
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
-from quiesce_core.snapshot.pages import (
-    KeyOwner,
-    find_highest_version,
-    get_id_allocation,
-    get_position_range,
-    parse_record_count,
-)
+from quiesce_core.snapshot.pages import KeyOwner, get_id_allocation
 from quiesce_node.store import keys
-from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA, Batch, close_on_error, write_table
-from quiesce_node.store.index_sort import BATCH_BYTES, IndexSorter
+from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA, Batch, close_on_error, open_table_writer
+from quiesce_node.store.index_sort import BYTES_PER_SPLIT_KEY, END_OF_ENTRIES
 from quiesce_node.store.metadata import STORE_FORMAT, encode_database
 from quiesce_node.store.provenance import write_provenance
-from quiesce_node.store.restore_workers import (
-    PageSegment,
-    spool_segments,
-    write_record_table,
-    write_spooled_table,
-)
 from quiesce_node.store.store import Store, StoreFileSystem
+from quiesce_node.store.table_writers import (
+    LoadTarget,
+    TargetIndex,
+    WrittenRecords,
+    open_record_writer,
+    write_index_range,
+)
 
-# The size limits for one table file, before compression.
-MIN_TABLE_BYTES = 8 << 20
-MAX_TABLE_BYTES = 128 << 20
-# The tables that may wait for each worker. A second one keeps the worker from idling while the loader is busy.
-_QUEUED_TABLES = 2
-# The loader writes the indexes alone at the end. A longer queue gives the workers something to do meanwhile.
-_QUEUED_TABLES_WITH_INDEX = 6
-
-
-class UnfitIndex(Exception):
-    """An index cannot be rebuilt from the restored records. `detail` explains why."""
-
-    def __init__(self, database: str, index: str, detail: str) -> None:
-        super().__init__(database, index, detail)
-        self.database = database
-        self.index = index
-        self.detail = detail
+# A page number and one encoded segment of that page. See docs/formats/snapshot.md.
+PageSegment = tuple[int, bytes]
 
 
 class StoreLoader:
-    """Bulk-loads a new store directory. Call `add_database`, then `load_records`, and finally `finish`.
+    """Bulk-loads a new store directory. Call `add_database`, then `load_records` or `add_records`, and `finish`.
 
     Databases created after the restore get ids that are at least `next_database`, and higher than any loaded id.
+    `workers` write the indexes. Without them, the caller's thread does.
 
     Raises:
         DirectoryNotEmpty: the directory is not empty.
@@ -91,28 +69,16 @@ class StoreLoader:
             batch = self._engine.create_batch()
             self._engine.add_changes(batch, {META: {keys.CLOCK: bytes(8)}})
             self._engine.write(batch)
-            self._sorter = IndexSorter(self._table_directory)
 
         self._databases: dict[int, CompiledSchema] = {}
-        # The tuple keys below are all (database id, record cluster id).
-        # The (next position, record count) of each record cluster.
-        self._counters: dict[tuple[int, int], tuple[int, int]] = {}
-        self._indexes_by_cluster: defaultdict[tuple[int, int], list[IndexPlan]] = defaultdict(list)
-        # The sum of the record hashes, which becomes the record cluster's checksum.
-        self._hash_sums: Counter[tuple[int, int]] = Counter()
-        # The highest record version. Tracked only for a standby, whose promotion needs it without reading the records.
-        self._highest_versions: Counter[tuple[int, int]] = Counter()
+        self._indexes: list[TargetIndex] = []
+        self._written = WrittenRecords()
         # The encoded (next record cluster id, next index id), by database id.
         self._allocations: dict[int, bytes] = {}
         self._next_database = next_database
         # The accounts and the replication state, by meta key.
         self._messages: dict[bytes, Account | Replication] = {}
-        # The keys of all loaded pages. `finish` stamps each with a log index, from which backups detect changes.
-        self._pages: set[bytes] = set()
-        self._workers = workers
-        self._record_tables: list[Path] = []
-        self._table_number = 0
-        self._loaded_bytes = 0
+        self._workers = workers or ProcessPool(__name__, 0)
 
     def add_database(self, database: Database) -> int:
         """Register a database definition from a snapshot, so that its records can be loaded. Return its id, unchanged.
@@ -130,9 +96,9 @@ class StoreLoader:
         message.ClearField("allocation")
         self._allocations[message.id] = keys.ALLOCATION_VALUE.pack(allocation.next_cluster, allocation.next_index)
         for cluster_id, next_position in allocation.dropped_clusters.items():
-            self._counters[message.id, cluster_id] = (next_position, 0)
+            self._written.clusters[message.id, cluster_id].next_position = next_position
         for cluster in message.clusters:
-            self._counters[message.id, cluster.id] = (cluster.next_position, 0)
+            self._written.clusters[message.id, cluster.id].next_position = cluster.next_position
             cluster.ClearField("next_position")
             cluster.ClearField("records")
 
@@ -140,9 +106,8 @@ class StoreLoader:
         self._databases[message.id] = schema
         for definition in message.indexes:
             if definition.maintained:
-                index = plan_index(message.id, definition)
-                for cluster_id in schema.list_cluster_ids(definition.class_name):
-                    self._indexes_by_cluster[message.id, cluster_id].append(index)
+                clusters = list(schema.list_cluster_ids(definition.class_name))
+                self._indexes.append(TargetIndex(message.id, message.name, definition, clusters))
         return message.id
 
     def add_accounts(self, accounts: Iterable[Account]) -> None:
@@ -153,88 +118,29 @@ class StoreLoader:
         """Make the new cluster a standby. Call this before any records are loaded."""
         self._messages[keys.REPLICATION] = replication
 
-    def load_records(
-        self, database_id: int, cluster: int, segments: Iterable[PageSegment], checksum: bytes = b""
-    ) -> None:
-        """Write well-formed segments of one record cluster to table files, and feed their records to the index sort.
+    def describe_target(self) -> LoadTarget:
+        """Return what a `RecordWriter` needs to write records of the databases that were added so far."""
+        indexes = sorted(self._indexes, key=lambda index: (index.database_id, index.definition.id))
+        return LoadTarget(self._table_directory, indexes, tracks_versions=keys.REPLICATION in self._messages)
 
-        The segments must be in record order, also across several calls for the same record cluster. Tables may be
-        handed to worker processes, which `finish` waits for. `checksum` covers the records in this call, and is
-        computed here if it is empty.
+    def add_records(self, written: WrittenRecords) -> None:
+        """Take over the output of a `RecordWriter`. The ranges of records in all calls must not overlap.
 
         Raises:
-            UnknownRecordCluster: the database has no such record cluster.
-            DamagedStore: the records are not in order.
-            UnfitIndex: a record cannot be indexed.
+            UnknownRecordCluster: a database has no such record cluster.
         """
-        self._databases[database_id].get_cluster(cluster)  # raises if it does not exist
-        if checksum:
-            self._hash_sums[database_id, cluster] += int.from_bytes(checksum)
-        else:
-            segments = self._hash_segments(database_id, cluster, segments)
+        for (database_id, cluster), totals in written.clusters.items():
+            self._databases[database_id].get_cluster(cluster)  # raises if it does not exist
+            self._written.clusters[database_id, cluster].add(totals)
+        self._written.tables += written.tables
+        self._written.runs += written.runs
 
-        key_prefix = keys.CLUSTER.pack(database_id, cluster)
-        remaining = iter(segments)
-        # Each iteration writes one table, and consumes as many of the remaining segments as fit in it.
-        for first in remaining:
-            table_segments = self._load_segments_for_table(database_id, cluster, chain([first], remaining))
-            path = self._allocate_table_path()
-            self._record_tables.append(path)
-            queue_length = self._choose_queue_length(database_id, cluster)
-            if self._workers is not None and self._workers.has_capacity(queue_length):
-                # Pass the segments to the worker process through a temporary file.
-                spool_path = path.with_suffix(".segments")
-                spool_segments(spool_path, table_segments)
-                self._workers.submit(partial(write_spooled_table, path, key_prefix, spool_path))
-            else:
-                write_record_table(path, key_prefix, table_segments)
-
-    def _choose_table_bytes(self) -> int:
-        # Keep each table small relative to the total, because all workers end up waiting for the last table.
-        return min(max(self._loaded_bytes // 16, MIN_TABLE_BYTES), MAX_TABLE_BYTES)
-
-    def _choose_queue_length(self, database_id: int, cluster: int) -> int:
-        if not self._indexes_by_cluster[database_id, cluster]:
-            return _QUEUED_TABLES
-        # The waiting tables are temporary files, whose total size has the same limit in both cases.
-        return min(_QUEUED_TABLES_WITH_INDEX, _QUEUED_TABLES * MAX_TABLE_BYTES // self._choose_table_bytes())
-
-    def _hash_segments(self, database_id: int, cluster: int, segments: Iterable[PageSegment]) -> Iterator[PageSegment]:
-        for page, raw in segments:
-            self._hash_sums[database_id, cluster] += int.from_bytes(segment_checksum(page, raw))
-            yield page, raw
-
-    def _load_segments_for_table(
-        self, database_id: int, cluster: int, segments: Iterable[PageSegment]
-    ) -> Iterator[PageSegment]:
-        """Consume and yield the (page number, encoded records) segments for one RocksDB table (SST) file.
-
-        Stops once the file is large enough, and leaves the remaining segments for the next call. Each segment is also
-        registered with the loader: it updates the record cluster's counters, and its index keys go to the sorter.
-        """
-        end_bytes = self._loaded_bytes + self._choose_table_bytes()
-        is_standby = keys.REPLICATION in self._messages
-        for page, raw in segments:
-            next_position, count = self._counters[database_id, cluster]
-            next_position = max(next_position, get_position_range(page, raw).stop)
-            self._counters[database_id, cluster] = (next_position, count + parse_record_count(raw))
-            self._pages.add(keys.RECORD.pack(database_id, cluster, page))
-            self._loaded_bytes += len(raw)
-            if is_standby:
-                highest_version = max(self._highest_versions[database_id, cluster], find_highest_version(raw))
-                self._highest_versions[database_id, cluster] = highest_version
-            self._index_segment(database_id, cluster, page, raw)
-            yield page, raw
-            if self._loaded_bytes >= end_bytes:
-                return
-
-    def _index_segment(self, database_id: int, cluster: int, page: int, raw: bytes) -> None:
-        for index in self._indexes_by_cluster[database_id, cluster]:
-            try:
-                self._sorter.add_segment(index, keys.CLUSTER.pack(database_id, cluster), page, raw)
-            except InvalidDocument as error:
-                detail = "record {where} cannot be indexed: {detail}".format_map(error.fields)
-                raise UnfitIndex(self._databases[database_id].name, index.name, detail) from None
+    def load_records(self, database_id: int, cluster: int, segments: Iterable[PageSegment]) -> None:
+        """Write and add segments of one record cluster, in this thread. See `RecordWriter` and `add_records`."""
+        with open_record_writer(self.describe_target()) as writer:
+            for page, raw in segments:
+                writer.add_segment((database_id, cluster), page, raw)
+        self.add_records(writer.written)
 
     def finish(
         self,
@@ -254,25 +160,14 @@ class StoreLoader:
         Raises:
             UnfitIndex: the records violate a unique index.
         """
-        entry_count = 0
+        entry_count = self._build_indexes(on_progress)
+        for target_index in self._indexes:
+            for owners in get_owner_pages(target_index.database_id, target_index.definition.id):
+                self._write_key_owners(target_index, owners)
+                on_progress(entry_count)
 
-        def count_written_entries(count: int) -> None:
-            nonlocal entry_count
-            entry_count += count
-            on_progress(entry_count)
-
-        # The sorter must be read in key order: by database id, and then by index id.
-        for database_id, schema in sorted(self._databases.items()):
-            for definition in sorted(schema.definition.indexes, key=lambda definition: definition.id):
-                if definition.maintained:
-                    owner_pages = get_owner_pages(database_id, definition.id)
-                    self._build_index(schema, definition, owner_pages, count_written_entries)
-        self._sorter.close()
-
-        if self._workers is not None:
-            self._workers.wait_until_idle()
-        if self._record_tables:
-            self._engine.ingest_tables(RECORDS, self._record_tables)
+        if self._written.tables:
+            self._engine.ingest_tables(RECORDS, self._written.tables)
         self._write_page_stamps(index)
         self._engine.flush()
 
@@ -307,65 +202,56 @@ class StoreLoader:
         self._store.commit(batch, replace(self._store.state, applied=(index, term)))
 
     def _add_cluster_metadata(self, batch: Batch) -> None:
-        for (database_id, cluster), counter in sorted(self._counters.items()):
-            if any(counter):
-                batch[keys.counters_key(database_id, cluster)] = keys.COUNTERS_VALUE.pack(*counter)
-        for (database_id, cluster), hash_sum in sorted(self._hash_sums.items()):
-            batch[keys.checksum_key(database_id, cluster)] = add_to_checksum(EMPTY_CHECKSUM, hash_sum)
-        for (database_id, cluster), version in self._highest_versions.items():
+        for (database_id, cluster), totals in sorted(self._written.clusters.items()):
+            if totals.next_position:
+                counters = keys.COUNTERS_VALUE.pack(totals.next_position, totals.records)
+                batch[keys.counters_key(database_id, cluster)] = counters
+            if totals.records:
+                batch[keys.checksum_key(database_id, cluster)] = add_to_checksum(EMPTY_CHECKSUM, totals.hash_sum)
+            version = totals.highest_version
             if version > 1:
                 batch[keys.highest_version_key(database_id, cluster)] = keys.VERSION_VALUE.pack(version)
 
     def close(self) -> None:
         """Close the store, so that its directory can be removed. Does nothing after `finish`."""
-        self._sorter.close()
         self._store.close(sync=False)
 
-    def _build_index(
-        self,
-        schema: CompiledSchema,
-        definition: IndexDefinition,
-        owner_pages: Iterable[list[KeyOwner]],
-        on_written: Callable[[int], None],
-    ) -> None:
-        """Ingest the sorted entries of one index, then apply the DICTIONARY key owners recorded in the snapshot."""
-        plan = plan_index(schema.id, definition)
-        try:
-            self._write_index_tables(self._sorter.iter_batches(plan), on_written)
-        except DuplicateKey as error:
-            detail = "records {rid} and {other} have the same key {key}".format_map(error.fields)
-            raise UnfitIndex(schema.name, definition.name, detail) from None
-        for owners in owner_pages:
-            entries = {plan.prefix + key: None if rid is None else keys.ENTRY_RID.pack(*rid) for key, rid in owners}
-            batch = self._engine.create_batch()
-            self._engine.add_changes(batch, {INDEXES: entries})
-            self._engine.write(batch, wal=False)
-            on_written(0)
+    def _build_indexes(self, on_progress: Callable[[int], None]) -> int:
+        """Let each task merge one range of keys from all runs, and ingest the tables. Return the number of entries."""
+        entry_count = 0
 
-    def _write_index_tables(self, parts: Iterator[dict[bytes, bytes]], on_written: Callable[[int], None]) -> None:
-        """Write sorted batches of index entries to table files of bounded size, and ingest them."""
-        parts_per_table = max(1, MAX_TABLE_BYTES // BATCH_BYTES)
+        def count_written_entries(counts: list[int]) -> None:
+            nonlocal entry_count
+            entry_count += sum(counts)
+            on_progress(entry_count)
 
-        def take_table_parts(first: dict[bytes, bytes]) -> Iterator[Iterable[tuple[bytes, bytes]]]:
-            for part in islice(chain([first], parts), parts_per_table):
-                yield part.items()
-                on_written(len(part))
-
-        tables = []
-        for first in parts:
-            tables.append(self._allocate_table_path())
-            write_table(tables[-1], take_table_parts(first))
+        runs = self._written.runs
+        split_keys = sorted(key for run in runs for key in run.split_keys)
+        key_ranges = self._workers.split_work(split_keys, lambda _: BYTES_PER_SPLIT_KEY)
+        bounds = [b"", *(key_range[0] for key_range in key_ranges[1:]), END_OF_ENTRIES]
+        write_range = partial(write_index_range, self.describe_target(), runs)
+        tasks = [partial(write_range, begin, end) for begin, end in pairwise(bounds)]
+        tables = [table for tables in self._workers.run(tasks, count_written_entries) for table in tables]
         if tables:
             self._engine.ingest_tables(INDEXES, tables)
+        return entry_count
+
+    def _write_key_owners(self, index: TargetIndex, owners: list[KeyOwner]) -> None:
+        """Override entries of a DICTIONARY index with the key owners that the snapshot has recorded."""
+        prefix = index.build_plan().prefix
+        entries = {prefix + key: None if rid is None else keys.ENTRY_RID.pack(*rid) for key, rid in owners}
+        batch = self._engine.create_batch()
+        self._engine.add_changes(batch, {INDEXES: entries})
+        self._engine.write(batch, wal=False)
 
     def _write_page_stamps(self, log_index: int) -> None:
-        stamp = keys.STAMP.pack(log_index)
-        if not self._pages:
+        """Stamp each loaded page with a log index, from which backups detect changes."""
+        clusters = self._written.clusters
+        page_keys = sorted(keys.RECORD.pack(*cluster, page) for cluster in clusters for page in clusters[cluster].pages)
+        if not page_keys:
             return
-        table = self._allocate_table_path()
-        write_table(table, [((key, stamp) for key in sorted(self._pages))])
+        stamp = keys.STAMP.pack(log_index)
+        table = self._table_directory / "stamps.sst"
+        with open_table_writer(table) as add_entries:
+            add_entries((key, stamp) for key in page_keys)
         self._engine.ingest_tables(PAGES, [table])
-
-    def _allocate_table_path(self) -> Path:
-        self._table_number += 1
-        return self._table_directory / f"{self._table_number}.sst"

@@ -407,20 +407,10 @@ def compute_store_content_id(
     return compute_table_content_id(compute_store_table(source, progress))
 
 
-def compute_store_table(
-    source: SnapshotSource,
-    progress: Callable[[SnapshotCounts], None],
-    database_names: tuple[str, ...] = (),
-    *,
-    cores: int = 1,
-    tables: TableReader | None = None,
-) -> PageTable:
-    """Return the page table, without pack locations, that a snapshot of the given databases (default: all) would have.
-
-    See `CheckpointWalk` for `cores` and `tables`.
-    """
-    walk = CheckpointWalk(source, None, Throttle(0), progress, cores, tables)
-    return _build_digest_table(walk, select_databases(source.list_databases(), database_names))
+def compute_store_table(source: SnapshotSource, progress: Callable[[SnapshotCounts], None]) -> PageTable:
+    """Return the page table, without pack locations, that a snapshot of all databases would have."""
+    walk = CheckpointWalk(source, None, Throttle(0), progress)
+    return _build_digest_table(walk, select_databases(source.list_databases(), ()))
 
 
 def _build_digest_table(walk: CheckpointWalk, databases: Sequence[Database]) -> PageTable:

@@ -477,7 +477,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "readers-ignore-the-checksums",
         breaks="verify and restore accept records that do not match their checksum",
         kill="pytest tests/unit/nodes/worker/test_checksums.py -k compute_the_checksums_again",
-        where="quiesce_core.repository.snapshots.recovery_point:RecoveryPoint._check_records",
+        where="quiesce_core.repository.snapshots.pack_reads:PackFetcher._check_records",
         changes={"checksum != row.checksum": "False"},
     ),
     Mutant(
@@ -705,7 +705,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "older-change-wins",
         breaks="a record that changed twice is restored with its first change",
         kill="pytest tests/integration/core/repository/test_replay.py -k each_position",
-        where="quiesce_core.repository.snapshots.changed_pages:ChangedPages.read_page",
+        where="quiesce_core.repository.snapshots.changed_pages:ChangedPage.read",
         changes={"older.update(changes)": "older = changes | older"},
     ),
     Mutant(

@@ -1,9 +1,9 @@
-"""A store in memory, as the worker reads it and a restore fills it, and how to make a snapshot of it."""
+"""A store in memory, as the worker reads it, and how to make a snapshot of it."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from hypothesis import strategies as st
 
-from dev.harness.reference_segments import PAGE_POSITIONS, decode_segment, encode_page, encode_segments
+from dev.harness.reference_segments import PAGE_POSITIONS, encode_page, encode_segments
 from quiesce.errors import DamagedObject
 from quiesce.internal.v1.checkpoints_pb2 import TakeSnapshotRequest
 from quiesce.internal.v1.peer_pb2 import Account
@@ -29,7 +29,6 @@ from quiesce_core.snapshot.manifest import Manifest, ManifestPosition
 from quiesce_node.levels import LEVEL
 from quiesce_node.store import Store, StoreLoader
 from quiesce_node.store.keys import RECORD_HEADER
-from quiesce_node.store.restore_workers import PageSegment
 from quiesce_node.worker.programs import CheckpointTask
 from quiesce_node.worker.reuse import find_reusable_content
 from quiesce_node.worker.snapshot import SnapshotBuilder, SnapshotRequest
@@ -88,11 +87,6 @@ class MemoryStore:
             key = database_id, cluster, position
             self.last_versions[key] = version or self.last_versions.get(key, 0) + 1
             self.records[key] = (self.last_versions[key], 1, body)
-
-    def load_records(self, database_id: int, cluster: int, segments: Iterable[PageSegment], checksum: bytes) -> None:
-        for position, version, kind, body in (record for segment in segments for record in decode_segment(*segment)):
-            self.records[database_id, cluster, position] = (version, kind, body)
-            self.stamps[database_id, cluster, position // PAGE_POSITIONS] = 1
 
     def list_databases(self) -> list[Database]:
         return list(self.definitions)

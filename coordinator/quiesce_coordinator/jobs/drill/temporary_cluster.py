@@ -26,6 +26,7 @@ from quiesce_coordinator.jobs.drill.assertion_process import ASSERTION_CHECK, As
 from quiesce_coordinator.jobs.drill.assertions import DrillAssertion
 from quiesce_coordinator.jobs.restore import restore_waiting_nodes, survey_new_members
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
+from quiesce_core.base.cgroups import count_usable_cores
 from quiesce_core.base.paths import read_free_bytes
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
 from quiesce_core.daemon.ports import find_free_port, find_loopback_host
@@ -40,6 +41,8 @@ RESERVE_BYTES = 64 << 20
 _EMPTY_NODE_BYTES = 64 << 20
 # A store needs about twice the size of the records, because of its indexes.
 _STORE_SIZE_FACTOR = 2
+# Fewer than a node uses by default, because the workers of a drill share the memory of the coordinator.
+_MAX_RESTORE_WORKERS = 4
 _NODE_ID = 1
 _POLL_S = 0.1
 _MAX_PORT_ATTEMPTS = 3
@@ -237,6 +240,7 @@ class TemporaryCluster:
         options = [
             *("--await-restore", "--node-id", str(_NODE_ID), "--listen", self._address),
             *("--data", str(self._directory / "node"), "--disk-reserve", str(RESERVE_BYTES), "--disk-ballast", "0"),
+            *("--restore-workers", str(min(count_usable_cores(), _MAX_RESTORE_WORKERS))),
         ]
         self._node = await self._start_child(DRILL_NODE, options, step_s=None)
         self._node_end = asyncio.create_task(self._node.wait())

@@ -10,13 +10,14 @@ therefore only accumulated at first, and applied when the vertex is read.
 from __future__ import annotations
 
 import contextlib
+import os
 import secrets
 import tempfile
 import threading
 import weakref
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
@@ -64,7 +65,8 @@ _LINK_CHANGES = msgspec.msgpack.Decoder(list[bytes])
 class SpillFile:
     """An anonymous, thread-safe temporary file that disappears with this object or the process.
 
-    It holds records from all databases, so it is encrypted with a key that exists only in memory.
+    It holds records from all databases, so it is encrypted with a key that exists only in memory. A child
+    process that has inherited the descriptor from `share` can unpickle the file, and then read it.
 
     Raises:
         DiskFailed: the directory is full, or cannot be used.
@@ -76,13 +78,23 @@ class SpillFile:
         weakref.finalize(self, self._file.close)
         self._lock = threading.Lock()
         self._size = 0
-        self._key = algorithms.AES(secrets.token_bytes(32))
+        self._key = secrets.token_bytes(32)
+
+    def __reduce__(self) -> tuple[type[_InheritedSpillFile], tuple[int, bytes]]:
+        return _InheritedSpillFile, (self.share(), self._key)
+
+    def share(self) -> int:
+        """Move the contents to disk if they are still in memory, and return the file descriptor."""
+        with self._open_at(None):
+            descriptor = self._file.fileno()
+            self._file.flush()
+            return descriptor
 
     def append(self, data: bytes) -> Extent:
         """Append data to the file, and return its extent."""
         with self._open_at(None):
             offset = self._size
-            self._file.write(self._apply_key_stream(offset, data))
+            self._file.write(_apply_key_stream(self._key, offset, data))
             self._file.flush()
             self._size += len(data)
             return offset, len(data)
@@ -91,14 +103,7 @@ class SpillFile:
         """Return the data that `append` stored at this extent."""
         offset, length = extent
         with self._open_at(offset):
-            return self._apply_key_stream(offset, self._file.read(length))
-
-    def _apply_key_stream(self, offset: int, data: bytes) -> bytes:
-        """Encrypt or decrypt an extent with AES-CTR, using its byte offset as the initial counter.
-
-        No counter value is reused, because an extent never has more cipher blocks than bytes.
-        """
-        return Cipher(self._key, modes.CTR(offset.to_bytes(16))).encryptor().update(data)
+            return _apply_key_stream(self._key, offset, self._file.read(length))
 
     @contextlib.contextmanager
     def _open_at(self, offset: int | None) -> Iterator[None]:
@@ -112,15 +117,34 @@ class SpillFile:
             raise build_disk_error("sorting archived changes", directory, error) from error
 
 
+class _InheritedSpillFile(NamedTuple):
+    """The parent's `SpillFile` in a child process."""
+
+    descriptor: int
+    key: bytes
+
+    def read(self, extent: Extent) -> bytes:
+        offset, length = extent
+        # All processes share the descriptor's file position, so they must not seek.
+        return _apply_key_stream(self.key, offset, os.pread(self.descriptor, length, offset))
+
+
+def _apply_key_stream(key: bytes, offset: int, data: bytes) -> bytes:
+    """Encrypt or decrypt an extent with AES-CTR, using its byte offset as the initial counter.
+
+    No counter value is reused, because an extent never has more cipher blocks than bytes.
+    """
+    return Cipher(algorithms.AES(key), modes.CTR(offset.to_bytes(16))).encryptor().update(data)
+
+
 class ChangedPages:
     """The changed records of one record cluster. After the last `add` and `spill`, any thread may read them."""
 
     def __init__(self, file: SpillFile) -> None:
         self._file = file
         self._buffered: dict[int, PageChanges] = {}
-        self._last_chunks: dict[int, Extent] = {}
-        # The size of each page's spilled changes, including values that later changes superseded.
-        self.spilled_bytes: Counter[int] = Counter()
+        # By page number.
+        self.spilled: dict[int, ChangedPage] = {}
 
     def add(self, change: ClusterChange) -> int:
         """Buffer the records of a change, and return their estimated memory use in bytes."""
@@ -150,9 +174,12 @@ class ChangedPages:
                         changes[position] = self._file.append(value)
                 elif isinstance(value, RelinkedVertex):
                     size_bytes += self._spill_vertex(value)
-            self.spilled_bytes[page] += size_bytes
-            previous_chunk = self._last_chunks.get(page)
-            self._last_chunks[page] = self._file.append(msgspec.msgpack.encode((previous_chunk, changes)))
+            previous_chunk = None
+            if (earlier := self.spilled.get(page)) is not None:
+                previous_chunk = earlier.last_chunk
+                size_bytes += earlier.size_bytes
+            chunk = self._file.append(msgspec.msgpack.encode((previous_chunk, changes)))
+            self.spilled[page] = ChangedPage(self._file, chunk, size_bytes)
 
     def _spill_vertex(self, vertex: RelinkedVertex) -> int:
         """Move the large parts of a vertex to the file. Return the size of all its parts."""
@@ -164,16 +191,21 @@ class ChangedPages:
             vertex.base = self._file.append(base)
         return len(base) + len(encoded_changes)
 
-    def list_pages(self) -> list[int]:
-        """Return the numbers of the pages with changes, in order."""
-        return sorted(self._last_chunks)
 
-    def read_page(self, page: int) -> PageChanges:
-        """Return the latest change to each record in a page, by walking its chunks from newest to oldest."""
+class ChangedPage(msgspec.Struct, frozen=True, gc=False):
+    """The spilled changes to one page."""
+
+    file: SpillFile | _InheritedSpillFile
+    last_chunk: Extent
+    # The size of the changes, including values that later changes superseded.
+    size_bytes: int
+
+    def read(self) -> PageChanges:
+        """Return the latest change to each record, by walking the chunks from newest to oldest."""
         changes: PageChanges = {}
-        extent = self._last_chunks.get(page)
+        extent: Extent | None = self.last_chunk
         while extent is not None:
-            extent, older = _CHUNK.decode(self._file.read(extent))
+            extent, older = _CHUNK.decode(self.file.read(extent))
             for position in older.keys() & changes.keys():
                 vertex = changes[position]
                 if isinstance(vertex, RelinkedVertex) and vertex.base is None:
@@ -183,7 +215,7 @@ class ChangedPages:
         return changes
 
     def load_value(self, value: bytes | Extent | RelinkedVertex, snapshot_value: bytes) -> bytes:
-        """Turn a value from `read_page` into a stored record. `snapshot_value` is used only if `needs_snapshot`.
+        """Turn a value from `read` into a stored record. `snapshot_value` is used only if `needs_snapshot`.
 
         Raises:
             ValueError: a link change cannot be applied to its vertex.
@@ -193,25 +225,25 @@ class ChangedPages:
         base = snapshot_value if value.base is None else self._load_bytes(value.base)
         body = bytearray(base[STORED_HEADER.size :])
         for item in value.changes:
-            link_changes = [item] if isinstance(item, bytes) else _LINK_CHANGES.decode(self._file.read(item))
+            link_changes = [item] if isinstance(item, bytes) else _LINK_CHANGES.decode(self.file.read(item))
             for encoded in link_changes:
                 apply_link_change(body, LinkChange.FromString(encoded))
         return STORED_HEADER.pack(value.version, RECORD_KIND_DOCUMENT) + body
 
     def _load_bytes(self, value: bytes | Extent) -> bytes:
-        return value if isinstance(value, bytes) else self._file.read(value)
+        return value if isinstance(value, bytes) else self.file.read(value)
 
-    def merge_page(self, page: int, segments: Iterable[bytes], store_segment: Callable[[bytes], None]) -> None:
-        """Apply a page's changes to its `segments` from the snapshot, and pass each new segment to `store_segment`.
+    def merge(self, page: int, segments: Iterable[bytes], store_segment: Callable[[bytes], None]) -> None:
+        """Apply the changes to the page's `segments` from the snapshot. `store_segment` receives each new segment.
 
         Raises:
             ValueError: a segment is malformed, or a link change cannot be applied to its vertex.
         """
-        merge_segments(page, segments, self.read_page(page), self.load_value, SEGMENT_BYTES, store_segment)
+        merge_segments(page, segments, self.read(), self.load_value, SEGMENT_BYTES, store_segment)
 
 
 def needs_snapshot(value: bytes | Extent | RelinkedVertex | None) -> bool:
-    """Return whether a record depends on the snapshot, given its value from `read_page` (None if it is unchanged)."""
+    """Return whether a record depends on the snapshot, given its value from `ChangedPage.read`, if it has one."""
     return value is None or (isinstance(value, RelinkedVertex) and value.base is None)
 
 

@@ -19,12 +19,13 @@ from itertools import chain, tee
 from typing import NamedTuple
 
 from quiesce.errors import DamagedObject
+from quiesce_core._native import segment_checksum
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.request_pool import RequestPool
 from quiesce_core.snapshot.containers import MalformedObject, compress, unpack_segment
 from quiesce_core.snapshot.manifest import SnapshotContent
-from quiesce_core.snapshot.pages import PageTable, SegmentRow, StoredFrame
+from quiesce_core.snapshot.pages import DATABASE_PAGE, PageTable, SegmentRow, StoredFrame, parse_record_count
 
 # Windows start small and double in size, so that a query that stops early does not fetch much.
 FIRST_WINDOW_BYTES = 1 << 20
@@ -39,7 +40,7 @@ PARALLEL_REQUESTS = 8
 
 
 class Segment(NamedTuple):
-    """A segment that matches its digest: its row in the page table, its bytes in the pack, and its content."""
+    """A segment that matches its row in the page table: that row, its bytes in the pack, and its content."""
 
     row: SegmentRow
     stored: bytes
@@ -109,6 +110,7 @@ class PackFetcher:
     def __init__(self, repository: Repository, manifest: SnapshotContent, table: PageTable) -> None:
         self._repository = repository
         self._table = table
+        self._table_name = storage.format_table_name(manifest.table.digest)
         self._pack_sizes = {bytes.fromhex(pack.digest): pack.size for pack in manifest.packs}
         self._lock = threading.Lock()
         self.bytes_read = 0
@@ -117,12 +119,12 @@ class PackFetcher:
         """Yield the segments for these page table rows, in order. Damage elsewhere in a pack is ignored.
 
         Raises:
-            DamagedObject: a pack is missing, or a frame is damaged.
+            DamagedObject: a pack is missing, or a segment does not match its row.
         """
         rows, rows_ahead = tee(rows)
         with closing(self.fetch_frames(frame for row in rows_ahead for frame in row.frames)) as frames:
             for row in rows:
-                yield self._unpack_segment(row, next(frames), frames)
+                yield self._check_records(self._unpack_segment(row, next(frames), frames))
 
     def fetch_whole_packs(self) -> Generator[Segment]:
         """Yield all segments, pack by pack, verifying the digest of each whole pack.
@@ -138,7 +140,7 @@ class PackFetcher:
             closing(self.fetch_frames(row for row in rows if row.base)) as deltas,
         ):
             for row, full_frame in zip(rows, full_frames, strict=True):
-                yield self._unpack_segment(row, full_frame, deltas)
+                yield self._check_records(self._unpack_segment(row, full_frame, deltas))
 
     def fetch_frames(self, frames: Iterable[StoredFrame]) -> Generator[bytes]:
         """Yield the stored bytes of these frames in order, to be passed to `unpack_frame`.
@@ -158,6 +160,24 @@ class PackFetcher:
     def build_frame_error(self, frame: StoredFrame, detail: object) -> DamagedObject:
         """Return a DamagedObject error that identifies a frame by its pack and offset."""
         return self._repository.build_damage_error(self._get_pack_name(frame.pack), f"at byte {frame.offset}: {detail}")
+
+    def build_table_error(self, detail: str) -> DamagedObject:
+        """Return a DamagedObject error for a page table that does not match its segments."""
+        return self._repository.build_damage_error(self._table_name, detail)
+
+    def _check_records(self, segment: Segment) -> Segment:
+        row, _, raw = segment
+        try:
+            if row.cluster != DATABASE_PAGE and (record_count := parse_record_count(raw)) != row.records:
+                raise MalformedObject(f"the segment holds {record_count} records, not {row.records}")
+            # This also checks the structure of the segment.
+            checksum = b"" if row.cluster == DATABASE_PAGE else segment_checksum(row.page, raw)
+        except ValueError as error:
+            raise self.build_frame_error(row, error) from error
+        if row.checksum and checksum != row.checksum:
+            detail = f"the records of page {row.page} in record cluster {row.cluster} do not match their checksum"
+            raise self.build_table_error(detail)
+        return segment
 
     def _unpack_segment(self, row: SegmentRow, full_frame: bytes, deltas: Iterator[bytes]) -> Segment:
         if row.base is None:

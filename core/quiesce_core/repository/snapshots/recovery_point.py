@@ -6,7 +6,8 @@ whole pages or single records. Every segment is verified against its digest and 
 
 A point that includes archived changes after the snapshot offers the same interface. Its changed pages are merged
 into a temporary file when they are first needed. The node's state machine is not used for this, because even a
-small query would then have to build a complete store.
+small query would then have to build a complete store. A restore needs no such copy: its workers merge the pages of
+`list_record_pages` as they load them, and `complete_rows` verifies the result.
 """
 
 from __future__ import annotations
@@ -39,12 +40,13 @@ from quiesce.records.point_database import PageSummary
 from quiesce.records.schema import Schema
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.records_pb2 import Record
-from quiesce_core._native import segment_checksum, segment_rows
+from quiesce_core._native import segment_rows
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.removal import has_snapshot, pin_while_reading
 from quiesce_core.repository.repository import Repository
-from quiesce_core.repository.snapshots.changed_pages import ChangedPages, needs_snapshot
+from quiesce_core.repository.snapshots.changed_pages import ChangedPage, needs_snapshot
 from quiesce_core.repository.snapshots.pack_reads import PackFetcher, Segment
+from quiesce_core.repository.snapshots.point_pages import PointPage
 from quiesce_core.repository.snapshots.replay import ChangeReplay, ReplayedDatabase
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.checksums import RecordTally, describe_differences, digest_tallies, tally_table
@@ -63,10 +65,10 @@ from quiesce_core.snapshot.pages import (
     compute_table_content_id,
     decode_database_page,
     decode_key_owners,
+    describe_segment,
     encode_database_page,
     encode_database_segments,
     get_id_allocation,
-    parse_record_count,
 )
 
 # The size of each recovery point's segment cache, which `get_records` uses.
@@ -223,7 +225,7 @@ class RecoveryPoint:
 
     def open_databases(self, names: Iterable[str]) -> Iterator[SnapshotDatabase]:
         """Like `open_database` for several databases, prefetching their definitions."""
-        rows_by_name = {name: self._list_snapshot_rows(name) for name in names}
+        rows_by_name = {name: self.list_snapshot_rows(name) for name in names}
         # Fetch only the definitions that no archived change has replaced. The loop below consumes them in order.
         definition_rows: list[SegmentRow] = []
         for name, rows in rows_by_name.items():
@@ -238,8 +240,7 @@ class RecoveryPoint:
             else:
                 last_definition = changed.definition or self._read_definition(name, rows, segments)
                 definition = self._complete_definition(changed, last_definition)
-                kept_rows = [row for row in rows if row.cluster not in changed.dropped_clusters]
-                yield _ChangedDatabase(self, definition, kept_rows, self._cache, changed)
+                yield _ChangedDatabase(self, definition, rows, self._cache, changed)
 
     def _complete_definition(self, changed: ReplayedDatabase, last_definition: Database) -> Database:
         """Return the definition that a snapshot at this position would contain, with up-to-date counters."""
@@ -261,17 +262,19 @@ class RecoveryPoint:
         """
         page_rows = _select_page(rows, _DEFINITION)
         if not page_rows:
-            raise self.build_table_error(f"it has no page for database {name}")
+            raise self._fetcher.build_table_error(f"it has no page for database {name}")
         length = sum(row.raw_length for row in page_rows)
         if length > MAX_PAGE_BYTES:
             detail = f"the page of database {name} is {length} bytes long, but the limit is {MAX_PAGE_BYTES}"
-            raise self.build_table_error(detail)
+            raise self._fetcher.build_table_error(detail)
         try:
             definition = decode_database_page(b"".join(segment.raw for segment in islice(segments, len(page_rows))))
         except MalformedObject as error:
             raise self.build_segment_error(page_rows[0], error) from error
         if definition.name != name:
-            raise self.build_table_error(f"the page listed for database {name} belongs to database {definition.name}")
+            raise self._fetcher.build_table_error(
+                f"the page listed for database {name} belongs to database {definition.name}"
+            )
 
         definition.id = self.table.databases[rows[0].database].id
         if not definition.HasField("allocation"):
@@ -283,7 +286,7 @@ class RecoveryPoint:
                 clusters[row.cluster].records += row.records
             elif row.cluster != DATABASE_PAGE:
                 detail = f"it lists records in record cluster {row.cluster}, which does not exist in database {name}"
-                raise self.build_table_error(detail)
+                raise self._fetcher.build_table_error(detail)
         return definition
 
     def list_rows(self, name: str) -> list[SegmentRow]:
@@ -296,16 +299,18 @@ class RecoveryPoint:
             DatabaseNotInSnapshot, DamagedObject: as in `open_database`.
             ChangesDoNotFit: the checksums differ.
         """
-        rows = self._list_snapshot_rows(name)
         if name not in self._changed:
-            return rows
+            return self.list_snapshot_rows(name)
         with self._merge_lock:
             if name not in self._merged_rows:
-                self._merged_rows[name] = self._merge_changes(self._changed[name], rows)
+                self._merged_rows[name] = self.complete_rows(name, self._merge_changed_pages(name))
             return self._merged_rows[name]
 
-    def _list_snapshot_rows(self, name: str) -> list[SegmentRow]:
-        """Return the snapshot's unmerged rows for the database that is called `name` at this point."""
+    def list_snapshot_rows(self, name: str) -> list[SegmentRow]:
+        """Return the snapshot's unmerged rows for the database that is called `name` at this point.
+
+        The rows of record clusters that were dropped after the snapshot are omitted.
+        """
         if all(database.name != name for database in self.manifest.databases):
             if self.has_changes:
                 raise DatabaseNotAtPoint(database=name, position=self.position)
@@ -319,30 +324,58 @@ class RecoveryPoint:
             return []  # the database was created after the snapshot
         start = bisect_left(self.table.rows, number, key=lambda row: row.database)
         end = bisect_right(self.table.rows, number, key=lambda row: row.database)
-        return self.table.rows[start:end]
+        dropped_clusters = changed.dropped_clusters if changed else ()
+        return [row for row in self.table.rows[start:end] if row.cluster not in dropped_clusters]
 
-    def _merge_changes(self, changed: ReplayedDatabase, snapshot_rows: list[SegmentRow]) -> list[SegmentRow]:
-        """Merge a database's archived changes into its snapshot, and return the resulting page table rows.
+    def list_record_pages(self, name: str) -> list[PointPage]:
+        """Describe a database's record pages in key order, without reading them. Raises DatabaseNotInSnapshot."""
+        record_rows = (row for row in self.list_snapshot_rows(name) if row.cluster != DATABASE_PAGE)
+        rows_by_page = {page: list(rows) for page, rows in groupby(record_rows, _get_page)}
+        changes = self._find_changed_pages(name)
+        database_id = next(database.id for database in self.manifest.databases if database.name == name)
+        return [
+            PointPage(database_id, cluster, page, rows_by_page.get((cluster, page), []), changes.get((cluster, page)))
+            for cluster, page in sorted(rows_by_page | changes)
+        ]
 
-        Unchanged pages keep their rows and are not read. The definition and each changed page are written to the
-        temporary file, and get new rows that point there.
-        """
-        pages = [(cluster, page) for cluster in sorted(changed.pages) for page in changed.pages[cluster].list_pages()]
-        old_rows = [row for row in snapshot_rows if row.cluster not in (DATABASE_PAGE, *changed.dropped_clusters)]
-        replaced_rows = {page: _select_page(old_rows, page) for page in pages}
-        rows = [row for row in old_rows if _get_page(row) not in replaced_rows]
+    def _find_changed_pages(self, name: str) -> dict[tuple[int, int], ChangedPage]:
+        clusters = self._changed[name].pages if name in self._changed else {}
+        return {(cluster, number): page for cluster in clusters for number, page in clusters[cluster].spilled.items()}
 
-        definition_page = encode_database_segments(self.open_database(changed.name).definition)
-        rows += (self._store_segment(_DEFINITION, number, raw) for number, (raw, _) in enumerate(definition_page))
+    def share_changes(self) -> int:
+        """Return the file descriptor that a child process must inherit to merge the pages of `list_record_pages`."""
+        return self._replay.file.share()
 
-        segments = self.read_segments(row for page_rows in replaced_rows.values() for row in page_rows)
-        for (cluster, page), page_rows in replaced_rows.items():
-            old_segments = (segment.raw for segment in islice(segments, len(page_rows)))
-            rows += self._merge_page(changed.pages[cluster], (cluster, page), old_segments)
+    def _merge_changed_pages(self, name: str) -> list[SegmentRow]:
+        """Merge a database's changed pages into the temporary file, and return their rows. No other page is read."""
+        pages = [page for page in self.list_record_pages(name) if page.changes is not None]
+        segments = self.read_segments(row for page in pages for row in page.rows)
+        rows: list[SegmentRow] = []
+        for page in pages:
+            page.visit_segments(
+                segments, lambda row, raw: rows.append(self._store_segment(row, raw)), self.snapshot.snapshot_id
+            )
             self._on_progress()
+        return rows
+
+    def complete_rows(self, name: str, merged_rows: Iterable[SegmentRow]) -> list[SegmentRow]:
+        """Return the rows that `list_rows` would, given the rows of a database's changed pages after their merge.
+
+        Raises:
+            DatabaseNotInSnapshot, DamagedObject: as in `open_database`.
+            ChangesDoNotFit: the rows do not match the nodes' checksums.
+        """
+        snapshot_rows = self.list_snapshot_rows(name)
+        if name not in self._changed:
+            return snapshot_rows
+        changed_pages = self._find_changed_pages(name)
+        rows = [row for row in snapshot_rows if row.cluster != DATABASE_PAGE and _get_page(row) not in changed_pages]
+        rows += merged_rows
+        for number, (raw, _) in enumerate(encode_database_segments(self.open_database(name).definition)):
+            rows.append(self._store_segment(describe_segment(*_DEFINITION, number, raw), raw))
 
         rows = sorted((replace(row, database=0) for row in rows), key=attrgetter("sort_key"))
-        self._verify_merged_rows(changed, rows)
+        self._verify_merged_rows(self._changed[name], rows)
         return rows
 
     def _verify_merged_rows(self, changed: ReplayedDatabase, rows: list[SegmentRow]) -> None:
@@ -353,45 +386,10 @@ class RecoveryPoint:
             detail = f"at log position {self.position}, {difference}"
             raise ChangesDoNotFit(snapshot_id=self.snapshot.snapshot_id, detail=detail)
 
-    def _merge_page(self, changes: ChangedPages, page: tuple[int, int], segments: Iterable[bytes]) -> list[SegmentRow]:
-        """Apply changes to a page's `segments` from the snapshot, store the new segments, and return their rows."""
-        rows: list[SegmentRow] = []
-        try:
-            changes.merge_page(page[1], segments, lambda raw: rows.append(self._store_segment(page, len(rows), raw)))
-        except ValueError as error:
-            raise ChangesDoNotFit(snapshot_id=self.snapshot.snapshot_id, detail=error) from error
-        return rows
-
-    def _store_segment(self, page: tuple[int, int], number: int, raw: bytes) -> SegmentRow:
-        """Write a segment with replayed changes to the temporary file, and return a page table row that points to it.
-
-        `page` is (record cluster id, page number), and `number` is the segment's index in that page. The page with
-        the database definition contains no records. Raises ValueError if the segment is malformed.
-
-        The row is not part of the snapshot's page table, so `database` and `stamp` are placeholders. The special
-        pack number _MERGED directs readers to the temporary file.
-        """
-        cluster, page_number = page
-        records = 0
-        checksum = b""
-        if page != _DEFINITION:
-            records = parse_record_count(raw)
-            checksum = segment_checksum(page_number, raw)
+    def _store_segment(self, row: SegmentRow, raw: bytes) -> SegmentRow:
+        """Write a segment with replayed changes to the temporary file, and return its row, which now points there."""
         offset, stored_length = self._replay.file.append(compress(raw))
-        return SegmentRow(
-            database=0,
-            cluster=cluster,
-            page=page_number,
-            segment=number,
-            digest=compute_digest(raw),
-            records=records,
-            raw_length=len(raw),
-            pack=_MERGED,
-            offset=offset,
-            stored_length=stored_length,
-            stamp=0,
-            checksum=checksum,
-        )
+        return replace(row, pack=_MERGED, offset=offset, stored_length=stored_length)
 
     def read_segments(self, rows: Iterable[SegmentRow]) -> Iterator[Segment]:
         """Yield the verified segments for these page table rows in order, with bounded read-ahead.
@@ -400,11 +398,16 @@ class RecoveryPoint:
             DamagedObject: a pack is missing, or a segment does not match its row.
         """
         rows, rows_ahead = tee(rows)
+        fetched = self._fetcher.fetch_segments(row for row in rows_ahead if row.pack != _MERGED)
+        with self.explain_deletion(), closing(fetched):
+            for row in rows:
+                yield self._read_merged(row) if row.pack == _MERGED else next(fetched)
+
+    @contextmanager
+    def explain_deletion(self) -> Iterator[None]:
+        """Raise SnapshotDeleted in place of DamagedObject, if the snapshot is not pinned and has been deleted."""
         try:
-            with closing(self._fetcher.fetch_segments(row for row in rows_ahead if row.pack != _MERGED)) as segments:
-                for row in rows:
-                    segment = self._read_merged(row) if row.pack == _MERGED else next(segments)
-                    yield self._check_records(segment)
+            yield
         except DamagedObject:
             if not self._is_pinned:
                 self.check_not_deleted()
@@ -429,22 +432,7 @@ class RecoveryPoint:
 
     def read_whole_packs(self) -> Iterator[Segment]:
         """Yield all segments, pack by pack. Raises DamagedObject if any byte of a pack was changed, even if unused."""
-        with closing(self._fetcher.fetch_whole_packs()) as segments:
-            yield from map(self._check_records, segments)
-
-    def _check_records(self, segment: Segment) -> Segment:
-        row, _, raw = segment
-        try:
-            if row.cluster != DATABASE_PAGE and (record_count := parse_record_count(raw)) != row.records:
-                raise MalformedObject(f"the segment holds {record_count} records, not {row.records}")
-            # This also checks the structure of the segment.
-            checksum = b"" if row.cluster == DATABASE_PAGE else segment_checksum(row.page, raw)
-        except ValueError as error:
-            raise self.build_segment_error(row, error) from error
-        if row.checksum and checksum != row.checksum:
-            detail = f"the records of page {row.page} in record cluster {row.cluster} do not match their checksum"
-            raise self.build_table_error(detail)
-        return segment
+        return self._fetcher.fetch_whole_packs()
 
     def decode_key_owners(self, segment: Segment) -> list[KeyOwner]:
         """Decode a segment of a key owner page. Raises DamagedObject."""
@@ -469,10 +457,6 @@ class RecoveryPoint:
         if row.pack == _MERGED:
             return self.repository.build_damage_error("the temporary file of merged changes", detail)
         return self._fetcher.build_frame_error(row, detail)
-
-    def build_table_error(self, detail: str) -> DamagedObject:
-        """Return a DamagedObject error for a page table that does not match its segments."""
-        return self.repository.build_damage_error(storage.format_table_name(self.manifest.table.digest), detail)
 
 
 class SnapshotDatabase:
@@ -573,27 +557,30 @@ class _ChangedDatabase(SnapshotDatabase):
         self._changed = changed
 
     def estimate_page_bytes(self, page: tuple[int, int]) -> int:
-        cluster, page_number = page
+        changed_page = self._get_changed_page(*page)
+        return super().estimate_page_bytes(page) + (changed_page.size_bytes if changed_page else 0)
+
+    def _get_changed_page(self, cluster: int, page: int) -> ChangedPage | None:
         pages = self._changed.pages.get(cluster)
-        changed_bytes = pages.spilled_bytes[page_number] if pages else 0
-        return super().estimate_page_bytes(page) + changed_bytes
+        return pages.spilled.get(page) if pages else None
 
     def _read_values(self, keys_by_page: dict[tuple[int, int], list[bytes]]) -> dict[tuple[int, bytes], bytes]:
         """Look records up in the changes first, and in the snapshot only if they are unchanged or need a base."""
         changed_values = {}
         snapshot_keys: dict[tuple[int, int], list[bytes]] = {}
         for (cluster, page), keys in keys_by_page.items():
-            pages = self._changed.pages.get(cluster)
-            changes = pages.read_page(page) if pages else {}
+            changed_page = self._get_changed_page(cluster, page)
+            changes = changed_page.read() if changed_page else {}
             for key in keys:
-                if (value := changes.get(int.from_bytes(key))) is not None:
-                    changed_values[cluster, key] = value
+                value = changes.get(int.from_bytes(key))
+                if changed_page is not None and value is not None:
+                    changed_values[cluster, key] = changed_page, value
                 if needs_snapshot(value):
                     snapshot_keys.setdefault((cluster, page), []).append(key)
         values = super()._read_values(snapshot_keys)
         try:
-            for (cluster, key), value in changed_values.items():
-                values[cluster, key] = self._changed.pages[cluster].load_value(value, values.get((cluster, key), b""))
+            for rid, (changed_page, value) in changed_values.items():
+                values[rid] = changed_page.load_value(value, values.get(rid, b""))
         except ValueError as error:
             raise ChangesDoNotFit(snapshot_id=self._point.snapshot.snapshot_id, detail=error) from error
         return values

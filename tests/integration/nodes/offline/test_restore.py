@@ -7,9 +7,8 @@ import json
 import os
 import subprocess
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
-from typing import Any
+from tempfile import TemporaryDirectory
 
 import click
 import msgspec
@@ -24,22 +23,22 @@ from quiesce.errors import (
     DiskFailed,
     QuiesceError,
     RepositoryMissing,
-    RestoreWorkerFailed,
     Unavailable,
     UnknownSnapshot,
 )
-from quiesce.v1.node_pb2 import RestoreProgress, RestoreStep
+from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce_cli.terminal.commands.backups.restore import restore_snapshot
 from quiesce_cli.terminal.main import cli, run
 from quiesce_cli.terminal.output import Output
-from quiesce_core.repository import RecoveryPoint, Repository, open_repository
+from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
 from quiesce_node.data_directory import DataDirectory, read_identity
 from quiesce_node.offline import restore as node_module
 from quiesce_node.offline.cluster_layout import build_layout, read_layout
-from quiesce_node.offline.restore import SnapshotLoad, restore_local_cluster, restore_node
-from quiesce_node.store import Store, restore_workers
+from quiesce_node.offline.restore import restore_local_cluster, restore_node
+from quiesce_node.store import SnapshotReader, Store
+from quiesce_node.store.table_writers import ClusterKey, RecordWriter
 from quiesce_node.worker.walk import compute_store_content_id
 from tests.support.nodes.entries import scan_cluster
 from tests.support.nodes.snapshots import (
@@ -171,54 +170,16 @@ def test_crash_at_any_step_leaves_no_node_and_restore_can_be_repeated(
 def test_a_store_that_does_not_read_back_as_the_snapshot_is_refused(
     repository: Repository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real = node_module.StoreLoader.load_records
+    add_segment = RecordWriter.add_segment
 
-    def forgetful(self: object, database_id: int, cluster: int, records: object, _checksum: bytes) -> int:
-        return real(self, database_id, cluster, list(records)[:-1])  # type: ignore[arg-type, call-overload, no-any-return]
+    def skip_last_page(self: RecordWriter, cluster: ClusterKey, page: int, raw: bytes, checksum: bytes) -> None:
+        if page != 3:
+            add_segment(self, cluster, page, raw, checksum)
 
-    monkeypatch.setattr(node_module.StoreLoader, "load_records", forgetful)
+    monkeypatch.setattr(RecordWriter, "add_segment", skip_last_page)
     with pytest.raises(DamagedStore, match="content id"):
         restore_node(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
     assert names(tmp_path / "n1") == []
-
-
-@pytest.mark.parametrize(
-    "killed_in",
-    [None, RestoreStep.RESTORE_STEP_LOAD],
-)
-def test_workers_give_the_same_store_or_an_error(
-    repository: Repository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, killed_in: int | None
-) -> None:
-    monkeypatch.setattr(node_module, "BYTES_PER_WORKER", 1)
-    monkeypatch.setattr("quiesce_node.store.loader.MIN_TABLE_BYTES", 1)
-    start_process = subprocess.Popen
-    processes = []
-
-    def record_process(*arguments: Any, **options: Any) -> subprocess.Popen[bytes]:
-        processes.append(start_process(*arguments, **options))
-        return processes[-1]
-
-    def kill_worker(progress: RestoreProgress) -> None:
-        if progress.step == killed_in:
-            for process in processes:
-                process.kill()
-
-    monkeypatch.setattr(subprocess, "Popen", record_process)
-    with contextlib.nullcontext() if killed_in is None else pytest.raises(RestoreWorkerFailed, match="code -9"):
-        restore_node(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS, kill_worker, workers=2)
-    assert [process.poll() for process in processes] == [-9]
-    if killed_in is None:
-        assert contents(tmp_path / "n1") == expected(build_sample_store())
-    else:
-        assert names(tmp_path / "n1") == []
-
-
-@pytest.mark.long
-def test_error_of_a_worker_keeps_its_type(tmp_path: Path) -> None:
-    with restore_workers.start_restore_workers(2, lambda: None) as workers:
-        workers.submit(partial(restore_workers.write_spooled_table, tmp_path / "1.sst", b"", tmp_path / "missing"))
-        with pytest.raises(DiskFailed, match="missing"):
-            workers.wait_until_idle()
 
 
 def test_segments_in_the_wrong_order_are_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -251,6 +212,20 @@ def test_restore_onto_full_disk_fails(tmp_path: Path, small_disk: Path) -> None:
     take_snapshot(store, tmp_path / "repository", "s1")
     with pytest.raises(DiskFailed, match="No space left"):
         restore_node(small_disk, tmp_path / "repository", "s1", 1, "new", MEMBERS)
+    assert names(small_disk) == []
+
+
+def test_full_disk_does_not_claim_to_keep_downloads(
+    repository: Repository, small_disk: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The cache gives all its space to the store before the restore fails."""
+    store = build_sample_store()
+    store.put(1, 3, 700, os.urandom(1 << 20))
+    take_snapshot(store, repository, "s2")
+    assert run(["restore", "s2", f"--repository={repository.location}", f"--data={small_disk / 'new'}"]) != 0
+    message = capsys.readouterr().err
+    assert "No space left" in message
+    assert "downloaded data is kept" not in message
     assert names(small_disk) == []
 
 
@@ -393,38 +368,24 @@ def test_old_snapshot_reports_missing_policies(
     assert "does not contain the old cluster's backup policies" in capsys.readouterr().out
 
 
-def load_into_memory(root: Path, progress: list[RestoreProgress] | None = None) -> MemoryStore:
-    repository = open_repository(root)
-    store = MemoryStore()
-
-    def tell(report: RestoreProgress) -> None:
-        if progress is not None:
-            kept = RestoreProgress()
-            kept.CopyFrom(report)
-            progress.append(kept)
-
-    point = RecoveryPoint(repository, find_snapshot(repository, "latest"))
-    load = SnapshotLoad(point, RestoreProgress(step=RestoreStep.RESTORE_STEP_LOAD), tell)
-    load.merge_changes()
-    load.run(store)
-    return store
+def restore_content_id(root: Path) -> str:
+    """Restore the latest snapshot of a repository, and return the content id of the new store."""
+    with TemporaryDirectory() as directory:
+        restore_node(Path(directory), root, "latest", 1, "new", MEMBERS)
+        with contextlib.closing(Store(Path(directory) / "store")) as store:
+            return compute_store_content_id(SnapshotReader(store.engine))
 
 
-def test_load_yields_every_record(tmp_path: Path) -> None:
+def test_restore_loads_and_reports_every_record(tmp_path: Path) -> None:
     store = build_sample_store()
     store.put(1, 3, 5000, b"\x00\xff" * 10, version=2**32 - 1)
-    manifest, _ = take_snapshot(store, tmp_path, "s1")
-    progress: list[RestoreProgress] = []
-    restored = load_into_memory(tmp_path, progress)
-    names = {database.name: database.id for database in restored.list_databases()}
-    original = {database.name: database.id for database in store.list_databases()}
-    for name in ("world", "atlas"):
-        there = {key[1:]: value for key, value in restored.records.items() if key[0] == names[name]}
-        here = {key[1:]: value for key, value in store.records.items() if key[0] == original[name]}
-        assert there == here
-    assert compute_store_content_id(restored) == manifest.content_id
-    assert progress[-1].pages_done == progress[-1].pages_total == manifest.table.rows
-    assert progress[-1].records == len(store.records)
+    manifest, _ = take_snapshot(store, tmp_path / "repository", "s1")
+    progress = RestoreProgress()
+    restore_node(tmp_path / "n1", tmp_path / "repository", "s1", 1, "new", MEMBERS, progress.CopyFrom)
+    assert contents(tmp_path / "n1") == expected(store)
+    assert progress.pages_done == progress.pages_total == manifest.table.rows
+    assert progress.records == progress.records_checked == len(store.records)
+    assert progress.bytes_read > 0
 
 
 def test_load_from_many_increments_in_many_packs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -437,9 +398,7 @@ def test_load_from_many_increments_in_many_packs(tmp_path: Path, monkeypatch: py
     manifest, _ = take_snapshot(store, tmp_path, "s99")
     assert len(manifest.packs) > 6
     assert manifest.totals.delta_pages
-    restored = load_into_memory(tmp_path)
-    assert compute_store_content_id(restored) == manifest.content_id
-    assert len(restored.records) == len(store.records)
+    assert restore_content_id(tmp_path) == manifest.content_id
     assert verify_snapshot(open_repository(tmp_path), "s99").totals.records == len(store.records)
 
 
@@ -451,19 +410,12 @@ def test_changed_byte_is_found_and_named_unless_the_restore_does_not_need_it(tmp
 
     def load_and_verify(root: Path) -> None:
         nonlocal unneeded_bytes
-        assert compute_store_content_id(load_into_memory(root)) == manifest.content_id
+        assert restore_content_id(root) == manifest.content_id
         unneeded_bytes += 1
         verify_snapshot(open_repository(root), "s1")
 
     changed_bytes = check_byte_flips(tmp_path, load_and_verify)
     assert 0 < unneeded_bytes < changed_bytes / 5
-
-
-def test_loader_that_skips_records_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    take_snapshot(build_sample_store(), tmp_path, "s1")
-    monkeypatch.setattr(MemoryStore, "load_records", lambda self, database_id, cluster, records, _: next(iter(records)))
-    with pytest.raises(AssertionError, match="the loader took"):
-        load_into_memory(tmp_path)
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["base", "delta"])
@@ -472,7 +424,7 @@ def test_missing_pack_fails_the_load(tmp_path: Path, number: int) -> None:
     pack = tmp_path / "packs" / digest[:2] / f"{digest}.pack"
     pack.unlink()
     with pytest.raises(DamagedObject, match="it is missing"):
-        load_into_memory(tmp_path)
+        restore_content_id(tmp_path)
 
 
 def test_restore_without_response_names_the_certificates(capsys: pytest.CaptureFixture[str]) -> None:

@@ -472,7 +472,7 @@ def test_loader_refuses_unordered_records(tmp_path: Path) -> None:
     with pytest.raises(DamagedStore, match="ascending order"):
         loader.load_records(3, 1, encode_segments([(5000, 1, 2, b""), (4, 1, 2, b"")]))
     with pytest.raises(UnknownRecordCluster):
-        loader.load_records(3, 2, [])
+        loader.load_records(3, 2, encode_segments([(0, 1, 2, b"")]))
     with pytest.raises(InvalidRequest):
         loader.add_database(db.Database(id=3, name="again"))
     with pytest.raises(DirectoryNotEmpty):

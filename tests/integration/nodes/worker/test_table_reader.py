@@ -22,7 +22,7 @@ from quiesce_core.snapshot.pages import SEGMENT_BYTES
 from quiesce_node.offline.restore import restore_node
 from quiesce_node.store import CheckpointReader, keys
 from quiesce_node.store.checkpoint import PendingCheckpoint
-from quiesce_node.store.engine import PAGES, RECORDS, Engine, KeyRange, write_table
+from quiesce_node.store.engine import PAGES, RECORDS, Engine, KeyRange, open_table_writer
 from quiesce_node.store.rocksdb_files import list_wal_files
 from quiesce_node.store.table_reader import TableReader
 from quiesce_node.worker.reuse import find_reusable_content
@@ -88,7 +88,8 @@ class GeneratedStore:
         self.views.clear()
         self.engine.flush()
         path = self.engine.directory.with_name("ingested.sst")
-        write_table(path, [self._draw_records(cluster).items()])
+        with open_table_writer(path) as add_entries:
+            add_entries(self._draw_records(cluster).items())
         self.engine.ingest_tables(RECORDS, [path])
 
     def open_view(self, _cluster: int) -> None:

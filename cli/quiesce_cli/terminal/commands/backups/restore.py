@@ -165,7 +165,7 @@ class _LocalCluster:
     type=click.IntRange(0, 64),
     metavar="COUNT",
     default=0,
-    help="Number of processes that load the snapshot (default: one per CPU, up to 4). Only used with --data.",
+    help="Number of processes that load the snapshot (default: one per CPU, up to 8). Only used with --data.",
 )
 @click.option(
     "--member",
@@ -463,8 +463,8 @@ def _explain_local_failure(output: Output, directory: Path) -> Iterator[None]:
         is_refused = isinstance(error, DirectoryInUse | DirectoryNotEmpty)
         if not is_refused and os.path.lexists(directory / RESTORE_MARKER):
             output.print_message(
-                f"No cluster was created. The downloaded data is kept in {directory}. Run the same command again to "
-                "continue, or delete that directory."
+                f"No cluster was created. The downloaded data is kept in {directory}, as far as there was free space. "
+                "Run the same command again to continue, or delete that directory."
             )
         raise
 
