@@ -311,7 +311,7 @@ docs-interop: build group-test ## Compare all exports and HTTP requests with Ori
 	@WRITE_TABLE=1 $(BIN)/python -m pytest tests/compat/interop/test_http.py
 
 .PHONY: bench
-bench: install-tools ## Compare with etcd, PostgreSQL, OrientDB and restic, and write docs/benchmarks/results.md; takes about 90 minutes, and needs Go, Java, pgBackRest and root; CASES="requests sql"
+bench: install-tools ## Compare with etcd, PostgreSQL, OrientDB and restic, and write docs/benchmarks/results.md; takes about two hours, and needs Go, Java, pgBackRest and root; CASES="requests sql"
 	@$(BIN)/python dev/scripts/install_tools.py bench
 	@$(BIN)/python -m dev.benchmarks --publish $(CASES)
 

@@ -16,12 +16,13 @@ from pathlib import Path
 import click
 import pytest
 
-from dev.benchmarks import housekeeping, orientdb_cases, page
+from dev.benchmarks import orientdb_cases, page
 from dev.benchmarks.cases import CASES
 from dev.benchmarks.cgroups import LimitsUnavailable
 from dev.benchmarks.etcd.cluster import require_etcd
 from dev.benchmarks.go_programs import build_load_generator
 from dev.benchmarks.measure import (
+    OLD_VERSION,
     TRIAL,
     Findings,
     Plan,
@@ -30,6 +31,7 @@ from dev.benchmarks.measure import (
     machine_noise,
     measure_processor_shares,
     read_processor_ticks,
+    require_old_version,
 )
 from dev.benchmarks.postgresql import require_postgresql
 from dev.benchmarks.profile import require_profiler
@@ -43,7 +45,7 @@ PEERS = {
     "postgresql": require_postgresql,
     "orientdb": orientdb_cases.require_orientdb,
     "restic": require_restic,
-    housekeeping.OLD_VERSION: housekeeping.require_old_version,
+    OLD_VERSION: require_old_version,
 }
 CASES_BY_NAME = {case.name: case for case in CASES}
 
@@ -73,7 +75,7 @@ def main(
     profile: bool,
     publish: bool,
 ) -> None:
-    """Measure NAMES and print their rows. Without NAMES, measure all cases, in about 90 minutes.
+    """Measure NAMES and print their rows. Without NAMES, measure all cases, in about two hours.
 
     Each result is saved when its case ends. Without --publish, the page is written into the directory.
     """

@@ -20,8 +20,9 @@ from dev.benchmarks import (
     scattered_changes,
     sql_statements,
 )
+from dev.benchmarks.measure import OLD_VERSION
 from dev.benchmarks.summary import NAMES, Case, Row
-from dev.benchmarks.way_back import operations
+from dev.benchmarks.way_back import operations, restores
 
 
 def _compare_costs(text: str, fact: str, peer: str, goal: float | None = None) -> Row:
@@ -224,6 +225,42 @@ _RECOVER = Case(
 )
 
 
+def _compare_with_old_version(text: str, kind: str, goal: float | None = None) -> Row:
+    version = f"version {OLD_VERSION}"
+    return Row(text, f"quiesce {kind} restore_s", f"{OLD_VERSION} {kind} restore_s", version, goal)
+
+
+def _compare_memory(text: str, kind: str) -> Row:
+    return Row(text, f"quiesce {kind} memory_bytes", f"quiesce {kind} memory_limit_bytes", "documented limit")
+
+
+def _list_restore_rows(text: str, kind: str, speed_goal: float) -> list[Row]:
+    ours = f"quiesce {kind}"
+    return [
+        _compare_with_old_version(text, kind, speed_goal),
+        Row(text, f"{ours} restore_s", "postgresql snapshot restore_s", "PostgreSQL, without changes"),
+        Row(f"{text}: CPU time of the parent process", f"{ours} parent_s", f"{ours} processor_s", "all processes", 10),
+        Row(f"{text}: bytes written", f"{ours} written_bytes", f"{ours} store_bytes", "size of the store", 1 / 1.5),
+    ]
+
+
+_RESTORE = Case(
+    "restore",
+    "Restores with a unique index",
+    restores.measure,
+    minutes=18,
+    peers=[OLD_VERSION, "postgresql"],
+    rows=[
+        *_list_restore_rows("Restore of {preloaded_records} records", "snapshot", 1),
+        *_list_restore_rows("`--at end`, with 1 % updated", "updates", 1.2),
+        _compare_with_old_version("`--at end`, with new edges at a further 1 %", "edges"),
+        _compare_with_old_version("Restore of {undo_records} records", "small"),
+        _compare_memory("Peak memory of a process, with a worker for each core", "updates"),
+        _compare_memory("Peak memory of a process, with eight workers", "eight workers"),
+    ],
+)
+
+
 def _list_link_rows(transfer: str) -> list[Row]:
     rows = []
     for text, fact in ((f"Backup of {transfer}", "backup_s"), (f"Restore of {transfer}", "restore_s")):
@@ -329,13 +366,13 @@ _HOUSEKEEPING = Case(
     "Pauses for checkpoints",
     housekeeping.measure,
     minutes=2,
-    peers=[housekeeping.OLD_VERSION],
+    peers=[OLD_VERSION],
     rows=[
         Row(
             "The applier's pauses for a checkpoint and its removal, with {table_files} table files",
             "quiesce pause_ms",
-            f"{housekeeping.OLD_VERSION} pause_ms",
-            f"version {housekeeping.OLD_VERSION}",
+            f"{OLD_VERSION} pause_ms",
+            f"version {OLD_VERSION}",
             10,
         ),
         Row(
@@ -362,6 +399,7 @@ CASES = [
     _LIVE_DIFF,
     _LARGE_UNDO,
     _RECOVER,
+    _RESTORE,
     _REQUESTS,
     _SECURE_REQUESTS,
     _BATCHES,

@@ -10,14 +10,13 @@ import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
-from functools import cache
 from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from dev.benchmarks.measure import Findings, Plan, ProgramMissing
+from dev.benchmarks.measure import OLD_VERSION, Findings, Plan, build_old_version
 from dev.benchmarks.way_back.preloaded import create_nodes, load_store
-from dev.harness.builds import Build, VersionUnavailable, build_version
+from dev.harness.builds import Build
 from dev.harness.cluster import Cluster, set_variables
 from dev.harness.sync_monitor import Sync, SyncMonitor
 from dev.harness.waiting import until
@@ -28,26 +27,10 @@ from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_node.store import keys
 from quiesce_node.store.engine import RECORDS, Engine, open_table_writer
 
-# The last version whose applier linked and removed all files of a checkpoint.
-OLD_VERSION = "0.6.0"
-_OLD_COMMIT = "b18969d8c40ef1f1732f9c07d5b0fa5f8458225a"
 SYNC_MS = 50
 _DATABASE_ID = 1
 _APPLY_SECONDS = "quiesce_raft_apply_duration_seconds_sum"
 _TIMEOUT_S = 60
-
-
-@cache
-def _build_old_version() -> Build:
-    return build_version(OLD_VERSION, _OLD_COMMIT)
-
-
-def require_old_version() -> str:
-    """Build the version with which the pauses are compared, and return its name. Raises ProgramMissing."""
-    try:
-        return _build_old_version().name
-    except VersionUnavailable as error:
-        raise ProgramMissing(str(error)) from error
 
 
 def measure(plan: Plan, directory: Path) -> Findings:
@@ -65,7 +48,7 @@ def _measure_backup_pauses(plan: Plan, directory: Path, findings: Findings) -> N
     store = _create_store_with_tables(directory, plan.table_files)
     builds = {"quiesce": Build("this version")}
     if OLD_VERSION in plan.peers:
-        builds[OLD_VERSION] = _build_old_version()
+        builds[OLD_VERSION] = build_old_version()
     with ExitStack() as running:
         clusters = {}
         for name, build in builds.items():

@@ -11,19 +11,38 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
 import click
 
 from dev.benchmarks.estimates import Estimate
+from dev.harness.builds import Build, VersionUnavailable, build_version
 
+# The last version whose applier linked all files of a checkpoint, and whose restores did most work in one thread.
+OLD_VERSION = "0.6.0"
+_OLD_COMMIT = "b18969d8c40ef1f1732f9c07d5b0fa5f8458225a"
 OPERATION_TIMEOUT_S = 60.0
 _PROCESSOR_STAT = Path("/proc/stat")
 
 
 class ProgramMissing(Exception):
     """A program that a case needs is not installed. The message says how to install it."""
+
+
+@cache
+def build_old_version() -> Build:
+    """Build the earlier version with which some cases compare. Raises VersionUnavailable."""
+    return build_version(OLD_VERSION, _OLD_COMMIT)
+
+
+def require_old_version() -> str:
+    """Build the earlier version, and return its name. Raises ProgramMissing."""
+    try:
+        return build_old_version().name
+    except VersionUnavailable as error:
+        raise ProgramMissing(str(error)) from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +170,7 @@ async def closed_loop(
     return Run(time.perf_counter() - started, count * amount_each, latencies)
 
 
-def cpu_seconds(pids: Iterable[int]) -> float:
+def cpu_seconds(pids: Iterable[int], *, with_exited_children: bool = False) -> float:
     """Return the processor time that these processes have used so far; 0 where the system does not tell."""
     ticks = 0
     for pid in pids:
@@ -160,6 +179,8 @@ def cpu_seconds(pids: Iterable[int]) -> float:
             # Behind the name, which may hold spaces: utime and stime are the 12th and 13th fields.
             fields = stat.read_text().rpartition(")")[2].split()
             ticks += int(fields[11]) + int(fields[12])
+            if with_exited_children:
+                ticks += int(fields[13]) + int(fields[14])
     return ticks / os.sysconf("SC_CLK_TCK")
 
 

@@ -20,7 +20,7 @@ from types import TracebackType
 from typing import Self
 
 from dev.benchmarks.measure import Backup, ProgramMissing
-from dev.benchmarks.records import body
+from dev.benchmarks.records import TEXTS, body
 from dev.harness.cluster import free_ports
 from dev.harness.waiting import until
 
@@ -65,9 +65,10 @@ def _encode_rows(bodies: Iterable[tuple[int, bytes]]) -> bytes:
 
 
 class PostgresSystem:
-    """The table `item` has the same records as the other systems."""
+    """The table `item` has the same records as the other systems. It starts with `preloaded_records` of them."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, preloaded_records: int = 0) -> None:
+        self._preloaded_records = preloaded_records
         self._directory = directory
         self._ports = free_ports(3)
         self._running: list[Path] = []
@@ -143,12 +144,29 @@ class PostgresSystem:
         with (primary / "postgresql.conf").open("a") as file:
             file.write(f"archive_mode = on\narchive_command = '{archive}'\nlisten_addresses = ''\n")
             file.write(f"unix_socket_directories = '{self._sockets}'\n")
+        self._create_table(primary)
         self._start(primary, self._ports[0])
         self._pgbackrest("stanza-create")
-        self._run(*self._psql("CREATE TABLE item (number bigint PRIMARY KEY, body text NOT NULL)"))
         source: list[str | Path] = ["-h", self._sockets, "-p", str(self._ports[0])]
         self._run(_program("pg_basebackup"), *source, "--checkpoint=fast", "--write-recovery-conf", "-D", standby)
         self._start(standby, self._ports[1])
+
+    def _create_table(self, primary: Path) -> None:
+        """Create the table and preload it, which writes no WAL because archiving and replication are still off."""
+        self._start(primary, self._ports[0], "-c wal_level=minimal -c max_wal_senders=0 -c archive_mode=off")
+        # Autovacuum would rewrite the preloaded table during the measurements.
+        options = "WITH (autovacuum_enabled = false)" if self._preloaded_records else ""
+        last = self._preloaded_records - 1
+        statements = (
+            "CREATE TEMPORARY TABLE sample (number bigint, body text); COPY sample FROM STDIN; "  # noqa: S608
+            f"CREATE TABLE item (number bigint, body text NOT NULL) {options}; "
+            f"INSERT INTO item SELECT start + number, body FROM generate_series(0, {last}, {TEXTS}) start, "
+            # OFFSET keeps the planner from looping the other way round, which would put equal bodies side by side.
+            f"LATERAL (SELECT * FROM sample WHERE start + number <= {last} OFFSET 0) copy; "
+            "ALTER TABLE item ADD PRIMARY KEY (number)"
+        )
+        self._run(*self._psql(statements), given=_encode_rows((number, body(number)) for number in range(TEXTS)))
+        self._stop(primary)
 
     def _restore(self, backup: str, number: int) -> float:
         began = time.perf_counter()

@@ -10,12 +10,13 @@ CLASS = "Item"
 INDEXED_CLASS = "Keyed"
 DATABASE = "bench"
 RECORD_BYTES = 300
-_TEXTS = 8192
+# The texts repeat after this many records.
+TEXTS = 8192
 
 
 def body(number: int, class_name: str = CLASS) -> bytes:
     """Return the encoded document of a record."""
-    return _encode(number, _texts()[number % _TEXTS], class_name)
+    return _encode(number, _texts()[number % TEXTS], class_name)
 
 
 def build_random_body(number: int) -> bytes:
@@ -46,7 +47,7 @@ def key(number: int) -> bytes:
 @cache
 def _texts() -> list[bytes]:
     source = random.Random(20261123)
-    return [_compose_text(source) for _ in range(_TEXTS)]
+    return [_compose_text(source) for _ in range(TEXTS)]
 
 
 def _compose_text(source: random.Random) -> bytes:

@@ -44,12 +44,17 @@ class Build:
 def build_version(version: str, commit: str) -> Build:
     """Build a commit in `build/VERSION`, unless that was done earlier.
 
+    If that path is a symbolic link, it must point to a finished build, which is used without being changed.
+
     Raises:
         VersionUnavailable: the clone lacks the commit, or the build failed.
     """
+    directory = ROOT / "build" / version
+    build = Build(version, directory, str(directory / ".venv" / "bin" / "python"))
+    if directory.is_symlink():
+        return build
     if _git("cat-file", "-e", f"{commit}^{{commit}}") != 0:
         raise VersionUnavailable(f"this clone lacks the commit of version {version}: git fetch --unshallow")
-    directory = ROOT / "build" / version
     if not directory.exists():
         _git("worktree", "prune")
         if _git("worktree", "add", "--detach", str(directory), commit) != 0:
@@ -57,7 +62,7 @@ def build_version(version: str, commit: str) -> Build:
     print(f"Building version {version} in {directory}. The first time takes some minutes.", flush=True)
     if subprocess.run(["make", "build"], cwd=directory, check=False).returncode != 0:
         raise VersionUnavailable(f"version {version} cannot be built")
-    return Build(version, directory, str(directory / ".venv" / "bin" / "python"))
+    return build
 
 
 def _git(*arguments: str) -> int:

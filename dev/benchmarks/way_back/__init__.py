@@ -1,5 +1,5 @@
 """What it costs to mark the state before a change, and to go back to it.
 
-`operations.py` has the cases, and `preloaded.py` starts their clusters. Each row compares two operations of Quiesce, or
-one operation at two sizes.
+`operations.py` and `restores.py` have the cases, and `preloaded.py` starts their clusters. Each row of `operations.py`
+compares two operations of Quiesce, or one operation at two sizes.
 """

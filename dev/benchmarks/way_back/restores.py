@@ -1,0 +1,192 @@
+"""The case `restore`: restores of one node beside those of version 0.6.0 and of pgBackRest.
+
+Both versions restore the same repositories, and take turns. A restore is timed from the start of the daemons until a
+lookup through the index has returned the right record.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import time
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+
+from dev.benchmarks.measure import OLD_VERSION, Findings, Plan, build_old_version, cpu_seconds
+from dev.benchmarks.postgresql import PostgresSystem
+from dev.benchmarks.records import CLASS, DATABASE
+from dev.benchmarks.way_back.preloaded import TIMEOUT_S, scatter, start_preloaded_cluster
+from dev.harness import archiving
+from dev.harness.builds import Build
+from dev.harness.cluster import Cluster
+from quiesce import RID
+from quiesce.client import Coordinator
+from quiesce.records import create_edge
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.snapshots.names import find_snapshot
+from quiesce_core.snapshot.pages import PAGE_POSITIONS
+
+_CHANGED_SHARE = 0.01
+_RECORDS_PER_WRITE = 1_000
+
+
+@dataclass(frozen=True)
+class _Source:
+    """What to restore, and how many records the result must have."""
+
+    repository: Path
+    snapshot_id: str
+    at: str | None
+    records: int
+
+
+async def measure(plan: Plan, directory: Path) -> Findings:
+    """Restore a small and a large snapshot, the large one with archived updates, and once also with archived edges."""
+    findings = Findings()
+    builds = {"quiesce": Build("quiesce")}
+    if OLD_VERSION in plan.peers:
+        builds[OLD_VERSION] = build_old_version()
+
+    async def restore_with_each_build(kind: str, source: _Source, round_number: int) -> None:
+        # The second restore of a pair may find more of the repository in the page cache.
+        for name in sorted(builds, reverse=round_number % 2 == 1):
+            facts = await asyncio.to_thread(_restore, builds[name], source, directory / "restored")
+            findings.add(f"{name} {kind}", **facts)
+
+    small = await asyncio.to_thread(_prepare_snapshot, directory / "small", plan.undo_records)
+    for round_number in range(plan.rounds):
+        await restore_with_each_build("small", small, round_number)
+
+    sources = await asyncio.to_thread(_prepare_archives, directory / "large", plan.preloaded_records)
+    async with AsyncExitStack() as stack:
+        postgres = None
+        if "postgresql" in plan.peers:
+            postgres = await stack.enter_async_context(PostgresSystem(directory / "postgresql", plan.preloaded_records))
+            backup = await postgres.back_up(full=True)
+        for round_number in range(plan.long_rounds):
+            await restore_with_each_build("snapshot", sources["snapshot"], round_number)
+            if postgres is not None:
+                os.sync()
+                findings.add("postgresql snapshot", restore_s=await postgres.restore(backup, 0))
+            await restore_with_each_build("updates", sources["updates"], round_number)
+    await restore_with_each_build("edges", sources["edges"], 0)
+    facts = await asyncio.to_thread(_restore, builds["quiesce"], sources["edges"], directory / "restored", workers=8)
+    findings.add("quiesce eight workers", **facts)
+    return findings
+
+
+def _prepare_snapshot(directory: Path, records: int) -> _Source:
+    with start_preloaded_cluster(directory / "cluster", records) as cluster:
+        snapshot_id = cluster.take_snapshot()
+        return _Source(_link_repository(cluster.daemons, directory / "snapshot"), snapshot_id, None, records)
+
+
+def _prepare_archives(directory: Path, records: int) -> dict[str, _Source]:
+    """Return a snapshot, the same with updates of 1 % of its records, and with edges at a further 1 % of them."""
+    random = Random(1)
+    changed_count = round(records * _CHANGED_SHARE)
+    with start_preloaded_cluster(directory / "cluster", records, as_vertices=True) as cluster:
+        archiving.turn_on(cluster.daemons)
+        snapshot_id = find_snapshot(open_repository(cluster.daemons.repository), "latest").snapshot_id
+        for first in range(0, changed_count, _RECORDS_PER_WRITE):
+            cluster.change_records(min(_RECORDS_PER_WRITE, changed_count - first), random)
+        archiving.wait_until_restorable(cluster.daemons)
+        with_updates = _link_repository(cluster.daemons, directory / "updates")
+
+        ends = [RID(cluster.record_cluster, position) for position in random.sample(range(records), changed_count)]
+        edges = [
+            create_edge(source, target, class_name="E") for source, target in zip(ends[::2], ends[1::2], strict=False)
+        ]
+        for first in range(0, len(edges), _RECORDS_PER_WRITE):
+            cluster.client.database(DATABASE).write(edges[first : first + _RECORDS_PER_WRITE])
+        archiving.wait_until_restorable(cluster.daemons)
+        with_edges = _link_repository(cluster.daemons, directory / "edges")
+    return {
+        "snapshot": _Source(with_updates, snapshot_id, None, records),
+        "updates": _Source(with_updates, snapshot_id, "end", records),
+        "edges": _Source(with_edges, snapshot_id, "end", records + len(edges)),
+    }
+
+
+def _link_repository(daemons: Cluster, target: Path) -> Path:
+    """Preserve the current state of a cluster's repository. Hard links suffice, because objects never change."""
+    # Otherwise the archiver's temporary files could disappear during the copy.
+    daemons.coordinator.stop()
+    shutil.copytree(daemons.repository, target, copy_function=os.link)
+    daemons.coordinator.start()
+    daemons.wait_for_coordinators()
+    return target
+
+
+def _restore(build: Build, source: _Source, directory: Path, workers: int = 0) -> dict[str, float]:
+    """Restore into one new node of a version, and return what that has cost."""
+    new = Cluster(
+        directory,
+        size=1,
+        await_restore=True,
+        node_options={"restore-workers": str(workers)},
+        coordinator_options={"repository": str(source.repository)},
+    )
+    node = build.daemon(new.nodes[1])
+    coordinator = build.daemon(new.coordinator)
+    new.nodes = {1: node}
+    new.coordinator = coordinator
+    new.coordinators = [coordinator]
+    peaks: list[int] = []
+    os.sync()
+    began_s = time.perf_counter()
+    with new, Coordinator(new.coordinator_address, timeout=TIMEOUT_S) as control:
+        new.wait_for_coordinators()
+        new.wait_until_awaiting_restore()
+        startup_s = cpu_seconds([node.pid])
+        control.snapshots.restore(
+            source.snapshot_id,
+            new.members,
+            at=source.at,
+            on_progress=lambda _: peaks.extend(_read_peak_memory(node.pid)),
+        )
+        # All threads of the node count, because they share the interpreter lock. Its workers have exited.
+        parent_s = cpu_seconds([node.pid]) - startup_s
+        processor_s = cpu_seconds([node.pid], with_exited_children=True) - startup_s
+        written_bytes = _read_written_bytes(node.pid)
+
+        new.wait_until_serving()
+        with new.client() as client:
+            [[record]] = client.database(DATABASE).lookup(f"{CLASS}.number", [[scatter(1)]])
+            restore_s = time.perf_counter() - began_s
+            assert record.rid.position == 1
+            assert client.database(DATABASE).describe().record_count == source.records
+    store_bytes = sum(path.stat().st_size for path in (new.data(1) / "store").rglob("*"))
+    shutil.rmtree(directory)
+    return {
+        "restore_s": restore_s,
+        "parent_s": parent_s,
+        "processor_s": processor_s,
+        "written_bytes": written_bytes,
+        "store_bytes": store_bytes,
+        "memory_bytes": max(peaks),
+        # From docs/limits.md.
+        "memory_limit_bytes": (450 << 20) + (2 << 10) * source.records / PAGE_POSITIONS,
+    }
+
+
+def _read_peak_memory(pid: int) -> Iterator[int]:
+    """Yield the highest resident size so far of a process and of each of its children, in bytes."""
+    # Threads and children may exit at any moment.
+    with suppress(FileNotFoundError, ProcessLookupError):
+        for line in Path(f"/proc/{pid}/status").read_text().splitlines():
+            if line.startswith("VmHWM:"):
+                yield int(line.split()[1]) << 10
+        for children in Path(f"/proc/{pid}/task").glob("*/children"):
+            for child in children.read_text().split():
+                yield from _read_peak_memory(int(child))
+
+
+def _read_written_bytes(pid: int) -> int:
+    """Return how many bytes a process and its exited children have written to files. `send` does not count."""
+    counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    return int(counters["wchar"])
