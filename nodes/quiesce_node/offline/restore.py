@@ -205,10 +205,12 @@ def restore_node(
             point = open_recovery_point(
                 until=until, temporary_directory=data_directory, on_progress=lambda: report_progress(current)
             )
-            load = SnapshotLoad(point, current, report_progress)
-            if standby is not None:
-                load.replication = _build_standby_state(standby, load.manifest, position)
-            return load_store(data, load, node_id, with_users=with_users, workers=workers)
+            # The traceback of an error keeps the point alive, but the next attempt needs its disk space.
+            with closing(point):
+                load = SnapshotLoad(point, current, report_progress)
+                if standby is not None:
+                    load.replication = _build_standby_state(standby, load.manifest, position)
+                return load_store(data, load, node_id, with_users=with_users, workers=workers)
 
     def derive_identity(old: Manifest) -> NodeIdentity:
         """Build the node's identity, which records from which cluster and log index the new cluster descends."""

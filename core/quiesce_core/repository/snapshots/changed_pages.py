@@ -90,6 +90,12 @@ class SpillFile:
             self._file.flush()
             return descriptor
 
+    def close(self) -> None:
+        """Delete the file now. It must not be used afterwards."""
+        # Closing flushes the buffer, which fails on a full disk, but the contents are no longer needed.
+        with contextlib.suppress(OSError):
+            self._file.close()
+
     def append(self, data: bytes) -> Extent:
         """Append data to the file, and return its extent."""
         with self._open_at(None):

@@ -346,6 +346,10 @@ class RecoveryPoint:
         """Return the file descriptor that a child process must inherit to merge the pages of `list_record_pages`."""
         return self._replay.file.share()
 
+    def close(self) -> None:
+        """Free the disk space of the changes now, instead of with this object. No records can be read afterwards."""
+        self._replay.file.close()
+
     def _merge_changed_pages(self, name: str) -> list[SegmentRow]:
         """Merge a database's changed pages into the temporary file, and return their rows. No other page is read."""
         pages = [page for page in self.list_record_pages(name) if page.changes is not None]

@@ -26,6 +26,7 @@ from quiesce_node.offline.restore import restore_node
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META
 from tests.support.nodes import entries
+from tests.support.nodes.directories import list_open_files
 from tests.support.nodes.entries import Replica, alter, body, create, new_class, new_database, new_index, write
 from tests.support.nodes.original_and_restored import stored_state
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
@@ -158,8 +159,10 @@ def test_killed_workers_fail_the_restore(repository: Repository, tmp_path: Path,
             for process in workers:
                 process.kill()
 
-    with pytest.raises(RestoreWorkerFailed, match="code -9"):
+    with pytest.raises(RestoreWorkerFailed, match="code -9") as failure:
         restore(tmp_path, repository, kill_workers)
+    # The error is still referenced, as it is in a node, and must not keep deleted files open.
+    assert list_open_files(tmp_path / "node") == [], failure
     assert not list((tmp_path / "node").iterdir())
 
 
