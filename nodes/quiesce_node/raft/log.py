@@ -232,15 +232,15 @@ def encode_record(record_type: int, sequence: int, payload: bytes, salt: int) ->
     return header + _CRC.pack(zlib.crc32(header, salt)) + payload
 
 
-def has_header_bit_flip(data: bytes, offset: int, salt: int) -> bool:
-    """Return whether a valid record header would be at `offset` if a single bit were flipped."""
+def find_header_bit_flip(data: bytes, offset: int, salt: int) -> int | None:
+    """Return the offset of the byte in which flipping one bit would give a valid record header at `offset`, or None."""
     header = data[offset : offset + RECORD_HEADER_BYTES]
     for bit in range(8 * len(header)):
         flipped = bytearray(header)
         flipped[bit // 8] ^= 1 << bit % 8
         if decode_record_header(bytes(flipped), 0, salt) is not None:
-            return True
-    return False
+            return offset + bit // 8
+    return None
 
 
 def decode_record_header(data: bytes, offset: int, salt: int) -> RecordHeader | None:

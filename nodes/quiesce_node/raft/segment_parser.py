@@ -19,7 +19,7 @@ from quiesce_node.raft.log import (
     RecordHeader,
     SegmentHeader,
     decode_record_header,
-    has_header_bit_flip,
+    find_header_bit_flip,
 )
 
 _CRC_BYTES = 4
@@ -185,7 +185,7 @@ def _check_torn_write(data: bytes, offset: int, salt: int, header: RecordHeader 
         if len(data) - offset < RECORD_HEADER_BYTES:
             # The file ends inside the header.
             return
-        has_bit_flip = has_header_bit_flip(data, offset, salt)
+        flip_offset = find_header_bit_flip(data, offset, salt)
     else:
         end = offset + RECORD_HEADER_BYTES + header.length
         if end > len(data):
@@ -193,10 +193,13 @@ def _check_torn_write(data: bytes, offset: int, salt: int, header: RecordHeader 
             return
         if end < len(data):
             raise SegmentCorruption(offset, "the record's checksum is wrong, and more data follows it")
-        has_bit_flip = has_single_bit_flip(data[offset + RECORD_HEADER_BYTES :], header.payload_crc, salt)
+        flip_offset = _find_payload_bit_flip(data, offset + RECORD_HEADER_BYTES, header.payload_crc, salt)
 
-    # Rule out a flipped bit first, because a damaged record may legitimately contain a sector of zeros.
-    if has_bit_flip:
+    # Rule out a flipped bit first, because a damaged record may legitimately contain a sector of zeros. But if that bit
+    # lies in a sector of zeros, it was the only set bit of a sector that never reached the disk. This is common if the
+    # record has only one byte in its first or last sector.
+    zero_sectors = _find_zero_sectors(data, offset)
+    if flip_offset is not None and flip_offset // SECTOR_BYTES not in zero_sectors:
         raise SegmentCorruption(offset, "one bit of the record is wrong")
 
     next_offset = data.find(RECORD_MAGIC, offset + 1)
@@ -205,37 +208,38 @@ def _check_torn_write(data: bytes, offset: int, salt: int, header: RecordHeader 
             raise SegmentCorruption(offset, f"the record is not valid, and another follows it at byte {next_offset}")
         next_offset = data.find(RECORD_MAGIC, next_offset + 1)
 
-    if not _has_zero_sector(data, offset):
+    if not zero_sectors:
         raise SegmentCorruption(offset, "the record's checksum is wrong")
 
 
-def _has_zero_sector(data: bytes, offset: int) -> bool:
+def _find_zero_sectors(data: bytes, offset: int) -> set[int]:
+    """Return the numbers of the sectors whose bytes are all zero. Bytes before `offset` are ignored."""
+    zero_sectors = set()
     while offset < len(data):
-        end = min((offset // SECTOR_BYTES + 1) * SECTOR_BYTES, len(data))
+        sector = offset // SECTOR_BYTES
+        end = (sector + 1) * SECTOR_BYTES
         if not any(data[offset:end]):
-            return True
+            zero_sectors.add(sector)
         offset = end
-    return False
+    return zero_sectors
 
 
 # Longer payloads are not checked, because they may match by chance. At this size the probability is 1 in 2,000.
 MAX_BIT_FLIP_CHECK_BYTES = 256 << 10
 
 
-def has_single_bit_flip(data: bytes, crc: int, salt: int) -> bool:
-    """Return whether the CRC would be right if a single bit of `data`, or of the CRC, were flipped."""
-    difference = zlib.crc32(data, salt) ^ crc
-    if difference.bit_count() == 1:
-        return True
-    if len(data) > MAX_BIT_FLIP_CHECK_BYTES:
-        return False
+def _find_payload_bit_flip(data: bytes, offset: int, crc: int, salt: int) -> int | None:
+    """Return the offset of the byte in which flipping one bit would give `data[offset:]` the right CRC, or None."""
+    if len(data) - offset > MAX_BIT_FLIP_CHECK_BYTES:
+        return None
     # A CRC is linear: the difference is the CRC of the flipped bit alone, carried through all later bytes. So step back
     # byte by byte until the difference is a value that a single bit produces.
-    for _ in range(len(data)):
+    difference = zlib.crc32(data[offset:], salt) ^ crc
+    for flip_offset in reversed(range(offset, len(data))):
         if difference in _SINGLE_BIT_CRCS:
-            return True
+            return flip_offset
         difference = _step_crc_back(difference)
-    return False
+    return None
 
 
 def _step_crc_back(register: int) -> int:

@@ -171,7 +171,9 @@ class SimulatedClient:
             self._end(request, None)
             return
         request.done = True
-        self.write(request.command, request.ended, deadline=request.deadline)
+        # The simulation allows so few sessions that clients would evict each other for ever if they did not pause.
+        pause = self.rng.randint(1, self.world.plan.tick_us * 2)
+        self.world.scheduler.after(pause, lambda: self.write(request.command, request.ended, deadline=request.deadline))
 
     def _end(self, request: Request, outcome: Outcome | None) -> None:
         request.done = True

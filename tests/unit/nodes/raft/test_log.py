@@ -208,6 +208,17 @@ def test_a_flipped_bit_before_sectors_of_zeros_is_damage_and_no_torn_tail(raft):
     assert recover(raft).entries == []
 
 
+def test_a_lost_sector_with_one_set_bit_is_a_torn_tail(raft):
+    log = recover_log(raft).log
+    before = log.active_path.stat().st_size
+    log.append(HardState(2, 1, 5), [StoredEntry(6, 2, b"x" * 1000 + bytes(1000) + b"\x04" + bytes(1000))])
+    log.close()
+    data = bytearray(log.active_path.read_bytes())
+    data[data.index(b"\x04" + bytes(1000), before)] = 0
+    log.active_path.write_bytes(data)
+    assert recover(raft).entries == []
+
+
 def test_zeros_in_the_middle_of_the_last_segment_are_damage(raft):
     log = recover_log(raft).log
     write(log, 6, 40, size=200)
