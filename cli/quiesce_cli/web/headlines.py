@@ -315,13 +315,14 @@ def build_nodes_headline(nodes: NodeStatuses) -> Headline:
     if any(member.node_id not in statuses for member, _ in nodes):
         # A count is enough, because a condition already lists the unreachable nodes.
         serving_count = sum(status.serving == ServingState.SERVING_STATE_SERVING for status in statuses.values())
-        text = f"Nodes serving clients: {serving_count} of {len(nodes)}."
+        expected_count = sum(not member.backup_replica for member, _ in nodes)
+        text = f"Nodes serving clients: {serving_count} of {expected_count}."
         return Headline(Urgency.WARN, (text,), notes=tuple(out_of_service))
     if out_of_service:
         return Headline(Urgency.NOTE, out_of_service[0], notes=tuple(out_of_service[1:]))
     summary = "The node is serving clients." if len(nodes) == 1 else f"All {len(nodes)} nodes are serving clients."
     if backup_replicas := [member.node_id for member, _ in nodes if member.backup_replica]:
-        summary = f"All nodes are serving clients, except {format_node_ids(backup_replicas)}, reserved for backups."
+        summary = f"Reserved for backups: {format_node_ids(backup_replicas)}. All other nodes are serving clients."
     # "None." answers the question of which nodes are out of service.
     return Headline(Urgency.GOOD, (f"None. {summary}",))
 

@@ -380,8 +380,8 @@ class ClusterDegraded(QuiesceError, status=Status.FAILED_PRECONDITION):
     """The cluster has too few healthy nodes to drain a node, transfer leadership, or mark a node as diverged."""
 
     template = (
-        "Cannot take a node out of service right now: {detail}. Check the nodes with `quiesce nodes`, and try again "
-        "when they are all healthy."
+        "The cluster cannot do this right now: {detail}. Check the nodes with `quiesce nodes`, and try again when they "
+        "are all healthy."
     )
 
 

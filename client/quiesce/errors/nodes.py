@@ -178,8 +178,8 @@ class DiskFull(NotApplied, status=Status.RESOURCE_EXHAUSTED, scope=Scope.NODE, r
 
 class NoSpaceOnDevice(DiskFailed, status=Status.RESOURCE_EXHAUSTED):
     template = (
-        "{operation} on {path} failed: {detail}. The node is shutting down. When it restarts, it will release the disk "
-        "space that it has reserved, and wait for more free space if necessary. Free up space or enlarge the disk."
+        "{operation} on {path} failed: {detail}. Free up space or enlarge the disk. A running node shuts down after "
+        "this error. When it restarts, it releases the disk space that it has reserved, and may wait for more."
     )
 
 

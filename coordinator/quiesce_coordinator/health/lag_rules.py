@@ -120,6 +120,7 @@ def check_fault_tolerance(state: HealthState) -> Iterator[Condition]:
     if working_count < majority:
         severity = Severity.ERROR
         summary = "The cluster has no working quorum, so writes fail or are slow."
+        remedy = "Start the voters that are down, and do not stop or restart the others."
     else:
         severity = Severity.WARNING
         summary = "The cluster cannot tolerate the failure of another node."

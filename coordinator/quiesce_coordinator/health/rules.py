@@ -371,8 +371,9 @@ def _build_transfer_condition(transfer: StateTransferStatus, *, is_sender_down: 
             str(node),
             _ERROR,
             f"The state transfer to node {node} may not finish.",
-            "Check the disks of both nodes, and the network between them. If the log no longer reached the checkpoint, "
-            "raise `checkpoint_rate` or `log_retention`. See docs/guide/membership.md",
+            "Start any node that is down, and check the nodes' disks and the network between them. "
+            "If the log no longer reached the checkpoint, raise `checkpoint_rate` or `log_retention`. "
+            "See docs/guide/membership.md",
             detail=f"{_describe_transfer_progress(transfer)}. Cause: {transfer.obstacle}",
         )
     return Condition(

@@ -427,7 +427,7 @@ def check_drainable(node_id: int, current_membership: Membership | None) -> None
         InvalidRequest: the node is a learner.
     """
     if membership.is_learner(current_membership, node_id):
-        raise InvalidRequest(detail=f"node {node_id} is still a learner; only voting nodes can be drained")
+        raise InvalidRequest(detail=f"node {node_id} is a learner, and only voters can be drained")
 
 
 def _build_ancestor_message(ancestor: Ancestor) -> node_pb2.ClusterAncestor:

@@ -100,7 +100,7 @@ class NodeLeadership:
         """Transfer leadership to `target_id`, or to any serving node if it is 0. Return the new leader's id.
 
         Raises:
-            InvalidRequest: the node is drained or has diverged.
+            InvalidRequest: the node is a learner, is drained, or has diverged.
             NodeCannotLead: the node is unreachable or far behind. Writes were not interrupted.
             The errors of `hand_over`.
         """
@@ -108,6 +108,8 @@ class NodeLeadership:
             return await self.hand_over(timeout_s, below=Handicap.DRAINED)
         # Check this first, because a follower may not know yet that a drain has ended.
         progress = self.get_voters_as_leader().get(target_id)
+        if progress is None and target_id in self.get_member_progress():
+            raise InvalidRequest(detail=f"node {target_id} is a learner, and only a voter can be the leader")
         if (handicap := self._get_handicap(target_id)) >= Handicap.DRAINED:
             reason = "is drained" if handicap is Handicap.DRAINED else "has diverged"
             raise InvalidRequest(detail=f"node {target_id} {reason} and cannot be the leader")

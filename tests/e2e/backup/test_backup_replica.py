@@ -11,7 +11,7 @@ from dev.harness.cli import quiesce, refused
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
 from quiesce import Client
-from quiesce.errors import MembershipChangeRefused, NodesDiverged, NotServing
+from quiesce.errors import InvalidRequest, MembershipChangeRefused, NodesDiverged, NotServing
 from quiesce.v1.changes_pb2 import WatchRequest
 from quiesce.v1.changes_pb2_grpc import ChangesStub
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED
@@ -59,6 +59,8 @@ def test_backup_replica_serves_no_clients_and_raises_no_condition(cluster: Clust
         assert client.admin.add_node(LEARNER, address).members[-1].backup_replica
         with pytest.raises(MembershipChangeRefused, match="backup-replica 4 --off"):
             client.admin.promote_node(LEARNER)
+        with pytest.raises(InvalidRequest, match="node 4 is a learner"):
+            client.admin.transfer_leadership(LEARNER)
 
     assert quiesce("health", address).code == 0
     refused(quiesce("health", address, "--service", "quiesce.v1.Records"), NotServing)

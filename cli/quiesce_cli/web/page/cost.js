@@ -59,7 +59,7 @@ function EndedBackup({ job }) {
   return html`
     <p class="facts"><${JobState} state=${job.state} />, started <${Time} unixMs=${job.started_ms} withSeconds />,
       took ${formatDuration(job.ended_ms - job.started_ms)}.
-      ${node_id > 0 && html` Node ${node_id} ${drained ? "was drained" : "kept serving"}.`}</p>
+      ${node_id > 0 && html` Node ${node_id} ${drained ? "was drained" : "was not drained"}.`}</p>
     <${StepTimeline} steps=${buildSteps(job)} startMs=${job.started_ms} endMs=${job.ended_ms} />
     ${hasCalls && clients.timeline.length > 0 && html`<${LatencyChart} job=${job} />`}
     ${hasCalls && html`<${LatencyTable} clients=${clients} />`}

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import Any, cast
 from unittest import mock
 
+import grpc
 import pytest
 
 from dev.harness.waiting import ENDLESS_S
@@ -63,6 +65,20 @@ async def test_refused_name_is_reported_at_once(credentials: dict[str, Any], ale
             await client.admin.members()
         with pytest.raises(UntrustedCertificate, match=message):
             await coordinator.backups.list()
+
+
+async def test_frozen_server_is_not_mistaken_for_a_proxy(credentials: dict[str, Any]) -> None:
+    # The kernel accepts the connection, but nothing reads from it. gRPC's default would wait 20 s for the handshake.
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        options = [("grpc.min_reconnect_backoff_ms", 200)]
+        async with grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(), options) as channel:
+            with pytest.raises(grpc.aio.AioRpcError) as failure:
+                await channel.unary_unary("/any/Method")(b"", timeout=ENDLESS_S)
+    error = Unavailable(addresses=address, detail=f"{NOT_CONNECTED}: {failure.value.details()}")
+    explanation = str(explain_connect_error(error, cast("Credentials", credentials)))
+    assert "TLS handshake got no response" in explanation
+    assert "proxy" not in explanation
 
 
 @pytest.mark.parametrize(

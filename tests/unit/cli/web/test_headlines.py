@@ -134,7 +134,7 @@ def test_backup_replica_is_not_out_of_service() -> None:
     member.backup_replica = True
     headline = build_nodes_headline([make_node(1), (member, status)])
     assert headline.level is Urgency.GOOD
-    assert headline.parts == ("None. All nodes are serving clients, except node 4, reserved for backups.",)
+    assert headline.parts == ("None. Reserved for backups: node 4. All other nodes are serving clients.",)
 
 
 def test_nodes_headline() -> None:

@@ -96,6 +96,7 @@ def test_lost_quorum_is_an_error_even_if_a_leader_remains() -> None:
     condition = check_cluster(2, make_unready())[NO_TOLERANCE]
     assert condition.severity is Severity.ERROR
     assert "no working quorum" in condition.summary
+    assert "Start the voters that are down" in condition.remedy
 
 
 def test_voter_that_only_the_observer_cannot_reach_still_counts() -> None:

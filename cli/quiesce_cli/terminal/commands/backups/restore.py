@@ -165,7 +165,7 @@ class _LocalCluster:
     type=click.IntRange(0, 64),
     metavar="COUNT",
     default=0,
-    help="Number of processes that load the snapshot (default: one per CPU, up to 8). Only used with --data.",
+    help="Maximum number of processes that load the snapshot. 0 means one per CPU, up to 8. Only used with --data.",
 )
 @click.option(
     "--member",
