@@ -255,6 +255,7 @@ _RESTORE = Case(
         *_list_restore_rows("`--at end`, with 1 % updated", "updates", 1.2),
         _compare_with_old_version("`--at end`, with new edges at a further 1 %", "edges"),
         _compare_with_old_version("Restore of {undo_records} records", "small"),
+        _compare_with_old_version("Restore of {medium_records} records", "medium"),
         _compare_memory("Peak memory of a process, with a worker for each core", "updates"),
         _compare_memory("Peak memory of a process, with eight workers", "eight workers"),
     ],

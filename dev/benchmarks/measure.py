@@ -6,6 +6,7 @@ import asyncio
 import os
 import shutil
 import statistics
+import subprocess
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
@@ -19,6 +20,7 @@ import click
 
 from dev.benchmarks.estimates import Estimate
 from dev.harness.builds import Build, VersionUnavailable, build_version
+from dev.harness.paths import PACKAGE_DIRECTORIES, ROOT
 
 # The last version whose applier linked all files of a checkpoint, and whose restores did most work in one thread.
 OLD_VERSION = "0.6.0"
@@ -40,9 +42,13 @@ def build_old_version() -> Build:
 def require_old_version() -> str:
     """Build the earlier version, and return its name. Raises ProgramMissing."""
     try:
-        return build_old_version().name
+        build = build_old_version()
     except VersionUnavailable as error:
         raise ProgramMissing(str(error)) from error
+    # This version's modules are compiled beforehand too. Otherwise, each start of the old one would take 0.3 s longer.
+    packages = [build.directory / directory.relative_to(ROOT) for directory in PACKAGE_DIRECTORIES]
+    subprocess.run([build.python, "-m", "compileall", "-q", *packages], check=True)
+    return build.name
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,7 +45,7 @@ class _Source:
 
 
 async def measure(plan: Plan, directory: Path) -> Findings:
-    """Restore a small and a large snapshot, the large one with archived updates, and once also with archived edges."""
+    """Restore snapshots of three sizes, the large one also with archived updates, and once with archived edges."""
     findings = Findings()
     builds = {"quiesce": Build("quiesce")}
     if OLD_VERSION in plan.peers:
@@ -57,9 +57,11 @@ async def measure(plan: Plan, directory: Path) -> Findings:
             facts = await asyncio.to_thread(_restore, builds[name], source, directory / "restored")
             findings.add(f"{name} {kind}", **facts)
 
-    small = await asyncio.to_thread(_prepare_snapshot, directory / "small", plan.undo_records)
-    for round_number in range(plan.rounds):
-        await restore_with_each_build("small", small, round_number)
+    # The medium size is just large enough to start workers, which is where they gain least.
+    for kind, records in (("small", plan.undo_records), ("medium", plan.medium_records)):
+        source = await asyncio.to_thread(_prepare_snapshot, directory / kind, records)
+        for round_number in range(plan.rounds):
+            await restore_with_each_build(kind, source, round_number)
 
     sources = await asyncio.to_thread(_prepare_archives, directory / "large", plan.preloaded_records)
     async with AsyncExitStack() as stack:
