@@ -47,6 +47,7 @@ EXEMPT = {
     "client/quiesce/text.py": "apply only formats numbers and times with it",
     "client/quiesce/audit.py": "apply only hashes entries with it",
     "core/quiesce_core/base/event_log.py": "only for log messages, which are not replicated",
+    "core/quiesce_core/daemon/process_pool.py": "only to run the tasks of a restore, whose own modules are checked",
     "core/quiesce_core/snapshot/pages.py": "only for the text of an error about a damaged object",
     "core/quiesce_core/snapshot/containers.py": "only for bytes",
     "client/quiesce/records/types.py": "apply only takes constants from it",

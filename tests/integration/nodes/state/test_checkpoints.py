@@ -44,6 +44,8 @@ class BackgroundThread:
 @pytest.fixture
 def replica(tmp_path: Path) -> Replica:
     replica = Replica(tmp_path / "node")
+    # A compaction would add and remove tables while a test compares them.
+    replica.state.store.engine.set_compactions_paused(True)
     replica.apply_ok(new_database())
     add_table(replica)
     return replica

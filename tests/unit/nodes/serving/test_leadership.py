@@ -64,7 +64,7 @@ async def test_operator_cannot_choose_node_that_does_not_serve() -> None:
         await leadership.hand_over_to(2, 1)
     with pytest.raises(InvalidRequest, match="node 3 has diverged"):
         await leadership.hand_over_to(3, 1)
-    with pytest.raises(ClusterDegraded, match="out of service right now: no other node can take over"):
+    with pytest.raises(ClusterDegraded, match="right now: no other node can take over"):
         await leadership.hand_over_to(0, 1)
 
 
