@@ -79,7 +79,11 @@ class Checkpoints:
 
     def list_epochs(self) -> list[int]:
         """Return the epochs that have a checkpoint, in ascending order."""
-        return sorted(int(entry.name) for entry in self._files.list_directories(self.directory) if entry.name.isdigit())
+        return sorted(
+            int(entry.name)
+            for entry in self._files.list_directories(self.directory)
+            if entry.name.isascii() and entry.name.isdigit()
+        )
 
     def get_path(self, epoch: int) -> Path:
         """Return the path of an epoch's checkpoint, which may not exist."""
