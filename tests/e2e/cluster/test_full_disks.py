@@ -150,7 +150,7 @@ def test_node_exits_on_externally_filled_disk_and_resumes_with_free_space(cluste
     until(lambda: daemon.exit_code is not None or "disk full" in daemon.tail(200), 30, "the node notices")
     if daemon.exit_code is not None:
         assert daemon.failure is NoSpaceOnDevice, daemon.tail()
-        assert "wait for more free space" in daemon.tail()
+        assert "Free up space or enlarge the disk" in daemon.tail()
     daemon.kill()
     # Without its ballast file, it has nothing to remove.
     (cluster.data(node) / "ballast").unlink(missing_ok=True)

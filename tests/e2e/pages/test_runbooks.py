@@ -176,7 +176,7 @@ def ransomware(reader: ProductionReader) -> None:
             key_file = host.config / "repository.key"
             key_file.write_text(key_file.read_text().splitlines()[0])
             for file in host.config.glob("*.toml"):
-                delete_settings(file, "staging", "repositories.source")
+                delete_settings(file, "staging", "repositories.source", "min_lock_days.source")
         for coordinator in site.coordinators:
             coordinator.stop()
         site.start(*site.coordinators)
