@@ -12,7 +12,7 @@ import yaml
 from quiesce.errors import FileUnusable, InvalidRequest
 from quiesce.records.recovery_target import END
 from quiesce_cli.host_directories import CERTIFICATE_DAYS, CERTIFICATES_DIRECTORY, KEY_FILE, ClusterPlan
-from quiesce_coordinator.policies.policies import SUGGESTED_NAME
+from quiesce_coordinator.scheduling.policies import SUGGESTED_NAME
 from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, Bucket, parse_repository_address
 from quiesce_core.server.certificates import issue_certificate

@@ -179,7 +179,6 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
         publication: ``Literal['unspecified', 'in doubt', 'done']``.
         reread_reason: ``str``. If set, describes a mismatch between pages and rolling checksums, because of which the
             replica reread all records.
-        clients: ``ClientImpact | None``. The impact on client latency. Unset until it has been measured.
         data_bytes: ``int``. The size of the databases in the snapshot.
         uploaded_bytes: ``int``. The size of the objects that the last attempt has added to the repository: packs, page
             table, user table and manifest.
@@ -207,7 +206,6 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
     failed_attempts: int
     publication: Literal['unspecified', 'in doubt', 'done']
     reread_reason: str
-    clients: ClientImpact | None
     data_bytes: int
     uploaded_bytes: int
     step_description: str
@@ -258,43 +256,6 @@ class CheckpointPosition(Model[node_pb2.CheckpointPosition], message=node_pb2.Ch
     index: int
     time: datetime | None
     epoch: int
-
-
-class ClientImpact(Model[backup_job_pb2.ClientImpact], message=backup_job_pb2.ClientImpact):
-    """The effect of a backup on client calls.
-
-    Attributes:
-        before: ``ClientWait | None``. Latencies before the replica was drained.
-        during: ``ClientWait | None``. Latencies after the replica was drained.
-        timeline: ``list[LatencyPoint]``. Latencies over time, for charts. There are at most 120 points, so in a long
-            backup each covers several seconds. Included only in responses about a single job.
-    """
-
-    before: ClientWait | None
-    during: ClientWait | None
-    timeline: list[LatencyPoint]
-
-
-class ClientWait(Model[backup_job_pb2.ClientWait], message=backup_job_pb2.ClientWait):
-    """The model of the message ClientWait.
-
-    Attributes:
-        seconds: ``int``. The number of seconds that were measured.
-        reads: ``int``.
-        reads_p50: ``timedelta``.
-        reads_p99: ``timedelta``.
-        writes: ``int``.
-        writes_p50: ``timedelta``.
-        writes_p99: ``timedelta``.
-    """
-
-    seconds: int
-    reads: int
-    reads_p50: timedelta
-    reads_p99: timedelta
-    writes: int
-    writes_p50: timedelta
-    writes_p99: timedelta
 
 
 class ClusterAncestor(Model[node_pb2.ClusterAncestor], message=node_pb2.ClusterAncestor):
@@ -713,8 +674,7 @@ class JobProgress(Model[jobs_pb2.JobProgress], message=jobs_pb2.JobProgress):
         step: ``str``. The current step, or `done`. Clients must tolerate unknown steps.
         progress: ``StepProgress | None``. Unset if the step does not report progress.
         events: ``list[JobEvent]``. The events that have not been sent on this stream yet.
-        job: ``Job | None``. Set only in the first and last messages. It omits `events` and `backup.clients.timeline`;
-            use Jobs.Get to fetch them.
+        job: ``Job | None``. Set only in the first and last messages. It omits `events`; use Jobs.Get to fetch them.
         changes: ``PartChanges | None``. The planned changes of a recovery dry run, for callers with RIGHT_READ. If this
             field is set, no other field is.
     """
@@ -757,20 +717,6 @@ class KitReceipts(Model[snapshots_pb2.KitReceipts], message=snapshots_pb2.KitRec
     """
 
     receipts: list[KitReceiptStatus]
-
-
-class LatencyPoint(Model[backup_job_pb2.LatencyPoint], message=backup_job_pb2.LatencyPoint):
-    """The highest per-second p99 latency since the previous point, or 0 if there were no calls.
-
-    Attributes:
-        at: ``datetime | None``.
-        reads_p99: ``timedelta``.
-        writes_p99: ``timedelta``.
-    """
-
-    at: datetime | None
-    reads_p99: timedelta
-    writes_p99: timedelta
 
 
 class Member(Model[node_pb2.Member], message=node_pb2.Member):

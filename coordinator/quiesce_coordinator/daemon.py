@@ -16,6 +16,7 @@ from functools import partial
 import structlog
 from prometheus_client import Metric
 
+from quiesce.backoff import POLL_S
 from quiesce.text import clock_ms
 from quiesce.v1 import (
     backups_pb2_grpc,
@@ -70,12 +71,13 @@ from quiesce_coordinator.jobs.recovery.process import RecoveryProcesses
 from quiesce_coordinator.jobs.recovery.recovery_handler import RecoveryHandler
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_coordinator.jobs.spool import Spool
-from quiesce_coordinator.policies.store import PolicyStore
-from quiesce_coordinator.policies.watch import PolicyWatch
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_coordinator.repositories.statements import StatementSearch
+from quiesce_coordinator.scheduling.scheduler import Scheduler, find_job_policy
+from quiesce_coordinator.scheduling.store import PolicyStore
+from quiesce_coordinator.scheduling.watch import PolicyWatch
 from quiesce_coordinator.standby.fencing import Fencing
 from quiesce_coordinator.standby.reporting import StandbyReporter, StandbyWatcher
 from quiesce_coordinator.standby.supervisor import StandbySupervisor
@@ -86,10 +88,10 @@ from quiesce_coordinator.upkeep.pruner import Pruner
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce_coordinator.upkeep.results import WorkKind
-from quiesce_coordinator.upkeep.scheduler import Scheduler
 from quiesce_coordinator.upkeep.supervisor import ArchiverSettings, ArchiveSupervisor
 from quiesce_coordinator.upkeep.temp_files import plan_temp_file_removal
 from quiesce_core.base.throttle import Throttle
+from quiesce_core.base.waiting import run_periodically
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import HeapTrimmer, notify_systemd, report_ready_to_systemd, schedule_forced_exit
 from quiesce_core.repository.storage.storage import check_repository_user
@@ -127,7 +129,6 @@ STOP_IMPORTS_S = 2.0
 # `quiesce import` reports nothing while it puts a merged import into service. That step may take ten minutes.
 IMPORT_EXPORT_IDLE_S = 660.0
 _USER_CHECK_TIMEOUT_S = 2.0
-READY_POLL_S = 0.1
 _FIRST_REFRESH_WAIT_S = 5.0
 # A service name that exists for health checks only.
 VERIFICATION_SERVICE = "quiesce.verification"
@@ -237,7 +238,12 @@ class RunningCoordinator:
         repositories = context.repositories
         admission = self._server.admission
         self._backups = BackupHandler(
-            client, backups, repositories, context.lineage_checker, context.policies, config.timeouts
+            client,
+            backups,
+            repositories,
+            context.lineage_checker,
+            partial(find_job_policy, context.policies),
+            config.timeouts,
         )
 
         self._statements = StatementSearch(
@@ -269,7 +275,9 @@ class RunningCoordinator:
         """Create the scheduler, the work queue, and the components that plan work for the queue."""
         config = self._config
         throttle = Throttle(self._config.copy_rate_limit)
-        self._scheduler = Scheduler(context, self._jobs, heartbeats.report_snapshot)
+        self._scheduler = Scheduler(
+            context.policies, context.repositories, self._jobs, context.clock, heartbeats.report_snapshot
+        )
         self._queue = WorkQueue(context)
         start_backup = self._scheduler.start_extra_backup
         self._checks = RepositoryMonitor(context, self._queue, start_backup, throttle, config.scrub_period_ms)
@@ -462,11 +470,13 @@ class RunningCoordinator:
 
     async def _report_service_health(self) -> None:
         reported: dict[str, bool] = {}
-        while True:
+
+        async def report_changes() -> None:
             for name, is_serving in self._compute_service_health().items() - reported.items():
                 await self._server.set_serving(name, is_serving)
                 reported[name] = is_serving
-            await asyncio.sleep(READY_POLL_S)
+
+        await run_periodically(report_changes, POLL_S)
 
 
 async def _wait_for_shutdown(stop: asyncio.Event, members_task: asyncio.Task[None], *tasks: asyncio.Task[None]) -> None:

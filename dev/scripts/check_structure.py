@@ -9,6 +9,7 @@
 * Below the command line, InvalidRequest names arguments, such as `since=`. Options appear only in whole commands.
 * A hook that guards something cannot be forgotten: it has no default, and no placeholder that is replaced later.
   A hook that only notifies is named `on_...`.
+* Only `waiting.py` sleeps in a loop, unless a comment on the sleep gives the reason, with the word "because".
 """
 
 import ast
@@ -16,6 +17,7 @@ import re
 import sys
 from collections import defaultdict
 from collections.abc import Iterator
+from itertools import takewhile
 from pathlib import Path
 
 from dev.harness.paths import PACKAGE_DIRECTORIES, PACKAGE_FOLDERS, ROOT
@@ -34,6 +36,7 @@ THREAD_MODULES = {
     "nodes/quiesce_node/worker/orders.py",
     "nodes/quiesce_node/worker/walk.py",
 }
+WAITING_MODULE = Path("core/quiesce_core/base/waiting.py")
 _DAEMON_PATH = re.compile(r"coordinator/|nodes/quiesce_node/(?!raft/|store/)")
 _STARTS_PROCESS = re.compile(r"subprocess|multiprocessing|ProcessPoolExecutor|^os\.(fork|system|popen|exec|\w*spawn)")
 _CREATES_THREAD = re.compile(r"\b(Thread|Timer|ThreadPoolExecutor)$")
@@ -139,6 +142,27 @@ def find_optional_guards(trees: Trees) -> Iterator[str]:
                     yield f"{path}:{node.lineno}: the hook {target.attr} is bound late: pass it to the constructor"
 
 
+def find_unexplained_sleeps(trees: Trees, sources: dict[Path, str]) -> Iterator[str]:
+    for path, tree in trees.items():
+        lines = sources[path].splitlines()
+        loops = (node for node in ast.walk(tree) if isinstance(node, ast.While | ast.For | ast.AsyncFor))
+        for line_number in sorted({node.lineno for loop in loops for node in ast.walk(loop) if _is_sleep(node)}):
+            if path != WAITING_MODULE and "because" not in _read_comment_above(lines, line_number):
+                yield f"{path}:{line_number}: this loop sleeps: use {WAITING_MODULE}, or give the reason in a comment"
+
+
+def _is_sleep(node: ast.AST) -> bool:
+    """Return whether a node is a call of `sleep`. `sleep(0)` does not count, because it only lets other tasks run."""
+    if not isinstance(node, ast.Call):
+        return False
+    return ast.unparse(node.func) in ("asyncio.sleep", "time.sleep", "sleep") and ast.unparse(node.args[0]) != "0"
+
+
+def _read_comment_above(lines: list[str], line_number: int) -> str:
+    earlier_lines = reversed(lines[: line_number - 1])
+    return " ".join(takewhile(lambda line: line.lstrip().startswith("#"), earlier_lines))
+
+
 def _list_defaults(node: ast.AST) -> Iterator[tuple[str, ast.expr | None, ast.expr]]:
     """Yield the name, type and default value of each optional parameter of a function, or field of a class."""
     if isinstance(node, ast.arguments):
@@ -169,6 +193,7 @@ def complaints(sources: dict[Path, str]) -> list[str]:
         *find_children_from_commands(daemons),
         *find_options_in_refusals({path: tree for path, tree in trees.items() if path.parts[0] != "cli"}),
         *find_optional_guards(trees),
+        *find_unexplained_sleeps(trees, sources),
     ]
 
 

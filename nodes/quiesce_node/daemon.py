@@ -23,6 +23,7 @@ import structlog
 from prometheus_client import Metric
 
 from quiesce.addresses import format_members, to_client_address, to_internal_address
+from quiesce.backoff import FAST_POLL_S
 from quiesce.errors import DamagedStore, NodeRemoved, PeersUnreachable, QuiesceError, build_disk_error
 from quiesce.internal.v1 import (
     audit_log_pb2_grpc,
@@ -44,6 +45,7 @@ from quiesce.v1 import (
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, Replication
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
+from quiesce_core.base.waiting import WARNING_INTERVAL_S, subscribe
 from quiesce_core.daemon.log_stream import flush_logs
 from quiesce_core.daemon.metrics import build_completion_queue_metrics, build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import (
@@ -55,7 +57,7 @@ from quiesce_core.daemon.process import (
 )
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.daemon_client import DaemonClient
-from quiesce_core.server.measurements import ClientLatencies
+from quiesce_core.server.measurements import ClientTraffic
 from quiesce_core.server.role_guard import build_role_check
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import Pool
@@ -100,7 +102,6 @@ from quiesce_node.membership.replacement import (
     serve_until_replaced,
     take_replacement_cause,
 )
-from quiesce_node.notifier import subscribe
 from quiesce_node.raft import Consensus, ConsensusOptions, StateTransferChecks
 from quiesce_node.raft.disk import mark_rollback_and_exit
 from quiesce_node.raft.options import HOLD_BYTES
@@ -125,8 +126,6 @@ from quiesce_node.store.verification import verify_store_file
 from quiesce_node.worker.runner import CheckpointWorkers
 from quiesce_node.worker.trimming import trim_checkpoint
 
-_POLL_INTERVAL_S = 0.1
-_WARNING_INTERVAL_S = 10.0
 # Workers stop throttling themselves after this long without a client request.
 _CLIENTS_GONE_S = 1.0
 # Concurrent calls of these methods share a log entry or a read barrier.
@@ -485,7 +484,7 @@ class RunningNode:
             limit_bytes=change_log_limit_bytes,
             refuses_writes=self._free_space.refuses_writes,
         )
-        self._latencies = ClientLatencies(server.requests)
+        self._traffic = ClientTraffic(server.requests)
 
         self._create_workers()
         self._serving_control = ServingControl(
@@ -621,7 +620,7 @@ class RunningNode:
             calls=self._calls,
             serving_control=self._serving_control,
             workers=self._workers,
-            latencies=self._latencies,
+            traffic=self._traffic,
             watermark=self._watermark,
             compactor=self._compactor,
             get_disk_latency=self._disk_latency.get_status,
@@ -638,7 +637,7 @@ class RunningNode:
         server = self._server
         calls = self._calls
         proposals = self._proposals
-        latencies = self._latencies
+        traffic = self._traffic
         self._forwarder = NodeForwarder(
             calls,
             get_daemon_credentials(),
@@ -654,7 +653,7 @@ class RunningNode:
             reads,
             proposals,
             scheduler,
-            latencies,
+            traffic,
             scan_stall_s=self._config.scan_stall,
             authorizer=server.authorizer,
             forwarder=self._forwarder,
@@ -664,9 +663,9 @@ class RunningNode:
             calls.create_pool("data_calls", self._config.max_requests),
             admit={f"/{RECORDS}/Write": partial(admit_for_forwarding, records.writes.admit_call)},
             packed={f"/{RECORDS}/Scan", f"/{_CHANGES}/Watch", "/quiesce.internal.v1.ChangeLog/WatchAll"},
-            latencies={
-                **{f"/{RECORDS}/{method}": latencies.reads for method in _READ_METHODS},
-                f"/{RECORDS}/Write": latencies.writes,
+            traffic={
+                **{f"/{RECORDS}/{method}": traffic.reads for method in _READ_METHODS},
+                f"/{RECORDS}/Write": traffic.writes,
             },
             wrap_handler=self._forwarder.wrap_handler,
             # This hook rejects the methods that are not allowed while the cluster is read-only, as a standby is.
@@ -821,7 +820,7 @@ class RunningNode:
 
     def _has_clients(self) -> bool:
         """Return whether clients are currently reading from this node or writing to the cluster."""
-        last_call_s = max(self._latencies.reads.last_call_s, self._state.last_client_write_s)
+        last_call_s = max(self._traffic.reads.last_call_s, self._state.last_client_write_s)
         return bool(self._calls.scans) or time.monotonic() < last_call_s + _CLIENTS_GONE_S
 
     def _on_checkpoint(self, data: DataDirectory, epoch: int, log_position: CheckpointPosition) -> None:
@@ -948,11 +947,11 @@ async def warn_while_leaderless(
                 known_leader = current_leader
                 warned_at = now
             had_leader = had_leader or current_leader != 0
-            if not current_leader and now - warned_at >= _WARNING_INTERVAL_S:
+            if not current_leader and now - warned_at >= WARNING_INTERVAL_S:
                 warned_at = now
                 _log.warning("no leader: too many nodes are unreachable or under repair", members=describe_members())
             if not had_leader and require_within_s and now - started_at >= require_within_s:
                 raise PeersUnreachable(members=describe_members(), seconds=f"{require_within_s:g}")
             # Only a voter is notified when it loses its leader, because a learner starts no election.
             is_settled = current_leader and consensus.node_id in status.voters
-            await changes.wait(None if is_settled else _POLL_INTERVAL_S)
+            await changes.wait(None if is_settled else FAST_POLL_S)

@@ -19,6 +19,7 @@ import structlog
 
 from quiesce import __version__
 from quiesce.addresses import format_members, parse_node_address, to_client_address
+from quiesce.backoff import POLL_S
 from quiesce.errors import (
     AwaitingRestore,
     DamagedObject,
@@ -50,7 +51,6 @@ from quiesce_node.membership.members import build_member_message
 from quiesce_node.membership.replacement import wait_for_successor
 from quiesce_node.serving.calls import start_rejecting_server
 
-_REPORT_INTERVAL_S = 0.2
 # Loads a snapshot into the data directory. The last argument is a progress callback, which raises an error to cancel.
 LoadSnapshot = Callable[[NodeIdentity, node_pb2.RestoreNodeRequest, Callable[[node_pb2.RestoreProgress], None]], object]
 # Time for the last message of the stream to reach the caller.
@@ -282,7 +282,7 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
                 if (wait := link.find_wait()) is not None:
                     report.repository_wait.CopyFrom(wait.to_message())
                 yield report
-                await asyncio.wait([attempt.task], timeout=_REPORT_INTERVAL_S)
+                await asyncio.wait([attempt.task], timeout=POLL_S)
             # Raise the load's error, if it failed.
             attempt.task.result()
             yield attempt.build_report(self._node_id)

@@ -34,8 +34,7 @@ from quiesce_coordinator.api import policies as service
 from quiesce_coordinator.api.orientdb import CHUNK_BYTES
 from quiesce_coordinator.api.snapshots import MAX_LISTED_OTHERS, MAX_LISTED_PINS
 from quiesce_coordinator.jobs import runner
-from quiesce_coordinator.jobs.backup import impact as impact_module
-from quiesce_coordinator.policies import policies
+from quiesce_coordinator.scheduling import policies
 from quiesce_core.repository.maintenance.recovery_kit import MAX_RECEIPTS
 from quiesce_core.server.access import ROLE_RIGHTS, get_required_right
 from quiesce_core.server.server import RpcServer
@@ -53,7 +52,6 @@ LIMITS = {
     "ApplyRetentionResponse.refused": 0,
     "ApplyRetentionResponse.removed": 0,
     "BackupPreview.candidates": NODES,
-    "ClientImpact.timeline": impact_module.TIMELINE_POINTS,
     "NextRun.policy": 64,
     "ResolvedTarget.warnings": 6,
     # It names at most 1,000 databases and 1,000 indexes.
@@ -85,8 +83,6 @@ LIMITS = {
     "CreateBackupRequest.databases": 0,
     "DrillReport.assertions": 0,
     "KitReceipts.receipts": MAX_RECEIPTS,
-    "LatencyHistogram.calls": 400,
-    "LatencyHistogram.upper_us": 400,
     "RequestRate.reads": REQUEST_RATE_S,
     "RequestRate.writes": REQUEST_RATE_S,
     "ListNextRunsResponse.runs": service.MAX_RUNS,

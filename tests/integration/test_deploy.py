@@ -27,7 +27,7 @@ from quiesce_cli.terminal.main import cli
 from quiesce_cli.terminal.policy_file import read_policy_file
 from quiesce_coordinator.config import KEYS as COORDINATOR_KEYS
 from quiesce_coordinator.config import CoordinatorConfig, parse_coordinator_config
-from quiesce_coordinator.policies.spec import normalize_spec
+from quiesce_coordinator.scheduling.spec import normalize_spec
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_node.config import KEYS as NODE_KEYS
 from quiesce_node.config import NodeConfig, parse_node_config

@@ -9,7 +9,7 @@ from dev.harness.paths import EXAMPLES, ROOT
 from dev.scripts.generate_docs import render_stale_pages
 from dev.scripts.limit_pages import list_numbers, render_internal_limits, render_limits
 from quiesce import limits
-from quiesce_coordinator.policies.policies import format_suggested_policy
+from quiesce_coordinator.scheduling.policies import format_suggested_policy
 from tests.support.pages.output import ALL_LINES, DRAFT_GAP
 from tests.support.pages.steps import steps
 

@@ -58,6 +58,7 @@ def test_client_imports_only_its_dependencies_and_portable_modules() -> None:
         ({"nodes/quiesce_node/a.py": "self.has_space = lambda: True"}, "the hook has_space is bound late"),
         ({"nodes/quiesce_node/a.py": "def run(admit: Callable[[], None] = print): ..."}, "guard admit has a default"),
         ({"core/quiesce_core/a.py": "class A:\n    may_read: Callable = bool"}, "guard may_read has a default"),
+        ({"nodes/quiesce_node/a.py": "while True:\n    # Wait.\n    time.sleep(1)"}, "this loop sleeps"),
     ],
 )
 def test_violation_is_reported(sources: dict[str, str], complaint: str) -> None:
@@ -69,6 +70,7 @@ def test_violation_is_reported(sources: dict[str, str], complaint: str) -> None:
     "sources",
     [
         {"nodes/quiesce_node/store/a.py": "import subprocess"},
+        {"nodes/quiesce_node/a.py": "while True:\n    # Poll, because no event exists.\n    time.sleep(1)"},
         {
             "nodes/quiesce_node/a/x.py": "class _Same:\n    pass\n",
             "nodes/quiesce_node/a/y.py": "class _Same:\n    pass\n",

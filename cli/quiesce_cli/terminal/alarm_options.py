@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import click
 
 from quiesce_coordinator.config import parse_heartbeats, parse_secret_url
-from quiesce_coordinator.policies.policies import SUGGESTED_NAME
-from quiesce_coordinator.policies.spec import is_policy_name
+from quiesce_coordinator.scheduling.policies import SUGGESTED_NAME
+from quiesce_coordinator.scheduling.spec import is_policy_name
 from quiesce_core.repository.keys.kit_file import KitAlarms
 
 webhook_option = click.option("--webhook", metavar="URL", help="URL to send alerts to, or a file containing the URL.")

@@ -11,6 +11,7 @@ from typing import TypeVar
 
 import click
 
+from quiesce.backoff import POLL_S
 from quiesce.client import Client, Coordinator
 from quiesce.errors import RestoreNodeUnreachable, Unavailable, UntrustedCertificate
 from quiesce_cli.terminal.options import find_credentials, get_timeout_s
@@ -18,7 +19,6 @@ from quiesce_cli.terminal.output import Output
 from quiesce_core.base.store_timeouts import get_store_timeouts
 
 Result = TypeVar("Result")
-_CONNECT_PAUSE_S = 0.5
 # Longer, because the coordinator records each refused restore in the audit log.
 _REFUSAL_PAUSE_S = 2.0
 _RESTART_WAIT_MS = 20_000
@@ -80,7 +80,8 @@ class DaemonStartWait:
                     self._output.print_message(self._hint)
                     self._hint = ""
                 reported_address = address
-                pause_s = _CONNECT_PAUSE_S if isinstance(error, Unavailable) else _REFUSAL_PAUSE_S
+                pause_s = POLL_S if isinstance(error, Unavailable) else _REFUSAL_PAUSE_S
+            # This cannot use `retry`, because the command runs without an event loop.
             time.sleep(pause_s)
 
 

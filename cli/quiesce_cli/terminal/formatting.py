@@ -5,7 +5,7 @@ from __future__ import annotations
 import getpass
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from quiesce.text import (
     escape_to_single_line,
@@ -24,7 +24,6 @@ from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from quiesce_cli.json_forms import format_enum
 from quiesce_cli.option_names import translate_arguments
 from quiesce_cli.terminal.output import Output, StagedProgress
-from quiesce_core.base.client_impact import impact_to_json
 
 if TYPE_CHECKING:
     from quiesce.v1.conditions_pb2 import ArchivePeriod
@@ -112,29 +111,6 @@ def format_confirming_replicas(content_id: str, replica_content_ids: Mapping[str
     return text
 
 
-def build_impact_properties(impact: Mapping[str, Any] | None) -> dict[str, str]:
-    """Return client latency during and before a backup, for `format_properties`. Unknown values are omitted."""
-    if not impact:
-        return {}
-    lines = {}
-    for kind in ("reads", "writes"):
-        during = _format_latency(impact.get("during"), kind)
-        before = _format_latency(impact.get("before"), kind)
-        if during:
-            lines[kind.capitalize()] = f"{during} (before: {before})" if before else during
-    return lines
-
-
-def _format_latency(latencies: Mapping[str, Any] | None, kind: str) -> str:
-    """Return the latency of `reads` or `writes`; empty if there were none."""
-    if not latencies or not latencies[kind]["calls"]:
-        return ""
-    latency = latencies[kind]
-    p50 = format_duration(latency["p50_us"] / 1e6)
-    p99 = format_duration(latency["p99_us"] / 1e6)
-    return f"p50 {p50}, p99 {p99} in {format_amount(latency['calls'], 'calls')}"
-
-
 def format_job_problems(job: Job) -> str:
     """Return the problems of a job in one line; empty if there are none."""
     parts = [translate_arguments(job.error.message)] if job.error.message else []
@@ -175,7 +151,6 @@ def format_job(job: Job) -> str:
         "Started": "" if is_queued else format_time(job.started_ms),
         "Ended": format_time(job.ended_ms) if job.ended_ms else "",
         "Error": format_job_problems(job),
-        **build_impact_properties(impact_to_json(backup.clients)),
     }
     return "\n".join([format_properties(lines), "", *map(format_job_event, job.events)])
 

@@ -8,13 +8,13 @@ import signal
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from quiesce.backoff import choose_pause_s
 from quiesce.errors import ExitCode
 from quiesce.text import format_duration
 from quiesce_cli.terminal.child_command import ChildCommand
 from quiesce_core.daemon.children import describe_exit_code
 
 COORDINATOR = "coordinator"
-INITIAL_BACKOFF_S = 0.5
 MAX_BACKOFF_S = 30.0
 # A child that has run for this long is considered healthy, and its restart backoff is reset.
 HEALTHY_AFTER_S = 60.0
@@ -62,7 +62,7 @@ class Supervisor:
         Return when a stop is requested, or when the child exits with `ExitCode.FINAL`, which means "do not restart".
         """
         clock = asyncio.get_running_loop().time
-        backoff_s = INITIAL_BACKOFF_S
+        restarts = 0
         while not self._stop_requested.is_set():
             started_s = clock()
             # A separate process group shields the child from Ctrl-C, so that the supervisor can stop the children in
@@ -86,12 +86,13 @@ class Supervisor:
                 return
 
             if clock() - started_s >= HEALTHY_AFTER_S:
-                backoff_s = INITIAL_BACKOFF_S
+                restarts = 0
+            backoff_s = choose_pause_s(restarts, MAX_BACKOFF_S)
             self._print_message(f"{exit_text}; restarting in {format_duration(backoff_s)}. Last log line: {last_line}")
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(backoff_s):
                     await self._stop_requested.wait()
-            backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+            restarts += 1
 
     async def _stop_on_request(self, child_tasks: Mapping[str, asyncio.Task[None]]) -> None:
         """Wait for `stop`, then terminate the children, coordinator first. `run` cancels this once all have exited."""

@@ -31,14 +31,12 @@ from quiesce_cli.web.headlines import (
     CALENDAR_DAYS,
     CalendarDay,
     build_calendar,
-    build_impact_headline,
     build_repositories_headline,
     build_restore_headline,
     build_retention_headline,
     extend_due_times,
     find_newest_snapshot,
 )
-from quiesce_cli.web.jobs import list_recent_backups
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import decode_manifest
@@ -281,14 +279,8 @@ class BackupReader:
         return to_protos(policies), to_protos(jobs)
 
     async def read_job(self, job_id: str) -> dict[str, Any]:
-        """Return a backup job and its impact on clients. An empty id selects the most recently finished backup."""
-        if not job_id:
-            ended = [job for job in await list_recent_backups(self.coordinator, 2) if job.ended_ms]
-            if not ended:
-                return {"answer": build_impact_headline(None), "job": None}
-            job_id = ended[0].id
-        job = (await self.coordinator.backups.get(job_id)).proto
-        return {"answer": build_impact_headline(job), "job": job}
+        """Return a backup job with its events."""
+        return {"job": (await self.coordinator.backups.get(job_id)).proto}
 
     async def read_retention_plans(self) -> dict[str, Any]:
         """Return what will happen to each snapshot after the next backup of its policy."""

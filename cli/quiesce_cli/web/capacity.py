@@ -6,7 +6,6 @@ statement runs in a thread with its own memory limit.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import logging
 from collections import Counter
@@ -28,6 +27,7 @@ from quiesce.limits import (
     MEBIBYTE,
 )
 from quiesce_core._native import MemoryLimit
+from quiesce_core.base.waiting import run_periodically
 from quiesce_core.server.shares import AdmissionController, Principal
 
 Result = TypeVar("Result")
@@ -73,14 +73,16 @@ class WebCapacity:
     async def log_refusals(self) -> None:
         """Log the most frequently refused callers once a minute until cancelled, since this server has no metrics."""
         logged: dict[str, Counter[Principal]] = {}
-        while True:
-            await asyncio.sleep(_REPORT_INTERVAL_S)
+
+        def log_new_refusals() -> None:
             for pool in self._admission:
                 if refusals := pool.refusals - logged.get(pool.name, Counter()):
                     counts = ", ".join(f"{count:,} from {principal}" for principal, count in refusals.most_common(5))
                     resource = pool.name.replace("_", " ")
                     _log.warning("Refused in the last minute because of the limit on %s: %s", resource, counts)
                 logged[pool.name] = pool.refusals.copy()
+
+        await run_periodically(log_new_refusals, _REPORT_INTERVAL_S)
 
 
 def build_nesting_error() -> InvalidRequest:

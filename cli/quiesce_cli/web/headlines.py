@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import QuiesceError
-from quiesce.text import DAY_MS, format_amount, format_duration, format_node_ids
+from quiesce.text import DAY_MS, format_amount, format_node_ids
 from quiesce.v1.conditions_pb2 import CONDITION_SEVERITY_ERROR, ArchivePeriod, HealthReport
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.jobs_pb2 import Job, JobState
@@ -383,52 +383,6 @@ def build_repositories_headline(repositories: Sequence[str]) -> Headline:
         return Headline(Urgency.WARN, (text,), notes=((remedy,),))
     names = " and ".join(repositories)
     return Headline(Urgency.GOOD, (f"The newest snapshot is stored in the {names} repositories.",))
-
-
-# --- What did the last backup cost my clients?
-
-
-def build_impact_headline(job: Job | None) -> Headline:
-    """Report how a backup affected client latency. If the backup failed or was cancelled, report that first."""
-    if job is None:
-        return Headline(Urgency.NOTE, ("No backup has finished yet.",))
-    if is_unfinished(job):
-        return Headline(Urgency.NOTE, ("This backup is still running.",))
-    impact = _describe_client_impact(job)
-    if not job.error.message:
-        return Headline(Urgency.GOOD, impact[0], notes=impact[1:])
-    if job.state == JobState.JOB_STATE_CANCELLED:
-        return Headline(Urgency.NOTE, ("The backup was cancelled.",), notes=impact, detail=job.error.message)
-    return Headline(Urgency.WARN, ("The backup failed.",), notes=impact, detail=job.error.message)
-
-
-def _describe_client_impact(job: Job) -> tuple[Sentence, ...]:
-    """Return sentences that compare the p99 latency of writes and reads during a backup with the latency before it."""
-    if not job.backup.clients.HasField("during"):
-        return (("No calls were measured.",),)
-    during = job.backup.clients.during
-    before = job.backup.clients.before
-
-    comparisons = []
-    if during.writes:
-        baseline_us = before.writes_p99_us if before.writes else None
-        comparisons.append(_format_latency("writes", during.writes_p99_us, baseline_us))
-    if during.reads:
-        baseline_us = before.reads_p99_us if before.reads else None
-        comparisons.append(_format_latency("reads", during.reads_p99_us, baseline_us))
-    if not comparisons:
-        return (("Nothing: clients made no calls.",),)
-
-    latencies = ", ".join(comparisons).capitalize()
-    sample_size = f"Measured: {format_amount(during.writes, 'writes')} and {format_amount(during.reads, 'reads')}."
-    return ((f"{latencies} (p99).",), (sample_size,))
-
-
-def _format_latency(kind: str, latency_us: int, baseline_us: int | None) -> str:
-    text = f"{kind} took {format_duration(latency_us / 1e6)}"
-    if baseline_us is not None:
-        text += f" instead of {format_duration(baseline_us / 1e6)}"
-    return text
 
 
 # --- What is in my database?

@@ -19,6 +19,7 @@ from quiesce.client import AsyncClient
 from quiesce.errors import NotAuthenticated, QuiesceError
 from quiesce.limits import HTTP_SESSION_S, HTTP_SESSIONS
 from quiesce_cli.web.requests import WebSession
+from quiesce_core.base.waiting import run_periodically
 
 _EXPIRY_INTERVAL_S = 10.0
 _log = logging.getLogger(__name__)
@@ -143,9 +144,7 @@ class WebSessions:
 
     async def run(self) -> None:
         """Remove expired sessions periodically, until cancelled."""
-        while True:
-            await asyncio.sleep(_EXPIRY_INTERVAL_S)
-            self.expire_sessions()
+        await run_periodically(self.expire_sessions, _EXPIRY_INTERVAL_S)
 
     async def close(self, timeout_s: float) -> None:
         """Close all sessions, and wait up to `timeout_s` for their tokens to be revoked."""

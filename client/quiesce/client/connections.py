@@ -318,8 +318,8 @@ class ConnectionPool(ProcessLocal):
             started_s = clocks.monotonic()
             await self.connect(address, timeout_s)
             timeout_s -= clocks.monotonic() - started_s
-        return await self.call_unary(
-            address,
+        return await self.send_unary(
+            self.get_connection(address),
             build_selector(call),
             call.request,
             call.method.operation,
@@ -340,34 +340,6 @@ class ConnectionPool(ProcessLocal):
             metadata=call.metadata,
         )
 
-    async def call_unary(
-        self,
-        address: str,
-        select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]],
-        request: Request,
-        operation: str,
-        timeout_s: float,
-        *,
-        any_cluster: bool = False,
-        metadata: Metadata = (),
-        affinity: ServerAffinity | None = None,
-    ) -> Response:
-        """Send one request and return its response.
-
-        `any_cluster` skips the node's check of the cluster id. With the `affinity` of an earlier call, an HTTP/2 proxy
-        chooses the server that it chose for that call.
-        """
-        return await self.send_unary(
-            self.get_connection(address),
-            select_method,
-            request,
-            operation,
-            timeout_s,
-            any_cluster=any_cluster,
-            metadata=metadata,
-            affinity=affinity,
-        )
-
     async def send_unary(
         self,
         connection: Connection,
@@ -380,7 +352,11 @@ class ConnectionPool(ProcessLocal):
         metadata: Metadata = (),
         affinity: ServerAffinity | None = None,
     ) -> Response:
-        """Like `call_unary`, on a connection that the caller has just looked up."""
+        """Send one request on a connection that the caller has just looked up, and return its response.
+
+        `any_cluster` skips the node's check of the cluster id. With the `affinity` of an earlier call, an HTTP/2 proxy
+        chooses the server that it chose for that call.
+        """
         affinity = affinity or connection.affinity
         started_s = clocks.monotonic()
         connection.running_calls += 1
@@ -416,7 +392,7 @@ class ConnectionPool(ProcessLocal):
 
         Wait at most `first_timeout_s` for the first response, and `idle_timeout_s` for each later one. Errors are
         raised only after the stream is released, so that their tracebacks do not keep gRPC objects alive.
-        For `any_cluster` and `affinity`, see `call_unary`.
+        For `any_cluster` and `affinity`, see `send_unary`.
         """
         metadata += self._build_metadata(any_cluster=any_cluster)
         connection = self.get_connection(address)

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Seque
 from typing import Any, TypeVar
 
 from quiesce import clocks
+from quiesce.backoff import choose_pause_s
 from quiesce.client.connections import PROBE_TIMEOUT_S, ConnectionPool, ServerAffinity, build_selector, cancel_tasks
 from quiesce.client.retries import RetryState, is_outcome_ambiguous
 from quiesce.client.routing import (
@@ -188,9 +189,9 @@ class Discovery:
                     )
                     self.update_members(members)
                 except QuiesceError:
-                    # The node is down, overloaded, or too old to support WatchDrain.
-                    await asyncio.sleep(min(MIN_PROBE_INTERVAL_S * 2**failures, MAX_PROBE_INTERVAL_S))
-                    failures = min(failures + 1, 10)
+                    # Back off, because the node is down, overloaded, or too old to support WatchDrain.
+                    await asyncio.sleep(choose_pause_s(failures, MAX_PROBE_INTERVAL_S, self._random.uniform))
+                    failures += 1
                 else:
                     # The next poll waits until the drained node differs from this one.
                     request.drained_node_id = members.drained_node_id
@@ -252,8 +253,13 @@ class Discovery:
 
         async def probe_with_new_key() -> ServerAffinity | None:
             affinity = ServerAffinity()
-            status = await self._connections.call_unary(
-                address, build_selector(call), call.request, call.method.operation, timeout_s, affinity=affinity
+            status = await self._connections.send_unary(
+                self._connections.get_connection(address),
+                build_selector(call),
+                call.request,
+                call.method.operation,
+                timeout_s,
+                affinity=affinity,
             )
             return affinity if self.is_usable(status) else None
 
@@ -389,6 +395,7 @@ class Discovery:
             else:
                 pause_s = MIN_PROBE_INTERVAL_S
             previously_blocked = blocked
+            # There are no quick first probes, because many clients probe the same node that is down.
             await asyncio.sleep(pause_s * self._random.uniform(0.75, 1.25))
             await asyncio.gather(*map(self._probe_node, blocked))
             # An unreachable node may have been removed from the cluster.

@@ -46,6 +46,7 @@ def _is_lost_interrupt(ignored: sys.UnraisableHookArgs) -> bool:
 def _repeat_interrupt(main_thread_id: int) -> None:
     """Interrupt the main thread once it has left the hook. If that hits another finalizer, the hook runs again."""
     while _is_in_hook(main_thread_id):
+        # This polls, because the interpreter does not announce that a thread has left the hook.
         time.sleep(_POLL_INTERVAL_S)
     if sys.platform == "win32":
         _thread.interrupt_main()

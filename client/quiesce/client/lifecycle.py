@@ -158,6 +158,7 @@ class ProcessState:
                 return True
             if clocks.monotonic() >= deadline_s:
                 return False
+            # This polls, because a notification would slow down every call, for the sake of a rare fork.
             time.sleep(_POLL_INTERVAL_S)
 
     def _stop_grpc(self) -> None:
@@ -217,6 +218,7 @@ def _wait_for_core_shutdown(stopped_threads: set[threading.Thread], timeout_s: f
             names = {(directory / "comm").read_bytes().strip() for directory in directories}
             if names.isdisjoint(_CORE_THREAD_NAMES) and directories.isdisjoint(stopped_directories):
                 return True
+        # This polls, because native threads cannot be joined from Python.
         time.sleep(_POLL_INTERVAL_S)
     return False
 

@@ -311,7 +311,8 @@ class LoopThread(ProcessLocal):
 
 async def _close_stream(stream: AsyncIterator[Any]) -> None:
     # After Ctrl-C the cancelled step may still be running, and a running generator cannot be closed.
-    while getattr(stream, "ag_running", False):  # noqa: ASYNC110 - there is no event to wait for
+    while getattr(stream, "ag_running", False):  # noqa: ASYNC110
+        # This polls, because a generator does not announce the end of a step.
         await asyncio.sleep(0.001)
     close = getattr(stream, "aclose", None)
     if close is not None:

@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection,
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from quiesce import clocks
+from quiesce.backoff import POLL_S
 from quiesce.client import schema
 from quiesce.client.calls import CallDispatcher, fetch_pages
 from quiesce.client.results import WriteResult, scan_batches
@@ -40,7 +41,6 @@ if TYPE_CHECKING:
 
 Response = TypeVar("Response")
 
-_INDEX_BUILD_POLL_S = 0.2
 _OPERATIONS_HINT = "operations, such as [create(...)]"
 
 # The maximum number of database definitions that a client caches.
@@ -321,7 +321,8 @@ class AsyncRawClient:
                 detail = f"index `{name}` is still being built, and made no progress for {stall_timeout_s:g} s"
                 raise OutcomeUnknown(detail=detail)
 
-            await asyncio.sleep(_INDEX_BUILD_POLL_S)
+            # The interval is fixed, because each poll also reports the progress.
+            await asyncio.sleep(POLL_S)
             database = await self.get_definition(database.name)
 
     async def open_view(self, database: str, options: StatementOptions) -> NodeView:

@@ -15,6 +15,7 @@ from random import Random
 from typing import Generic, TypeVar
 
 from quiesce import clocks
+from quiesce.backoff import SLOW_POLL_S, choose_pause_s
 from quiesce.client.routing import (
     NodeFailed,
     NodeLeaderless,
@@ -42,8 +43,6 @@ Item = TypeVar("Item")
 
 # Added to the error of a rejected retry, because the rejection does not prove that earlier attempts had no effect.
 LOST_ATTEMPT = "An earlier attempt received no response and may have been applied"
-INITIAL_BACKOFF_S = 0.02
-MAX_BACKOFF_S = 1.0
 # If less time than this is left, no further attempt is started.
 MIN_ATTEMPT_S = 0.05
 # A `SharedTimer` looks at all of its items each time that it fires, so it pauses at least this long in between.
@@ -244,7 +243,7 @@ class RetryState:
         Raises:
             QuiesceError: no time is left.
         """
-        backoff_s = min(INITIAL_BACKOFF_S * 2**self.backoff_count, MAX_BACKOFF_S) * self.random.uniform(0.5, 1.0)
+        backoff_s = choose_pause_s(self.backoff_count, SLOW_POLL_S, self.random.uniform)
         if self.last_error is not None and "retry_ms" in self.last_error.fields:
             # Wait at least as long as the server asked. Jitter spreads out clients that were rejected at the same time.
             retry_after_s = float(self.last_error.fields["retry_ms"]) / 1000

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 
 from quiesce import clocks
+from quiesce.backoff import POLL_S
 from quiesce.client.connections import ConnectionPool, cancel_tasks
 from quiesce.client.routing import Router
 from quiesce.errors import QuiesceError
@@ -23,8 +24,6 @@ from quiesce.v1.node_pb2 import MemberList
 
 # An old primary that is not fenced keeps accepting calls, so only a periodic search can discover its successor.
 SEARCH_INTERVAL_S = 5.0
-# The minimum interval between searches while calls are failing.
-_SEARCH_PAUSE_S = 0.3
 
 
 def _accepts_writes(cluster: MemberList) -> bool:
@@ -216,7 +215,7 @@ class PrimaryTracker:
         """Switch to a new primary if there is one. Return whether the client's cluster accepts writes afterwards."""
         try:
             await asyncio.sleep(max(0.0, self._next_search_s - clocks.monotonic()))
-            self._next_search_s = clocks.monotonic() + _SEARCH_PAUSE_S
+            self._next_search_s = clocks.monotonic() + POLL_S
             survey = await self.survey_addresses(SEARCH_INTERVAL_S)
             primary = choose_next_cluster(self._connections.cluster_id, survey.clusters)
             if primary is not None:

@@ -244,35 +244,39 @@ async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncG
             but changes past the takeover position are not yielded, because the new primary does not have them.
         QuiesceError: the error is permanent, no node responds, or too many streams in a row break without progress.
     """
-    call = rpc.Changes.Watch.with_request(request)
     streams_without_progress = 0
     while True:
-        attempts = calls.new_retry_state("the watch", Idempotency.READ_ONLY)
-        # A resume position is only meaningful to the cluster that issued it.
-        attempts.pin_to_cluster(request.after.cluster_id)
-        responses = join_fragments(calls.stream_with_retries(build_selector(call), request, attempts))
         response_count = 0
         try:
-            async for response in responses:
-                # None unless the client has switched from this cluster to a promoted standby.
-                takeover_position = calls.tracker.takeover_positions.get(attempts.cluster_id)
-                if _is_after_takeover(response, takeover_position):
-                    # Raises ClusterReplaced.
-                    calls.check_not_moved(attempts.cluster_id)
-                response_count += 1
-                request.after.CopyFrom(response.token)
-                yield response
+            async with contextlib.aclosing(_read_one_stream(calls, request)) as responses:
+                async for response in responses:
+                    response_count += 1
+                    request.after.CopyFrom(response.token)
+                    yield response
         except QuiesceError as error:
             # The first response of a stream never contains changes.
             made_progress = response_count > 1
             streams_without_progress = 0 if made_progress else streams_without_progress + 1
             is_transient = error.retryable or is_outcome_ambiguous(error)
-            # `stream_with_retries` does its own retrying until the first response.
-            was_already_retried = response_count == 0
-            if was_already_retried or not is_transient or streams_without_progress >= _MAX_STREAMS_WITHOUT_PROGRESS:
+            was_opened = response_count > 0
+            if not (was_opened and is_transient) or streams_without_progress >= _MAX_STREAMS_WITHOUT_PROGRESS:
                 raise
-        finally:
-            await responses.aclose()
+
+
+async def _read_one_stream(calls: CallDispatcher, request: WatchRequest) -> AsyncGenerator[WatchResponse, None]:
+    """Open a stream at any node that responds before the client's timeout, and yield its responses until it breaks."""
+    attempts = calls.new_retry_state("the watch", Idempotency.READ_ONLY)
+    # A resume position is only meaningful to the cluster that issued it.
+    attempts.pin_to_cluster(request.after.cluster_id)
+    fragments = calls.stream_with_retries(build_selector(rpc.Changes.Watch.with_request(request)), request, attempts)
+    async with contextlib.aclosing(join_fragments(fragments)) as responses:
+        async for response in responses:
+            # None unless the client has switched from this cluster to a promoted standby.
+            takeover_position = calls.tracker.takeover_positions.get(attempts.cluster_id)
+            if _is_after_takeover(response, takeover_position):
+                # Raises ClusterReplaced.
+                calls.check_not_moved(attempts.cluster_id)
+            yield response
 
 
 async def stream_events(

@@ -220,6 +220,7 @@ class Watchdog(Generic[Status]):
                 if cause := await self._find_failure(attempt):
                     attempt.interruption.reschedule(0)
                     return cause
+                # There is no backoff, because the interval decides how soon a frozen server is noticed.
                 await asyncio.sleep(PROBE_INTERVAL_S * _compute_patience(attempt.call))
         finally:
             self._overdue_bytes -= request_bytes
@@ -274,8 +275,8 @@ class Watchdog(Generic[Status]):
         # Each attempt decides for itself how long it waits for the probe.
         timeout_s = max(attempt.call.timeout_s, _SHORT_TIMEOUT_S)
         try:
-            return await self._connections.call_unary(
-                attempt.address,
+            return await self._connections.send_unary(
+                self._connections.get_connection(attempt.address),
                 lambda _: self._probe.select_method(connection),
                 self._probe.request,
                 "the probe",

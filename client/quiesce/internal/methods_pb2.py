@@ -36,7 +36,6 @@ class Checkpoints:
     TakeSnapshot = RpcMethod("quiesce.internal.v1.Checkpoints.TakeSnapshot", checkpoints_pb2.TakeSnapshotRequest, checkpoints_pb2.SnapshotProgress)
     ComputeContentId = RpcMethod("quiesce.internal.v1.Checkpoints.ComputeContentId", checkpoints_pb2.ComputeContentIdRequest, checkpoints_pb2.ContentIdProgress)
     RecordVerification = RpcMethod("quiesce.internal.v1.Checkpoints.RecordVerification", checkpoints_pb2.RecordVerificationRequest, checkpoints_pb2.RecordVerificationResponse)
-    GetClientLatency = RpcMethod("quiesce.internal.v1.Checkpoints.GetClientLatency", checkpoints_pb2.GetClientLatencyRequest, checkpoints_pb2.GetClientLatencyResponse)
 
 
 class DatabaseRecovery:

@@ -5,11 +5,11 @@ Writes use optimistic concurrency control, so this module also defines the confl
 
 from __future__ import annotations
 
-import random
 import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from quiesce.backoff import POLL_S, choose_pause_s
 from quiesce.errors import StaleVersion, UnfitValue, UnknownRecord
 from quiesce.records import RID, Document, create, delete, encode_document, update
 from quiesce.records.temporary_ids import find_temporary_links, is_generated_temporary_id
@@ -19,8 +19,6 @@ from quiesce.v1.records_pb2 import Operation, Unlink
 # The errors that a write raises if one of its records was concurrently modified or deleted.
 CONFLICTS = (StaleVersion, UnknownRecord)
 MAX_CONFLICT_RETRIES = 30
-_FIRST_BACKOFF_S = 0.004
-_MAX_BACKOFF_S = 0.25
 
 
 class RecordWrite(NamedTuple):
@@ -63,14 +61,9 @@ class RecordWrite(NamedTuple):
         return cls(vertex, 0, None, unlinked=tuple(links))
 
 
-def choose_backoff_s(retry: int) -> float:
-    """Return an exponential backoff for the 0-based `retry`. The jitter keeps writers from colliding again."""
-    return random.uniform(0, min(_FIRST_BACKOFF_S * 2 ** min(retry, 10), _MAX_BACKOFF_S))  # noqa: S311  no secret
-
-
 def back_off_after_conflict(retry: int) -> None:
-    """Wait before the next attempt."""
-    time.sleep(choose_backoff_s(retry))
+    """Wait before the 0-based `retry`. The jitter keeps writers from colliding again."""
+    time.sleep(choose_pause_s(retry, POLL_S))
 
 
 def build_operations(writes: Sequence[RecordWrite]) -> list[Operation]:

@@ -113,7 +113,6 @@ class BackupReport(_message.Message):
     FAILED_ATTEMPTS_FIELD_NUMBER: _builtins.int
     PUBLICATION_FIELD_NUMBER: _builtins.int
     REREAD_REASON_FIELD_NUMBER: _builtins.int
-    CLIENTS_FIELD_NUMBER: _builtins.int
     DATA_BYTES_FIELD_NUMBER: _builtins.int
     UPLOADED_BYTES_FIELD_NUMBER: _builtins.int
     STEP_DESCRIPTION_FIELD_NUMBER: _builtins.int
@@ -176,10 +175,6 @@ class BackupReport(_message.Message):
     def failed_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Nodes on which the job failed, even if it later succeeded on another node."""
 
-    @_builtins.property
-    def clients(self) -> Global___ClientImpact:
-        """The impact on client latency. Unset until it has been measured."""
-
     def __init__(
         self,
         *,
@@ -197,7 +192,6 @@ class BackupReport(_message.Message):
         failed_attempts: _builtins.int = ...,
         publication: Global___Publication.ValueType = ...,
         reread_reason: _builtins.str = ...,
-        clients: Global___ClientImpact | None = ...,
         data_bytes: _builtins.int = ...,
         uploaded_bytes: _builtins.int = ...,
         step_description: _builtins.str = ...,
@@ -206,9 +200,9 @@ class BackupReport(_message.Message):
         requested_by: _builtins.str = ...,
         is_requested_by_account: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "request", b"request"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "data_bytes", b"data_bytes", "diverged_nodes", b"diverged_nodes", "drain_reason", b"drain_reason", "drained", b"drained", "epoch", b"epoch", "failed_attempts", b"failed_attempts", "failed_nodes", b"failed_nodes", "fallback_reason", b"fallback_reason", "is_requested_by_account", b"is_requested_by_account", "node_id", b"node_id", "publication", b"publication", "replicas", b"replicas", "request", b"request", "requested_by", b"requested_by", "requested_ms", b"requested_ms", "reread_reason", b"reread_reason", "retention", b"retention", "step_description", b"step_description", "trigger", b"trigger", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed_nodes", b"confirmed_nodes", "data_bytes", b"data_bytes", "diverged_nodes", b"diverged_nodes", "drain_reason", b"drain_reason", "drained", b"drained", "epoch", b"epoch", "failed_attempts", b"failed_attempts", "failed_nodes", b"failed_nodes", "fallback_reason", b"fallback_reason", "is_requested_by_account", b"is_requested_by_account", "node_id", b"node_id", "publication", b"publication", "replicas", b"replicas", "request", b"request", "requested_by", b"requested_by", "requested_ms", b"requested_ms", "reread_reason", b"reread_reason", "retention", b"retention", "step_description", b"step_description", "trigger", b"trigger", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -303,107 +297,3 @@ class CreateBackupRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CreateBackupRequest: _TypeAlias = CreateBackupRequest  # noqa: Y015
-
-@_typing.final
-class ClientImpact(_message.Message):
-    """The effect of a backup on client calls."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    BEFORE_FIELD_NUMBER: _builtins.int
-    DURING_FIELD_NUMBER: _builtins.int
-    TIMELINE_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def before(self) -> Global___ClientWait:
-        """Latencies before the replica was drained."""
-
-    @_builtins.property
-    def during(self) -> Global___ClientWait:
-        """Latencies after the replica was drained."""
-
-    @_builtins.property
-    def timeline(self) -> _containers.RepeatedCompositeFieldContainer[Global___LatencyPoint]:
-        """Latencies over time, for charts. There are at most 120 points, so in a long backup each covers several seconds.
-        Included only in responses about a single job.
-        """
-
-    def __init__(
-        self,
-        *,
-        before: Global___ClientWait | None = ...,
-        during: Global___ClientWait | None = ...,
-        timeline: _abc.Iterable[Global___LatencyPoint] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "during", b"during"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "during", b"during", "timeline", b"timeline"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ClientImpact: _TypeAlias = ClientImpact  # noqa: Y015
-
-@_typing.final
-class LatencyPoint(_message.Message):
-    """The highest per-second p99 latency since the previous point, or 0 if there were no calls."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    AT_MS_FIELD_NUMBER: _builtins.int
-    READS_P99_US_FIELD_NUMBER: _builtins.int
-    WRITES_P99_US_FIELD_NUMBER: _builtins.int
-    at_ms: _builtins.int
-    """Unix milliseconds."""
-    reads_p99_us: _builtins.int
-    writes_p99_us: _builtins.int
-    def __init__(
-        self,
-        *,
-        at_ms: _builtins.int = ...,
-        reads_p99_us: _builtins.int = ...,
-        writes_p99_us: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "reads_p99_us", b"reads_p99_us", "writes_p99_us", b"writes_p99_us"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___LatencyPoint: _TypeAlias = LatencyPoint  # noqa: Y015
-
-@_typing.final
-class ClientWait(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SECONDS_FIELD_NUMBER: _builtins.int
-    READS_FIELD_NUMBER: _builtins.int
-    READS_P50_US_FIELD_NUMBER: _builtins.int
-    READS_P99_US_FIELD_NUMBER: _builtins.int
-    WRITES_FIELD_NUMBER: _builtins.int
-    WRITES_P50_US_FIELD_NUMBER: _builtins.int
-    WRITES_P99_US_FIELD_NUMBER: _builtins.int
-    seconds: _builtins.int
-    """The number of seconds that were measured."""
-    reads: _builtins.int
-    reads_p50_us: _builtins.int
-    reads_p99_us: _builtins.int
-    writes: _builtins.int
-    writes_p50_us: _builtins.int
-    writes_p99_us: _builtins.int
-    def __init__(
-        self,
-        *,
-        seconds: _builtins.int = ...,
-        reads: _builtins.int = ...,
-        reads_p50_us: _builtins.int = ...,
-        reads_p99_us: _builtins.int = ...,
-        writes: _builtins.int = ...,
-        writes_p50_us: _builtins.int = ...,
-        writes_p99_us: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reads", b"reads", "reads_p50_us", b"reads_p50_us", "reads_p99_us", b"reads_p99_us", "seconds", b"seconds", "writes", b"writes", "writes_p50_us", b"writes_p50_us", "writes_p99_us", b"writes_p99_us"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ClientWait: _TypeAlias = ClientWait  # noqa: Y015

@@ -283,9 +283,7 @@ class JobProgress(_message.Message):
 
     @_builtins.property
     def job(self) -> Global___Job:
-        """Set only in the first and last messages. It omits `events` and `backup.clients.timeline`; use Jobs.Get to fetch
-        them.
-        """
+        """Set only in the first and last messages. It omits `events`; use Jobs.Get to fetch them."""
 
     @_builtins.property
     def changes(self) -> _recovery_job_pb2.PartChanges:

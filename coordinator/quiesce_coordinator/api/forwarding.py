@@ -21,6 +21,7 @@ from typing import Any
 import grpc.aio
 import structlog
 
+from quiesce.backoff import POLL_S
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.client.retries import LOST_ATTEMPT
 from quiesce.errors import (
@@ -42,7 +43,7 @@ from quiesce.v1.jobs_pb2 import Job, JobProgress, ListJobsResponse
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.restore_points_pb2 import CreateRestorePointRequest
 from quiesce_coordinator.api.jobs import stream_job
-from quiesce_coordinator.cluster_state.leadership import TTL_MS, LeaderLease, Leadership
+from quiesce_coordinator.cluster_state.leadership import TTL_MS, CoordinatorLease, Leadership
 from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_core.server.calls import Context, get_remaining_timeout_s, read_silence_limit_s
 from quiesce_core.server.forwarding import LeaderConnections, build_forwarded_call, find_public_method, is_forwarded
@@ -51,7 +52,6 @@ log = structlog.get_logger("forwarding")
 
 Handler = Callable[[Any, Context], Any]
 
-_POLL_S = 0.2
 # Once this many different renewal counters are seen, an unreachable leader must be alive, so no takeover will happen.
 # A dead leader can show up to three: the cached counter, the result of an in-flight read, and its final counter.
 _LEASE_STATES_OF_LIVE_LEADER = 4
@@ -101,7 +101,7 @@ class LeaderForwarder:
 class _ConnectionLost(Exception):
     """The leader was unreachable, or was replaced before it responded."""
 
-    def __init__(self, leader: LeaderLease, cause: Unavailable) -> None:
+    def __init__(self, leader: CoordinatorLease, cause: Unavailable) -> None:
         self.leader = leader
         self.cause = cause
 
@@ -171,7 +171,8 @@ class _IncomingCall:
                     raise error
             if self._running_job_id:
                 self._switch_to_watching()
-            await asyncio.sleep(_POLL_S)
+            # This cannot use `retry`, because it yields the responses of a stream.
+            await asyncio.sleep(POLL_S)
 
     async def _attempt(self) -> AsyncGenerator[Any, None]:
         """Run the call locally, and forward it if the handler requires the leader and another coordinator leads."""
@@ -219,7 +220,7 @@ class _IncomingCall:
             log.debug("answering with the stored state of a job", leader=leader.address, error=error.message())
             return response
 
-    async def _forward(self, leader: LeaderLease) -> AsyncGenerator[Any, None]:
+    async def _forward(self, leader: CoordinatorLease) -> AsyncGenerator[Any, None]:
         """Forward the call and yield the leader's responses. Raises the leader's error, or _ConnectionLost."""
         log.debug("forwarding a call", call=self._call.method.operation, leader=leader.address)
         try:
@@ -273,7 +274,7 @@ class _IncomingCall:
             # would mistake the truncated upload for a complete file.
             await self._loop.create_future()
 
-    async def _read_response(self, responses: AsyncIterator[Any], leader: LeaderLease) -> Any:
+    async def _read_response(self, responses: AsyncIterator[Any], leader: CoordinatorLease) -> Any:
         """Wait for the leader's next response, and return it. Return None at the end of the stream.
 
         A suspended leader keeps its connections open, so the read could hang. This method therefore polls for a
@@ -283,7 +284,7 @@ class _IncomingCall:
         reading = asyncio.ensure_future(anext(responses, None))
         try:
             while True:
-                await asyncio.wait([reading], timeout=_POLL_S)
+                await asyncio.wait([reading], timeout=POLL_S)
                 if reading.done():
                     return reading.result()
                 if self._upload_error is not None:
@@ -328,7 +329,7 @@ class _IncomingCall:
             return False
         now_s = self._loop.time()
         if self._wait_until_s == math.inf:
-            self._wait_until_s = now_s + get_remaining_timeout_s(self._context) - _POLL_S
+            self._wait_until_s = now_s + get_remaining_timeout_s(self._context) - POLL_S
         return now_s < self._wait_until_s and not self._is_unreachable_leader_alive()
 
     def _is_unreachable_leader_alive(self) -> bool:

@@ -8,12 +8,13 @@ Jobs can contain database names and record values, so every job goes through `re
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import copy
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from functools import partial
 
+from quiesce.backoff import FAST_POLL_S
 from quiesce.errors import DeadlineExceeded, InvalidRequest, NotAllowed, UnknownJob
 from quiesce.v1 import (
     backup_job_pb2,
@@ -44,7 +45,8 @@ from quiesce_coordinator.jobs.drill.drill_handler import build_drill_job
 from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_coordinator.jobs.recovery.model import hide_record_values
 from quiesce_coordinator.jobs.results import build_job_error
-from quiesce_coordinator.upkeep.scheduler import Scheduler
+from quiesce_coordinator.scheduling.scheduler import Scheduler
+from quiesce_core.base.waiting import retry
 from quiesce_core.recovery.hidden import get_target_database
 from quiesce_core.server.access import CALLER, record_started_job, require_right
 from quiesce_core.server.admission import paginate
@@ -56,7 +58,6 @@ JOBS_SERVICE = jobs_pb2.DESCRIPTOR.services_by_name["Jobs"].full_name
 BACKUPS_SERVICE = backups_pb2.DESCRIPTOR.services_by_name["Backups"].full_name
 DRILLS_SERVICE = drills_pb2.DESCRIPTOR.services_by_name["Drills"].full_name
 _CANCEL_RIGHTS = {JOB_KIND_BACKUP: RIGHT_BACKUP, JOB_KIND_RECOVERY: RIGHT_RESTORE}
-_POLL_S = 0.05
 
 
 class JobsService(jobs_pb2_grpc.JobsServicer):
@@ -97,7 +98,7 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
             jobs = [job for job in await self._jobs.list_jobs(request.kind) if _is_visible(job)]
         if request.limit:
             jobs = jobs[: request.limit]
-        page, token = paginate(request, map(_summarize_job, jobs), lambda job: job.id)
+        page, token = paginate(request, map(redact_job, jobs), lambda job: job.id)
         return ListJobsResponse(jobs=page, next_page_token=token)
 
     async def _find_visible(self, request: JobRequest) -> Job:
@@ -174,13 +175,12 @@ class DrillsService(drills_pb2_grpc.DrillsServicer):
 
     async def _wait_for_start(self, job_id: str) -> str:
         timeout_s = get_caller_timeout_s()
-        deadline_s = time.monotonic() + timeout_s
-        while time.monotonic() < deadline_s:
-            with contextlib.suppress(UnknownJob):
-                return (await self._jobs.find_job(job_id, JOB_KIND_DRILL)).id
-            await asyncio.sleep(_POLL_S)
-        # The drill stays queued. It starts when the running drill finishes, or when the cluster is available again.
-        raise DeadlineExceeded(operation=f"The start of restore drill {job_id}", seconds=f"{timeout_s:g}")
+        find_drill = partial(self._jobs.find_job, job_id, JOB_KIND_DRILL)
+        try:
+            return (await retry(find_drill, UnknownJob, max_pause_s=FAST_POLL_S, timeout_s=timeout_s)).id
+        except UnknownJob:
+            # The drill stays queued. It starts when the running drill finishes, or when the cluster is available again.
+            raise DeadlineExceeded(operation=f"The start of restore drill {job_id}", seconds=f"{timeout_s:g}") from None
 
 
 async def stream_job(jobs: JobManager, job_id: str) -> AsyncGenerator[JobProgress, None]:
@@ -188,7 +188,7 @@ async def stream_job(jobs: JobManager, job_id: str) -> AsyncGenerator[JobProgres
     record_started_job(job_id)
     messages = ProgressMessages()
     async for job in jobs.follow(job_id):
-        if message := messages.build_message(_summarize_job(job), time.monotonic()):
+        if message := messages.build_message(redact_job(job), time.monotonic()):
             yield message
         if job.HasField("error"):
             raise build_job_error(redact_job(job))
@@ -236,11 +236,3 @@ def _is_visible(job: Job) -> bool:
     if caller is None or job.kind != JOB_KIND_RECOVERY:
         return True
     return all(map(caller.can_use_database, (request.database, get_target_database(request))))
-
-
-def _summarize_job(job: Job) -> Job:
-    """Return the redacted job without its latency timeline, which is large."""
-    job = redact_job(job)
-    if job.backup.clients.timeline:
-        job.backup.clients.ClearField("timeline")
-    return job

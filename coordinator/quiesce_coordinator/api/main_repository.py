@@ -19,7 +19,7 @@ from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.snapshots_pb2 import ListRepositoriesRequest
 from quiesce_coordinator.health.monitor import HealthMonitor
-from quiesce_coordinator.policies.policies import choose_main_repository
+from quiesce_coordinator.scheduling.policies import choose_main_repository
 from quiesce_coordinator.upkeep.queue import UpkeepContext
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.server.admission import RequestHook

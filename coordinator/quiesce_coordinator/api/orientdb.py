@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from quiesce.backoff import POLL_S
 from quiesce.errors import ImportExportFailed, QuiesceError, SpoolFull
 from quiesce.v1 import orientdb_files_pb2
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA
@@ -20,6 +21,7 @@ from quiesce.v1.orientdb_files_pb2 import ExportRequest, ExportResponse, ImportH
 from quiesce.v1.orientdb_files_pb2_grpc import OrientDbFilesServicer
 from quiesce_coordinator.api.streams import FileCall
 from quiesce_coordinator.jobs.spool import Spool, SpoolDirectory
+from quiesce_core.base.waiting import run_periodically
 from quiesce_core.daemon.child_protocol import Report
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
 from quiesce_core.server.access import CALLER, authorize_stream_header
@@ -27,7 +29,6 @@ from quiesce_core.server.calls import Context
 
 ORIENTDB_FILES_SERVICE = orientdb_files_pb2.DESCRIPTOR.services_by_name["OrientDbFiles"].full_name
 CHUNK_BYTES = 256 << 10
-_SIZE_POLL_S = 0.2
 # On SIGTERM, an import spends up to 30 s rolling back its changes. The grace period must be longer than that.
 IMPORT = ChildProgram("import", "quiesce_coordinator.api.orientdb_child:import_file", ImportResponse, grace_s=40.0)
 EXPORT = ChildProgram("export", "quiesce_coordinator.api.orientdb_child:export_file", ExportResponse)
@@ -147,17 +148,15 @@ async def _enforce_spool_limit(directory: SpoolDirectory) -> AsyncIterator[None]
     assert task is not None  # noqa: S101 - a handler always runs in a task
     refusals: list[QuiesceError] = []
 
+    async def reserve_current_size() -> None:
+        directory.reserve_up_to(await asyncio.to_thread(_measure_directory_bytes, directory.path))
+
     async def watch_size() -> None:
-        while True:
-            try:
-                directory.reserve_up_to(await asyncio.to_thread(_measure_directory_bytes, directory.path))
-            except QuiesceError as error:
-                if not isinstance(error, SpoolFull):
-                    raise
-                refusals.append(error)
-                task.cancel()
-                return
-            await asyncio.sleep(_SIZE_POLL_S)
+        try:
+            await run_periodically(reserve_current_size, POLL_S)
+        except SpoolFull as error:
+            refusals.append(error)
+            task.cancel()
 
     watch_task = asyncio.create_task(watch_size())
     try:

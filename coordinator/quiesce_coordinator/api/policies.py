@@ -15,12 +15,12 @@ from quiesce.v1 import policies_pb2
 from quiesce.v1.access_pb2 import RIGHT_READ
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce.v1.policies_pb2_grpc import PoliciesServicer
-from quiesce_coordinator.policies.policies import BackupPolicy, RunKind
-from quiesce_coordinator.policies.spec import apply_spec_update, normalize_spec
-from quiesce_coordinator.upkeep.policy_editor import PolicyEdit, PolicyEditor, SaveOptions, name_policy_in_errors
+from quiesce_coordinator.api.policy_editor import PolicyEdit, PolicyEditor, SaveOptions, name_policy_in_errors
+from quiesce_coordinator.scheduling.policies import BackupPolicy, RunKind
+from quiesce_coordinator.scheduling.scheduler import Scheduler
+from quiesce_coordinator.scheduling.spec import apply_spec_update, normalize_spec
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.results import UpkeepResults
-from quiesce_coordinator.upkeep.scheduler import Scheduler
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context

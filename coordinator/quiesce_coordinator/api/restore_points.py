@@ -51,9 +51,9 @@ from quiesce.v1.restore_points_pb2 import (
 )
 from quiesce_coordinator.api.jobs import get_caller_name
 from quiesce_coordinator.jobs.manager import JobManager
-from quiesce_coordinator.policies.policies import find_continuous_policy
 from quiesce_coordinator.repositories.access import Lane
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink, RunningArchiver
+from quiesce_coordinator.scheduling.policies import find_continuous_policy
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
@@ -312,7 +312,7 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
             await self._wait_for_archiver(archive, lambda _: True)
             if (window := await shared.read()) is not None:
                 return window
-            # Requests to a bucket cost money, so retry only at the pace of the regular upload.
+            # There is no backoff, because requests to a bucket cost money. Retry at the pace of the regular upload.
             await asyncio.sleep(FLUSH_INTERVAL_S)
 
     async def _try_read_window(self, archive: _ArchiveAddress) -> _Window | None:

@@ -47,10 +47,10 @@ from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_RESTORE
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.snapshot_records_pb2_grpc import SnapshotRecordsServicer
 from quiesce_coordinator.api.read_slots import ReadSlots, SharedLoads
-from quiesce_coordinator.policies.policies import find_continuous_policy
-from quiesce_coordinator.policies.store import PolicyStore
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle, require_snapshot_id
 from quiesce_coordinator.repositories.statements import StatementSearch
+from quiesce_coordinator.scheduling.policies import find_continuous_policy
+from quiesce_coordinator.scheduling.store import PolicyStore
 from quiesce_core.repository import Repository
 from quiesce_core.repository.maintenance.summary import summarise_for_reader
 from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot

@@ -42,8 +42,8 @@ from quiesce_coordinator.jobs.restore import (
     restore_waiting_nodes,
     survey_new_members,
 )
-from quiesce_coordinator.policies.policies import list_copy_routes
 from quiesce_coordinator.repositories.access import Lane, RepositoryHandle, require_snapshot_id
+from quiesce_coordinator.scheduling.policies import list_copy_routes
 from quiesce_coordinator.upkeep.pruner import Pruner
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
+from quiesce.backoff import SLOW_POLL_S
 from quiesce.client import AsyncClient
 from quiesce.errors import CoordinatorNotLeader, QuiesceError, WrongCluster
 from quiesce.v1.node_pb2 import NodeStatus
@@ -21,7 +22,6 @@ from quiesce_core.snapshot.lineage import Lineage
 
 log = structlog.get_logger()
 
-_POLL_INTERVAL_S = 1.0
 _MEMBERS_TIMEOUT_S = 5.0
 _STATUS_TIMEOUT_S = 2.0
 
@@ -44,7 +44,8 @@ async def watch_cluster_members(
         with contextlib.suppress(QuiesceError, TimeoutError):
             async with asyncio.timeout(_MEMBERS_TIMEOUT_S):
                 member_addresses = {member.address for member in (await client.admin.list_recent_members()).members}
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            # This is not `run_periodically`, because it ends when the cluster was replaced.
+            await asyncio.sleep(SLOW_POLL_S)
             continue
 
         # The poll failed, so check whether a different cluster is now running at the configured addresses.
@@ -58,6 +59,7 @@ async def watch_cluster_members(
                 last_logged_id = replacement.cluster_id
                 error = WrongCluster(actual=last_logged_id, expected=old_id)
                 log.error("ignoring an unrelated cluster at the configured addresses", error=error.message())
+        # This pause is longer, because the search asks every address.
         await asyncio.sleep(_STATUS_TIMEOUT_S)
 
 

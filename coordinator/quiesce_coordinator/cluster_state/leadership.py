@@ -18,22 +18,22 @@ from typing import Any, TypeVar
 import msgspec
 import structlog
 
+from quiesce.backoff import SLOW_POLL_S
 from quiesce.client import AsyncClient
 from quiesce.errors import CoordinatorNotLeader, DuplicateKey, QuiesceError, StaleVersion, UnknownRecord, WrongCluster
 from quiesce_coordinator.cluster_state.documents import DocumentClass, DocumentStore, JointUpdate, StoredDocument
 from quiesce_core.base.event_log import warn_on_error
+from quiesce_core.base.waiting import run_periodically
 
 log = structlog.get_logger("leadership")
 
 Value = TypeVar("Value")
 TTL_MS = 10_000
-# How often to poll the lease while the cluster is unavailable or another coordinator is the leader.
-_POLL_INTERVAL_S = 1.0
 LEASE_NAME = "jobs"
 
 
 @dataclass(frozen=True, slots=True)
-class LeaderLease:
+class CoordinatorLease:
     """The lease document.
 
     `holder` is empty if the lease is free. `term` is incremented on each acquisition, and `beats` on each renewal.
@@ -46,12 +46,12 @@ class LeaderLease:
     beats: int
 
 
-LEASES: DocumentClass[LeaderLease] = DocumentClass(
-    "Lease", key="name", encode=msgspec.to_builtins, decode=lambda document: msgspec.convert(document, LeaderLease)
+LEASES: DocumentClass[CoordinatorLease] = DocumentClass(
+    "Lease", key="name", encode=msgspec.to_builtins, decode=lambda document: msgspec.convert(document, CoordinatorLease)
 )
 
 
-class LeaseWatch:
+class CoordinatorLeaseWatch:
     """Detects when another coordinator's lease expires. Times are milliseconds on the local monotonic clock."""
 
     def __init__(self, holder: str, ttl_ms: int) -> None:
@@ -60,7 +60,7 @@ class LeaseWatch:
         self._last_renewal: tuple[int, int] | None = None
         self._last_renewal_ms = 0
 
-    def can_acquire(self, lease: LeaderLease, now_ms: int) -> bool:
+    def can_acquire(self, lease: CoordinatorLease, now_ms: int) -> bool:
         """Observe the current lease, and return whether it is free, has expired, or belongs to this coordinator."""
         # A holder with our name must be this coordinator before a restart, because two processes cannot listen on the
         # same address.
@@ -102,14 +102,14 @@ class Leadership:
         self._clock_ms = clock_ms
         self._ttl_ms = ttl_ms
         # Decides when another coordinator's lease has expired.
-        self._watch = LeaseWatch(holder, ttl_ms)
+        self._watch = CoordinatorLeaseWatch(holder, ttl_ms)
         # Our lease document. None if we do not hold the lease, or if its version is unknown and must be read again.
-        self._entry: StoredDocument[LeaderLease] | None = None
+        self._entry: StoredDocument[CoordinatorLease] | None = None
         self._expires_ms = 0
         # Serializes renewals and fenced writes, because each of them changes the version of the lease.
         self._write_lock = asyncio.Lock()
         # The lease as last seen, regardless of its holder.
-        self._leader: LeaderLease | None = None
+        self._leader: CoordinatorLease | None = None
         # Other tasks wait on these events for this coordinator to gain or lose the leadership.
         self.gained = asyncio.Event()
         self.lost = asyncio.Event()
@@ -140,11 +140,11 @@ class Leadership:
         return not self.is_leader and self._leader is not None and self._leader.holder not in ("", self._holder)
 
     @property
-    def other_leader(self) -> LeaderLease | None:
+    def other_leader(self) -> CoordinatorLease | None:
         """The last seen lease if another coordinator holds it, otherwise None. The holder may have died since."""
         return self._leader if self.is_follower else None
 
-    def has_successor(self, leader: LeaderLease) -> bool:
+    def has_successor(self, leader: CoordinatorLease) -> bool:
         """Return whether a coordinator at another address has acquired the lease since `leader` held it."""
         return self._leader is not None and self._leader.term > leader.term and self._leader.address != leader.address
 
@@ -155,10 +155,13 @@ class Leadership:
 
     async def run(self) -> None:
         """Acquire the lease whenever it is free, and renew it. Runs until cancelled."""
+
+        async def maintain_lease() -> float:
+            await self._maintain_lease()
+            return self._compute_pause_s()
+
         try:
-            while True:
-                await self._maintain_lease()
-                await asyncio.sleep(self._compute_pause_s())
+            await run_periodically(maintain_lease)
         finally:
             self._set_expiry(expires_ms=0)
 
@@ -183,7 +186,7 @@ class Leadership:
         return await self._write_fenced(lambda renewal: store.update_jointly(document, value, renewal))
 
     async def _write_fenced(
-        self, write: Callable[[JointUpdate[LeaderLease]], Awaitable[StoredDocument[Value]]]
+        self, write: Callable[[JointUpdate[CoordinatorLease]], Awaitable[StoredDocument[Value]]]
     ) -> StoredDocument[Value]:
         """Write a document only if this coordinator still holds the leader lease. Raises CoordinatorNotLeader.
 
@@ -268,7 +271,7 @@ class Leadership:
         requested_ms = self._clock_ms()
         if entry is None:
             await self._store.ensure_class()
-            first_lease = LeaderLease(LEASE_NAME, self._holder, self._address, term=1, beats=0)
+            first_lease = CoordinatorLease(LEASE_NAME, self._holder, self._address, term=1, beats=0)
             with contextlib.suppress(DuplicateKey):
                 self._become_leader(await self._store.create(first_lease), requested_ms)
             return
@@ -279,7 +282,9 @@ class Leadership:
                 # We only lost a response and never stopped leading, so keep the term.
                 own_lease = replace(entry.value, beats=entry.value.beats + 1)
             else:
-                own_lease = LeaderLease(LEASE_NAME, self._holder, self._address, term=entry.value.term + 1, beats=0)
+                own_lease = CoordinatorLease(
+                    LEASE_NAME, self._holder, self._address, term=entry.value.term + 1, beats=0
+                )
             await self._store.compare_and_set(entry, own_lease)
             self._become_leader(entry, requested_ms)
 
@@ -291,7 +296,7 @@ class Leadership:
         await self._store.compare_and_set(entry, replace(entry.value, beats=entry.value.beats + 1))
         self._set_expiry(expires_ms=requested_ms + self._ttl_ms)
 
-    def _become_leader(self, entry: StoredDocument[LeaderLease], requested_ms: int) -> None:
+    def _become_leader(self, entry: StoredDocument[CoordinatorLease], requested_ms: int) -> None:
         if not self.is_leader:
             log.info("this coordinator is the leader", holder=self._holder, term=entry.value.term)
         self._entry = entry
@@ -313,7 +318,7 @@ class Leadership:
     def _compute_pause_s(self) -> float:
         """Return the delay until the next poll or renewal: at least five polls, or four renewals, per TTL."""
         if self._entry is None:
-            return min(_POLL_INTERVAL_S, self._ttl_ms / 5000)
+            return min(SLOW_POLL_S, self._ttl_ms / 5000)
         return self._ttl_ms / 4000
 
 

@@ -20,6 +20,7 @@ from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.conditions_pb2 import CoordinatorStatus
 from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, define_json_class
 from quiesce_coordinator.health.state import ClockOffset, await_result_or_error
+from quiesce_core.base.waiting import run_periodically
 from quiesce_core.repository.storage.sas_token import read_sas_expiry_ms
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.expiry import CertificateExpiry
@@ -106,10 +107,12 @@ class CoordinatorRegistry:
 
     async def run(self) -> None:
         """Renew the document until cancelled. Errors are ignored, because other conditions report their cause."""
-        while True:
+
+        async def renew_once() -> None:
             with share_validation(RENEW_INTERVAL_S):
                 await await_result_or_error(self.renew(), "the cluster", _RENEW_TIMEOUT_S)
-            await asyncio.sleep(RENEW_INTERVAL_S)
+
+        await run_periodically(renew_once, RENEW_INTERVAL_S)
 
     async def renew(self) -> None:
         """Write this coordinator's document, read the peers' documents, and delete the obsolete ones.

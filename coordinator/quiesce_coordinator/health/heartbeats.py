@@ -7,16 +7,18 @@ works even if all daemons are down.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Mapping
 
 import structlog
 
 from quiesce_coordinator.health.receiver import AlarmReceiver
+from quiesce_core.base.waiting import retry
 
 log = structlog.get_logger("heartbeat")
 
-# The delay before each attempt. Retries are limited, because a late heartbeat makes a snapshot look newer than it is.
-_ATTEMPT_PAUSES_S = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0)
+# Retries end after this time, because a late heartbeat makes a snapshot look newer than it is.
+_MAX_DELAY_S = 120.0
 
 
 class Heartbeats:
@@ -50,16 +52,20 @@ class Heartbeats:
 
 async def _send_when_due(url: str, is_due: asyncio.Event, **log_fields: str) -> None:
     receiver = AlarmReceiver(url)
-    receiver_log = log.bind(host=receiver.host, **log_fields)
+
+    async def send() -> None:
+        is_due.clear()
+        await receiver.send()
+        log.info("heartbeat sent", host=receiver.host, **log_fields)
+
     while True:
         await is_due.wait()
-        for pause_s in _ATTEMPT_PAUSES_S:
-            await asyncio.sleep(pause_s)
-            is_due.clear()
-            try:
-                await receiver.send()
-            except OSError as error:
-                receiver_log.warning("heartbeat failed", error=str(error))
-            else:
-                receiver_log.info("heartbeat sent")
-                break
+        with contextlib.suppress(OSError):
+            await retry(
+                send,
+                OSError,
+                max_pause_s=_MAX_DELAY_S / 2,
+                timeout_s=_MAX_DELAY_S,
+                warning="heartbeat failed",
+                log_fields={"host": receiver.host, **log_fields},
+            )

@@ -19,10 +19,10 @@ from quiesce.errors import QuiesceError
 from quiesce.text import format_amount, format_time
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY
 from quiesce_coordinator.health.conditions import Condition, ConditionKind
-from quiesce_coordinator.policies.policies import BackupPolicy, RunKind
-from quiesce_coordinator.policies.timetable import MAX_COPY_DELAY_MS
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import WindowMark
+from quiesce_coordinator.scheduling.policies import BackupPolicy, RunKind
+from quiesce_coordinator.scheduling.timetable import MAX_COPY_DELAY_MS
 from quiesce_coordinator.upkeep.queue import UpkeepContext
 from quiesce_coordinator.upkeep.tamper_watch import build_incident
 from quiesce_coordinator.upkeep.window import WindowRequirement, WindowState, assess_window

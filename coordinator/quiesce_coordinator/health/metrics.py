@@ -12,7 +12,7 @@ from quiesce.v1.conditions_pb2 import ArchiveStatus
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job, JobState
 from quiesce_coordinator.health.conditions import Condition, Severity
 from quiesce_coordinator.health.state import HealthState, build_archive_status, build_standby_statuses
-from quiesce_coordinator.policies.policies import BackupPolicy, PolicyRuns, RunKind
+from quiesce_coordinator.scheduling.policies import BackupPolicy, PolicyRuns, RunKind
 from quiesce_coordinator.upkeep.results import WorkKind
 from quiesce_core.daemon.metrics import build_gauge
 
@@ -50,9 +50,7 @@ _GAUGES: Mapping[tuple[str, ...], Mapping[str, str]] = {
         "backup_data_bytes": "Size of the databases in the last successful backup.",
         "backup_uploaded_bytes": "Bytes that the last successful backup added to its repository.",
     },
-    ("policy", "call", "when"): {
-        "backup_client_p99_seconds": "p99 latency of client calls before and during the last successful backup.",
-    },
+    ("policy", "call", "when"): {},
     ("policy", "repository"): {
         "policy_copy_behind": "1 if the latest snapshot has not been copied to the repository yet.",
         "policy_copy_failures": "Number of failed copies since the last success.",
@@ -169,11 +167,6 @@ def _sample_backup(job: Job) -> Samples:
     yield "backup_duration_seconds", [job.policy], (job.ended_ms - job.started_ms) / 1000
     yield "backup_data_bytes", [job.policy], job.backup.data_bytes
     yield "backup_uploaded_bytes", [job.policy], job.backup.uploaded_bytes
-    for phase, latencies in (("before", job.backup.clients.before), ("during", job.backup.clients.during)):
-        if latencies.reads:
-            yield "backup_client_p99_seconds", [job.policy, "read", phase], latencies.reads_p99_us / 1e6
-        if latencies.writes:
-            yield "backup_client_p99_seconds", [job.policy, "write", phase], latencies.writes_p99_us / 1e6
 
 
 def _sample_archive(status: ArchiveStatus) -> Samples:

@@ -18,6 +18,7 @@ from typing import Any
 
 import structlog
 
+from quiesce.backoff import POLL_S
 from quiesce.errors import ClusterReplaced, QuiesceError, RepositoryBusy, UnknownDatabase
 from quiesce.text import clock_ms
 from quiesce.v1 import conditions_pb2
@@ -43,8 +44,8 @@ from quiesce_coordinator.health.state import (
     fetch_node_state,
 )
 from quiesce_coordinator.jobs.backup.history import find_diverged_nodes
-from quiesce_coordinator.policies.policies import find_continuous_policy, list_copy_routes
 from quiesce_coordinator.repositories.threads import BackgroundThreads
+from quiesce_coordinator.scheduling.policies import find_continuous_policy, list_copy_routes
 from quiesce_coordinator.upkeep.archive_state import ArchiveStateStore
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
@@ -66,8 +67,6 @@ _READ_TIMEOUT_S = 6.0
 _STATVFS_TIMEOUT_S = 1.0
 # The share of the caller's time for repository checks. The result of a slower check appears in a later report.
 _CHECK_SHARE = 0.1
-# The minimum pause between refreshes, no matter how many clients request one.
-_MIN_PAUSE_S = 0.2
 # While one of these conditions is present, change files may not be arriving, so all buckets are probed.
 _KINDS_REQUIRING_PROBES = frozenset(
     (
@@ -178,9 +177,10 @@ class HealthMonitor(ConditionsServicer):
             with share_validation(max_age_s):
                 self._set_state(await self._read_state())
             refresh_ended.set()
-            await asyncio.sleep(_MIN_PAUSE_S)
+            # A request does not end this pause, because many clients may ask for a refresh.
+            await asyncio.sleep(POLL_S)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(REFRESH_INTERVAL_S - _MIN_PAUSE_S):
+                async with asyncio.timeout(REFRESH_INTERVAL_S - POLL_S):
                     await self._wake_event.wait()
 
     async def refresh(self) -> None:

@@ -58,15 +58,15 @@ from quiesce_coordinator.health.window_rules import (
 from quiesce_coordinator.jobs.backup.queue import is_requested
 from quiesce_coordinator.jobs.restore_texts import format_finish_command
 from quiesce_coordinator.jobs.results import build_job_error
-from quiesce_coordinator.policies.policies import (
+from quiesce_coordinator.scheduling.policies import (
     BackupPolicy,
     RunKind,
     choose_main_repository,
     find_continuous_policy,
     format_suggested_policy,
 )
-from quiesce_coordinator.policies.spec import list_repository_names
-from quiesce_coordinator.policies.timetable import MAX_COPY_DELAY_MS
+from quiesce_coordinator.scheduling.spec import list_repository_names
+from quiesce_coordinator.scheduling.timetable import MAX_COPY_DELAY_MS
 from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind
 from quiesce_core.base.leases import find_drain_lease, is_in_service
 from quiesce_core.repository.maintenance.recovery_kit import format_write_command

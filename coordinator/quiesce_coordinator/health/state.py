@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
+from quiesce.backoff import POLL_S
 from quiesce.client.admin import AsyncAdmin
 from quiesce.client.discovery import HEAD_START_S
 from quiesce.errors import (
@@ -31,8 +32,9 @@ from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.jobs_pb2 import Job
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, ClusterLevel, Member, NodeStatus
 from quiesce.v1.snapshots_pb2 import RepositoryStatus
-from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
+from quiesce_coordinator.scheduling.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.upkeep.results import UpkeepResults
+from quiesce_core.base.waiting import retry
 
 # These import most of the coordinator, which `quiesce status` does not need.
 if TYPE_CHECKING:
@@ -50,7 +52,6 @@ OBSERVER = 0
 NODE_STATUS_TIMEOUT_S = 5.0
 # A connection that fails within this time was refused. A slower failure is the one-second connect timeout.
 _MAX_REFUSAL_S = 0.5
-_RECONNECT_PAUSE_S = 0.1
 
 
 class ClockOffset(NamedTuple):
@@ -371,13 +372,13 @@ def _explain_absence(
 async def _fetch_status(admin: AsyncAdmin, address: str) -> NodeStatus:
     """Fetch a node's status. A refused connection fails immediately. Connect timeouts are retried until cancelled."""
     began_s = time.monotonic()
-    while True:
-        try:
-            return (await admin.status(address)).proto
-        except Unavailable:
-            if time.monotonic() - began_s < _MAX_REFUSAL_S:
-                raise
-        await asyncio.sleep(_RECONNECT_PAUSE_S)
+    status = await retry(
+        lambda: admin.status(address),
+        Unavailable,
+        when=lambda _: time.monotonic() - began_s >= _MAX_REFUSAL_S,
+        max_pause_s=POLL_S,
+    )
+    return status.proto
 
 
 async def _fetch_member_status(admin: AsyncAdmin, node_id: int) -> NodeStatus:

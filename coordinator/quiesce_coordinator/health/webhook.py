@@ -27,7 +27,8 @@ from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition, Con
 from quiesce_coordinator.health.monitor import HealthMonitor
 from quiesce_coordinator.health.receiver import AlarmReceiver
 from quiesce_coordinator.incidents import IncidentLog
-from quiesce_coordinator.policies.timetable import RunRetry
+from quiesce_coordinator.scheduling.timetable import RunRetry
+from quiesce_core.base.waiting import run_periodically
 
 log = structlog.get_logger("webhook")
 
@@ -101,8 +102,8 @@ class Webhook:
 
     async def run(self, monitor: HealthMonitor, client: AsyncClient, is_leader: Callable[[], bool]) -> None:
         """Send alerts until cancelled. On cancellation, a report in progress gets a few seconds to finish."""
-        await monitor.refreshed.wait()
-        while True:
+
+        async def report_once() -> None:
             unchecked = monitor.state.unchecked_policies
             report = asyncio.create_task(
                 self.report_conditions(monitor.conditions, client, is_leader=is_leader(), unchecked_policies=unchecked)
@@ -115,7 +116,9 @@ class Webhook:
                     async with asyncio.timeout(_STOP_TIMEOUT_S):
                         await report
                 raise
-            await asyncio.sleep(_CHECK_INTERVAL_S)
+
+        await monitor.refreshed.wait()
+        await run_periodically(report_once, _CHECK_INTERVAL_S)
 
     async def report_conditions(
         self,

@@ -9,7 +9,7 @@ from quiesce.text import format_amount, format_duration, format_time
 from quiesce_coordinator.health.conditions import Condition, Severity
 from quiesce_coordinator.health.conditions import ConditionKind as Kind
 from quiesce_coordinator.health.state import HealthState, build_archive_status
-from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
+from quiesce_coordinator.scheduling.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository.storage.protection import compute_min_lock_ms

@@ -23,6 +23,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 import structlog
 
+from quiesce.backoff import SLOW_POLL_S
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import (
     ClusterAwaitsRestore,
@@ -48,7 +49,6 @@ from quiesce_core.snapshot.manifest import build_snapshot_id
 
 log = structlog.get_logger("jobs")
 
-RETRY_PAUSE_S = 1.0
 READY_TIMEOUT_S = 5.0
 
 
@@ -144,7 +144,8 @@ class JobManager:
                     if self._not_ready_error is None or type(self._not_ready_error) is not type(error):
                         log.info("waiting for the cluster", error=error.message())
                     self._not_ready_error = error
-                await asyncio.sleep(RETRY_PAUSE_S)
+                # The pause also follows a success, because a job whose task keeps failing is an orphan again at once.
+                await asyncio.sleep(SLOW_POLL_S)
         finally:
             self._is_leading = False
             self.ready.clear()

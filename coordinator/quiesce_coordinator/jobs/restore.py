@@ -11,7 +11,9 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Collection, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
+from quiesce.backoff import FAST_POLL_S
 from quiesce.errors import (
     InvalidRequest,
     NodeNotPrepared,
@@ -34,6 +36,7 @@ from quiesce.v1.node_pb2 import (
 from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce_coordinator.jobs.restore_texts import describe_partial_cluster, format_finish_command
 from quiesce_coordinator.repositories.access import RepositoryHandle
+from quiesce_core.base.waiting import retry
 from quiesce_core.repository.snapshots.restore_plan import PlannedRestore
 from quiesce_core.server.daemon_client import DaemonAdmin
 from quiesce_core.snapshot.lineage import generate_cluster_id
@@ -42,7 +45,6 @@ STATUS_TIMEOUT_S = 5.0
 _PREPARE_TIMEOUT_S = 60.0
 # How long to wait for a node to come back as a cluster member after its connection broke.
 CONFIRM_TIMEOUT_S = 15.0
-_POLL_INTERVAL_S = 0.05
 
 
 def check_members(members: Sequence[Member]) -> None:
@@ -353,9 +355,7 @@ async def _fetch_restored_status(nodes: DaemonAdmin, member: Member, cluster_id:
     """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(CONFIRM_TIMEOUT_S):
-            while True:
-                with contextlib.suppress(QuiesceError):
-                    status = (await nodes.status(member.address, timeout=STATUS_TIMEOUT_S)).proto
-                    return status if status.cluster_id == cluster_id else None
-                await asyncio.sleep(_POLL_INTERVAL_S)
+            fetch_status = partial(nodes.status, member.address, timeout=STATUS_TIMEOUT_S)
+            status = (await retry(fetch_status, QuiesceError, max_pause_s=FAST_POLL_S)).proto
+            return status if status.cluster_id == cluster_id else None
     return None

@@ -27,6 +27,7 @@ from quiesce_coordinator.jobs.feed import ProgressFeed
 from quiesce_coordinator.jobs.progress import ProgressEstimator, get_current_step
 from quiesce_coordinator.jobs.results import build_failure
 from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.base.waiting import retry
 from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.server.calls import detach_from_call
@@ -38,7 +39,6 @@ Result = TypeVar("Result")
 
 # A job that keeps failing for days must not fill the database with its event log.
 EVENT_LIMIT = 300
-_WRITE_RETRY_S = 0.5
 # State changes are batched for this long. Most steps take milliseconds and use the same Raft log as the job's document,
 # so a write for each step would slow them down.
 _SAVE_DELAY_S = 0.2
@@ -225,23 +225,28 @@ class JobRunner:
                 async with asyncio.timeout(_SAVE_DELAY_S):
                     await self._write_now.wait()
 
-            job = self._saved_job
-            try:
-                await self._store.compare_and_set(self.document, job)
-            except (StaleVersion, UnknownRecord):
-                raise JobTakenOver(job_id=job.id) from None
-            except QuiesceError as error:
-                # Retries need no limit. A coordinator that cannot write loses the leadership and abandons its jobs.
-                log.warning("could not store the state of a job; retrying", job=job.id, error=error.message())
-                await asyncio.sleep(_WRITE_RETRY_S)
-                continue
+            # Retries need no limit. A coordinator that cannot write loses the leadership and abandons its jobs.
+            await retry(
+                self._write_latest_state,
+                QuiesceError,
+                when=lambda error: not isinstance(error, JobTakenOver),
+                warning="could not store the state of a job; retrying",
+                log_fields={"job": self.job.id},
+            )
 
-            # If the job changed during the write, `commit` must keep waiting for the next write.
-            is_latest_state_stored = job is self._saved_job
-            if is_latest_state_stored:
-                self._write_pending.clear()
-                self._write_now.clear()
-                self._written.set()
+    async def _write_latest_state(self) -> None:
+        job = self._saved_job
+        try:
+            await self._store.compare_and_set(self.document, job)
+        except (StaleVersion, UnknownRecord):
+            raise JobTakenOver(job_id=job.id) from None
+
+        # If the job changed during the write, `commit` must keep waiting for the next write.
+        is_latest_state_stored = job is self._saved_job
+        if is_latest_state_stored:
+            self._write_pending.clear()
+            self._write_now.clear()
+            self._written.set()
 
     async def run_step(
         self,

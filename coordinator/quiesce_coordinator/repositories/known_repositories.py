@@ -134,34 +134,37 @@ class KnownRepositories:
         Raises:
             QuiesceError: the cluster is unreachable.
         """
+
+        async def write() -> None:
+            await self._load_entries()
+            names = self._find_names(location)
+            if location in self._entries and not (replace or accept):
+                repository = msgspec.structs.replace(self._entries[location].value, names=names)
+            else:
+                repository = KnownRepository(location, *actual, names, accepted=accept or self.is_accepted(location))
+            await self._write_entry(repository)
+
         async with self._lock:
-            await retry_on_conflict(lambda: self._write_entry(location, actual, replace=replace, accept=accept))
+            await retry_on_conflict(write)
 
-    async def _write_entry(self, location: str, actual: Protection, *, replace: bool, accept: bool) -> None:
-        """Record a repository's protection (id, encryption and object lock) and its configured names in the cluster.
-
-        An existing protection is overwritten only with `replace` (the repository was just created) or `accept` (an
-        administrator approved it). The names are removed from any address that they referred to before.
-        """
-        await self._load_entries()
+    async def _write_entry(self, repository: KnownRepository) -> None:
+        """Store a repository's entry, and remove its names from any address that they referred to before."""
+        location = repository.location
         entry = self._entries.get(location)
-        names = self._find_names(location)
-        repository = KnownRepository(location, *actual, names, accepted=accept or self.is_accepted(location))
         if entry is None:
             await self._store.ensure_class()
             self._entries[location] = await self._store.create(repository)
-            log.info("repository remembered", repository=location, protection=str(actual))
-        else:
-            before = entry.value
-            if not replace and not accept:
-                repository = msgspec.structs.replace(before, names=names)
-            if repository != before:
-                await self._store.compare_and_set(entry, repository)
-            if repository.protection != before.protection:
-                log.warning("repository replaced", repository=location, before=str(before.protection), now=str(actual))
+            log.info("repository remembered", repository=location, protection=str(repository.protection))
+        elif repository != entry.value:
+            before = entry.value.protection
+            await self._store.compare_and_set(entry, repository)
+            if repository.protection != before:
+                log.warning(
+                    "repository replaced", repository=location, before=str(before), now=str(repository.protection)
+                )
 
         for previous in self._find_predecessors(location):
-            other_names = tuple(name for name in previous.value.names if name not in names)
+            other_names = tuple(name for name in previous.value.names if name not in repository.names)
             await self._store.compare_and_set(previous, msgspec.structs.replace(previous.value, names=other_names))
 
     def to_manifest_documents(self) -> list[ProtectionDocument]:

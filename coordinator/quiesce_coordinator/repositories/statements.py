@@ -13,6 +13,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from quiesce.backoff import POLL_S
 from quiesce.errors import (
     ArchiveBehind,
     ArchiveDiverged,
@@ -39,6 +40,7 @@ from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
+from quiesce_core.base.waiting import poll_until
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo_ids import UNDO_LEVEL
 from quiesce_core.recovery.undo_selection import ClusterState, build_coverage_error, locate_archived_name, resolve_undo
@@ -56,7 +58,6 @@ from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 
 Result = TypeVar("Result")
-_POLL_S = 0.25
 _ARCHIVER_START_S = 105
 # The last write of a statement is not marked, so a statement is considered finished after this long without a write.
 _QUIET_S = 2.0
@@ -163,9 +164,11 @@ class StatementSearch:
 
     async def _wait_for_log_time(self, time_ms: int) -> None:
         """Wait until no new change can get the timestamp `time_ms`. An idle log's time advances every two seconds."""
-        deadline_s = time.monotonic() + ARCHIVE_WAIT_S
-        while (await self._fetch_change_log()).time_ms <= time_ms and time.monotonic() < deadline_s:  # noqa: ASYNC110 — it asks the nodes
-            await asyncio.sleep(_POLL_S)
+
+        async def has_passed() -> bool:
+            return (await self._fetch_change_log()).time_ms > time_ms
+
+        await poll_until(has_passed, POLL_S, ARCHIVE_WAIT_S)
 
     async def read_history(
         self, repository: RepositoryHandle, request: GetHistoryRequest, is_visible: SnapshotFilter
@@ -338,7 +341,7 @@ class StatementSearch:
             archiver = self._archiver_link.find_archiver(repository.location, timeline_id)
             if archiver is not None:
                 archiver.request_flush(last)
-            await self._archiver_link.wait_for_progress(_POLL_S)
+            await self._archiver_link.wait_for_progress(POLL_S)
 
     async def _fetch_change_log(self) -> ChangeLogStatus:
         change_log = await fetch_change_log(self._client)

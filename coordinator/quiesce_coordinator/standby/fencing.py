@@ -20,9 +20,9 @@ from quiesce.records.changes import ChangePosition
 from quiesce.rpc.tls import read_file
 from quiesce.v1.changes_pb2 import StandbySource
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log
-from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
-from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.lineage import LineageDecisions
+from quiesce_coordinator.scheduling.policies import BackupPolicy, find_continuous_policy
+from quiesce_coordinator.scheduling.timetable import RunRetry
 from quiesce_coordinator.upkeep.queue import ARCHIVING_ROLES, UpkeepContext, WorkItem, WorkPostponed, postpone_on_error
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.repository import Repository

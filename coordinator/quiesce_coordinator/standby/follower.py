@@ -16,6 +16,7 @@ from typing import TypeVar
 
 import msgspec
 
+from quiesce.backoff import SLOW_POLL_S
 from quiesce.errors import StandbyStopped
 from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest
 from quiesce.limits import CHILD_MEMORY_BYTES, MEBIBYTE
@@ -34,8 +35,6 @@ from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
 from quiesce_core.snapshot.containers import compute_digest
 
 Result = TypeVar("Result")
-# In a bucket, each poll that finds no new file costs a HEAD and a LIST request.
-_POLL_INTERVAL_S = 1.0
 # A request is cut after the command that reaches this size, because reads on the standby wait while it is applied.
 _REQUEST_BYTES = MEBIBYTE // 2
 # A node stops applying a request after 8 MiB of stored records. If small link changes of a large vertex filled the
@@ -103,7 +102,8 @@ async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> No
                 if task.until is not None:
                     return
                 parent.report(FollowerReport(has_succeeded=True))
-                await asyncio.sleep(_POLL_INTERVAL_S)
+                # There is no backoff, because in a bucket each poll costs a HEAD and a LIST request.
+                await asyncio.sleep(SLOW_POLL_S)
                 continue
 
             # A file may take several requests. The digest in the cursor changes when the last one is applied.

@@ -7,18 +7,20 @@ and waits until a standby reaches it. The cluster keeps accepting writes in the 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 
+from quiesce.backoff import POLL_S, SLOW_POLL_S
 from quiesce.errors import QuiesceError, RoleChangeRefused, SwitchoverNotReady
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_age
 from quiesce_coordinator.cluster_state.standbys import KnownStandby, StandbyRosterStore
-from quiesce_coordinator.policies.policies import BackupPolicy
+from quiesce_coordinator.scheduling.policies import BackupPolicy
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
+from quiesce_core.base.waiting import poll_until
 from quiesce_core.repository.archive.archive import Archive
 
-_POLL_S = 0.5
 _UNDECLARED_WARNING = (
     "No standby is declared with `quiesce standby expect`, so only the repositories were checked. If the standby "
     "is not running, undo the demotion with `quiesce standby cancel-demotion`."
@@ -70,7 +72,8 @@ class SwitchoverCheck:
         deadline_s = time.monotonic() + wait_s
         while True:
             self._queue.request(WorkKind.WATCH_STANDBYS)
-            await asyncio.sleep(_POLL_S)
+            # The pause comes first, because the work queue needs a moment to read the reports.
+            await asyncio.sleep(POLL_S)
             roster = await self._rosters.load_roster()
             now_ms = self._context.clock()
             standbys = roster.list_current(now_ms)
@@ -112,13 +115,16 @@ class SwitchoverCheck:
     async def _wait_for_repository(self, name: str, wait_s: float) -> str:
         """Wait until a repository reaches the position, and return "". On a timeout, return the reason instead."""
         obstacle = f"Repository {name} is not responding."
-        try:
+
+        async def has_reached_position() -> bool:
+            nonlocal obstacle
+            obstacle = await self._check_repository(name)
+            return not obstacle
+
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
-                while obstacle := await self._check_repository(name):  # noqa: ASYNC110 - a repository sends no events
-                    await asyncio.sleep(_POLL_S)
-        except TimeoutError:
-            return obstacle
-        return ""
+                await poll_until(has_reached_position, SLOW_POLL_S)
+        return obstacle
 
     async def _check_repository(self, name: str) -> str:
         timeline_id = await self._context.lineage_checker.fetch_timeline_id()

@@ -15,9 +15,9 @@ from quiesce.records.changes import ChangePosition
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Replication
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log
 from quiesce_coordinator.cluster_state.standbys import REPORT_INTERVAL_MS, KnownStandby, StandbyRosterStore
-from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
-from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.lineage import LineageDecisions
+from quiesce_coordinator.scheduling.policies import BackupPolicy, find_continuous_policy
+from quiesce_coordinator.scheduling.timetable import RunRetry
 from quiesce_coordinator.upkeep.queue import ARCHIVING_ROLES, UpkeepContext, WorkItem, WorkQueue, postpone_on_error
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.event_log import warn_on_error

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator, Sequence
 from quiesce.errors import FollowerFailed, PromotionUnfinished, QuiesceError, StandbyObsolete, StandbyStopped
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Replication, StandbySource
-from quiesce_coordinator.policies.policies import BackupPolicy
-from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.lineage import LineageDecisions
+from quiesce_coordinator.scheduling.policies import BackupPolicy
+from quiesce_coordinator.scheduling.timetable import RunRetry
 from quiesce_coordinator.standby.follower import FOLLOWER, FollowerReport, FollowerTask
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkItem, WorkPostponed, WorkQueue, postpone_on_error
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind

@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 
+from quiesce.backoff import POLL_S
 from quiesce.errors import InvalidRequest, QuiesceError, RoleChangeRefused, StandbyNotReady, StandbyWasPromoted
 from quiesce.indexing import plan_index
 from quiesce.internal.v1.change_log_pb2 import ChangeRoleRequest
@@ -35,7 +36,7 @@ from quiesce.v1.standby_pb2 import (
 from quiesce.v1.standby_pb2_grpc import StandbyServicer
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log
 from quiesce_coordinator.cluster_state.standbys import StandbyRosterStore
-from quiesce_coordinator.policies.policies import find_continuous_policy
+from quiesce_coordinator.scheduling.policies import find_continuous_policy
 from quiesce_coordinator.standby.failover import REPOSITORY_TIMEOUT_S, Failover
 from quiesce_coordinator.standby.fencing import Fencing, sign_marker
 from quiesce_coordinator.standby.readiness import SwitchoverCheck
@@ -45,6 +46,7 @@ from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQ
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.base.waiting import retry
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
@@ -54,7 +56,6 @@ from quiesce_core.server.calls import Context, get_caller_timeout_s
 from quiesce_core.snapshot.lineage import build_takeover
 
 STANDBY_SERVICE = standby_pb2.DESCRIPTOR.services_by_name["Standby"].full_name
-_CATCH_UP_POLL_S = 0.2
 # The share of the caller's time for a best-effort call to a repository that may be lost.
 _OPTIONAL_CALL_SHARE = 0.1
 _DEMOTION_WAIT_MS = 60_000
@@ -93,7 +94,7 @@ class StandbyService(StandbyServicer):
         replication = await self._admin.change_role(request)
         hit_failpoint("standby.role.after")
         # Wake the work queue, because the role determines which work runs.
-        self._policies.changed.set()
+        self._policies.changed.notify()
         return replication
 
     async def _try_repository(self, name: str, call: Callable[[Repository], object]) -> None:
@@ -316,11 +317,11 @@ class StandbyService(StandbyServicer):
         await self._repositories.get(source.repository).run(claim_demotion)
 
     async def _wait_for_catch_up(self, position: ChangePosition, wait_ms: int) -> None:
-        deadline_s = time.monotonic() + wait_ms / 1000
-        while obstacle := await self._find_obstacle(position):
-            if time.monotonic() >= deadline_s:
+        async def check_caught_up() -> None:
+            if obstacle := await self._find_obstacle(position):
                 raise StandbyNotReady(detail=obstacle)
-            await asyncio.sleep(_CATCH_UP_POLL_S)
+
+        await retry(check_caught_up, StandbyNotReady, max_pause_s=POLL_S, timeout_s=wait_ms / 1000)
 
     async def _find_obstacle(self, position: ChangePosition) -> str:
         """Return why the standby is not ready to be promoted at `position`, or an empty string if it is."""

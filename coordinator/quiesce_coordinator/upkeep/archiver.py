@@ -34,6 +34,7 @@ from quiesce_core.base import event_log
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository, strip_profile
 from quiesce_core.base.store_timeouts import RetryLimit
+from quiesce_core.base.waiting import run_periodically
 from quiesce_core.daemon.child_protocol import ChildCrash, Parent
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
@@ -128,7 +129,7 @@ class Archiver:
         """Archive changes until the node that streams them goes away. Raises QuiesceError."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                reports = tasks.create_task(self._report_regularly())
+                reports = tasks.create_task(run_periodically(self._report_progress, REPORT_INTERVAL_S))
                 archive = await self._call_repository(self._open_archive)
                 end, responses = await self._resume(archive)
                 tasks.create_task(self._receive_changes(responses))
@@ -175,31 +176,37 @@ class Archiver:
             ArchiveDiverged: the archived changes do not match the cluster's.
         """
         end = await self._call_repository(lambda: self._find_end(archive))
-        # The cluster's change log contains every change after this position.
-        complete_after = ChangePosition.from_message(self._change_log.complete_after)
-        if end is not None and end.position >= complete_after:
+        if end is not None and end.position >= self._complete_after:
             read = self._call_repository
             if await has_diverged(self._client, self._task.cluster_id, self._change_log, archive, end, read):
                 raise ArchiveDiverged(repository=self._location)
             self._batch = _Batch(end.position, end.time_ms)
-            return end, self._watch_for_archive(archive, end.position)
+        else:
+            end = await self._start_new_range(archive, end)
+        return end, self._watch_for_archive(archive, end.position)
 
+    @property
+    def _complete_after(self) -> ChangePosition:
+        """The cluster's change log contains every change after this position."""
+        return ChangePosition.from_message(self._change_log.complete_after)
+
+    async def _start_new_range(self, archive: Archive, previous_end: ArchiveEnd | None) -> ArchiveEnd:
+        """Write the first file of an archive, or a file that records a gap after `previous_end`. Return the new end."""
         # A trimmed change log is full and keeps dropping its oldest changes, so start at its end. Skipping the rest
         # loses nothing, because no snapshot exists that a restore could apply those changes to.
-        is_trimmed = complete_after > self._enabled_at
+        is_trimmed = self._complete_after > self._enabled_at
         start = await fetch_log_end(self._client, self._task.cluster_id) if is_trimmed else self._enabled_at
         start_ms = await self._fetch_time_after(start)
-        if end is None:
+        if previous_end is None:
             end = await self._call_repository(lambda: archive.start(start, start_ms))
         else:
-            reason = self._explain_gap(end.position)
-            previous = end
+            reason = self._explain_gap(previous_end.position)
             hit_failpoint("archive.gap.before")
-            end = await self._call_repository(lambda: archive.append_gap(previous, start, start_ms, reason))
+            end = await self._call_repository(lambda: archive.append_gap(previous_end, start, start_ms, reason))
             hit_failpoint("archive.gap.after")
         self._batch = _Batch(start, start_ms)
         self._progress = ArchiveProgress(end, self._batch.complete_ms)
-        return end, self._watch_for_archive(archive, start)
+        return end
 
     def _find_end(self, archive: Archive) -> ArchiveEnd | None:
         """Return the later of the end found in the repository and the last end that an archiver reported.
@@ -340,18 +347,17 @@ class Archiver:
                 if not isinstance(error, QuiesceError):
                     event_log.warning("a summary failed unexpectedly", exception=traceback.format_exc())
                 self._summary_error = _describe_failure(error)
+                # There are no quick first retries, because each attempt reads a whole group of change files.
                 await asyncio.sleep(_SUMMARY_RETRY_S)
             else:
                 self._summary_error = ""
                 await self._has_full_group.wait()
 
-    async def _report_regularly(self) -> NoReturn:
-        while True:
-            if self._progress is not None and not self._is_writing and not self._batch.changes:
-                # Nothing is waiting to be archived, so the archive is up to date without a new file.
-                self._progress = ArchiveProgress(self._progress.end, self._batch.complete_ms)
-            self._send_report()
-            await asyncio.sleep(REPORT_INTERVAL_S)
+    def _report_progress(self) -> None:
+        if self._progress is not None and not self._is_writing and not self._batch.changes:
+            # Nothing is waiting to be archived, so the archive is up to date without a new file.
+            self._progress = ArchiveProgress(self._progress.end, self._batch.complete_ms)
+        self._send_report()
 
     def _send_report(self) -> None:
         files = self._unreported_files[:]

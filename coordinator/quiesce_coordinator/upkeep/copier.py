@@ -29,10 +29,10 @@ from quiesce.errors import (
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log, has_diverged
-from quiesce_coordinator.policies.policies import BackupPolicy, CopyState, RunKind
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions
 from quiesce_coordinator.repositories.threads import stop_on_exit
+from quiesce_coordinator.scheduling.policies import BackupPolicy, CopyState, RunKind
 from quiesce_coordinator.upkeep.archive_state import ArchiveStateStore
 from quiesce_coordinator.upkeep.pruner import SnapshotOwner
 from quiesce_coordinator.upkeep.queue import ARCHIVING_ROLES, UpkeepContext, WorkItem, postpone_on_error
@@ -127,7 +127,7 @@ class Copier:
         """Copy changes up to `position` as soon as they are archived, because a switchover is waiting for them."""
         self._expedited_position = position
         self._expedited_ms = self._context.clock()
-        self._context.policies.changed.set()
+        self._context.policies.changed.notify()
 
     def _is_expedited(self) -> bool:
         return 0 <= self._context.clock() - self._expedited_ms < _EXPEDITED_FOR_MS

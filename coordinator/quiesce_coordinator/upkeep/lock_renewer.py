@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING
 from quiesce.errors import RepositoryMissing
 from quiesce.text import format_amount
 from quiesce_coordinator.incidents import Incident
-from quiesce_coordinator.policies.policies import BackupPolicy
-from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions
 from quiesce_coordinator.repositories.threads import stop_on_exit
+from quiesce_coordinator.scheduling.policies import BackupPolicy
+from quiesce_coordinator.scheduling.timetable import RunRetry
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkItem, WorkPostponed, WorkQueue, postpone_on_error
 from quiesce_coordinator.upkeep.repository_monitor import CHECK_INTERVAL_S, RepositoryMonitor
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind

@@ -1,7 +1,7 @@
 """Applies the policies' retention rules and collects garbage, after each successful backup and once a day.
 
-`policies/retention.py` decides which snapshots to keep. This module gathers its inputs and does the deleting. Each step
-deletes one snapshot and is safe to repeat after a crash. No state is kept between steps, because the repository's
+`scheduling/retention.py` decides which snapshots to keep. This module gathers its inputs and does the deleting. Each
+step deletes one snapshot and is safe to repeat after a crash. No state is kept between steps, because the repository's
 contents show what remains to be done.
 """
 
@@ -29,11 +29,11 @@ from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount, format_exact_duration
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce.v1.retention_pb2 import ApplyRetentionResponse, RetentionDecision
-from quiesce_coordinator.policies.policies import BackupPolicy, RunKind, list_copy_routes
-from quiesce_coordinator.policies.retention import RetentionCandidate, keeps_all, plan_retention
-from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions
+from quiesce_coordinator.scheduling.policies import BackupPolicy, RunKind, list_copy_routes
+from quiesce_coordinator.scheduling.retention import RetentionCandidate, keeps_all, plan_retention
+from quiesce_coordinator.scheduling.timetable import RunRetry
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkItem, postpone_on_error
 from quiesce_coordinator.upkeep.record_loss import LossDetector
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
@@ -567,7 +567,7 @@ class Pruner:
                 # Trigger the work queue's own collection. Only that one raises or clears the alarm, and its next
                 # run could be a day away.
                 self._collection_requests[repository.location] += 1
-                self._policies.changed.set()
+                self._policies.changed.notify()
 
     async def _collect(self, repository: RepositoryHandle, grace_ms: int, *, dry_run: bool) -> CollectionResult:
         try:

@@ -26,13 +26,14 @@ from quiesce.text import DAY_MS
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, ClusterRole
 from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, define_json_class
 from quiesce_coordinator.incidents import IncidentLog
-from quiesce_coordinator.policies.policies import BackupPolicy
-from quiesce_coordinator.policies.store import PolicyStore
-from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageChecker, LineageDecisions
+from quiesce_coordinator.scheduling.policies import BackupPolicy
+from quiesce_coordinator.scheduling.store import PolicyStore
+from quiesce_coordinator.scheduling.timetable import RunRetry
 from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
 from quiesce_core.base.event_log import warn_on_error
+from quiesce_core.base.waiting import run_periodically
 from quiesce_core.repository.storage.waiting import describe_outage
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.system_cache import share_validation
@@ -41,7 +42,6 @@ log = structlog.get_logger("upkeep")
 
 # Plan periodically, because another coordinator may have changed a policy, or the clock may have been adjusted.
 PLAN_INTERVAL_S = 5.0
-_RETRY_S = 2.0
 # Work counts as failed if errors keep postponing it for this long while the cluster is reachable.
 MAX_POSTPONED_MS = 600_000
 # A demoted cluster keeps archiving, because its last changes must still reach the standby.
@@ -149,8 +149,11 @@ class WorkQueue:
 
     async def run(self, planners: Sequence[Planner]) -> None:
         """Plan and run work until cancelled, then cancel all tasks and wait for them."""
+        plan = partial(self.plan, planners)
         try:
-            await run_periodically(partial(self.plan, planners), self._policies.changed, _RETRY_S, "upkeep")
+            await run_periodically(
+                plan, wake_on=[self._policies.changed], errors=QuiesceError, warning="could not plan upkeep"
+            )
         finally:
             self._entries.clear()
             for key in self._tasks:
@@ -160,7 +163,8 @@ class WorkQueue:
     async def plan(self, planners: Sequence[Planner]) -> float:
         """Start work that is due, and cancel work that is no longer needed. Return the seconds until the next call."""
         try:
-            await self._plan(planners)
+            with share_validation():
+                await self._plan(planners)
         except QuiesceError:
             # A cluster outage is reported separately, so it does not count toward MAX_POSTPONED_MS.
             for entry in self._entries.values():
@@ -242,7 +246,7 @@ class WorkQueue:
                 log.info("upkeep recovered", **key._asdict())
                 self._retry_failed_work(key.repository)
             # Trigger a planning round, which stores the result.
-            self._policies.changed.set()
+            self._policies.changed.notify()
 
     def describe_obstacle(self, key: WorkKey) -> str:
         """Return the outage that blocks an item, or else its last error. The result is empty if it has neither."""
@@ -257,7 +261,7 @@ class WorkQueue:
         if (entry := self._entries.get(key)) is not None and outage != entry.outage:
             log.debug("upkeep blocked" if outage else "upkeep unblocked", **key._asdict(), cause=outage)
             entry.outage = outage
-            self._policies.changed.set()
+            self._policies.changed.notify()
 
     def _find_outage(self, entry: _QueueEntry) -> str:
         names = []
@@ -399,23 +403,3 @@ def _describe_failure(failure: BaseException | None) -> tuple[str, str]:
     if failure is None:
         return "", ""
     return repr(failure), ""
-
-
-async def run_periodically(
-    check: Callable[[], Awaitable[float]], wake_event: asyncio.Event, retry_s: float, name: str
-) -> None:
-    """Call `check` repeatedly until cancelled. It returns the seconds to wait, and `wake_event` cuts the wait short.
-
-    If `check` raises a QuiesceError, log the error under `name` and retry after `retry_s` seconds.
-    """
-    while True:
-        wake_event.clear()
-        try:
-            with share_validation():
-                wait_s = await check()
-        except QuiesceError as error:
-            log.warning("upkeep cannot access the cluster", by=name, error=error.message())
-            wait_s = retry_s
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(wait_s):
-                await wake_event.wait()

@@ -21,7 +21,7 @@ from quiesce.caching import cached_attribute
 from quiesce.limits import LOSS_COMPARISON_DAYS, LOSS_MIN_RECORDS
 from quiesce.text import DAY_MS
 from quiesce.v1.policies_pb2 import PolicySpec
-from quiesce_coordinator.policies.spec import get_max_loss_percent
+from quiesce_coordinator.scheduling.spec import get_max_loss_percent
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.markers import Baseline, PinnedLoss

@@ -32,11 +32,11 @@ from quiesce.text import format_time
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED
 from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, StoredDocument, define_json_class
-from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
-from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions, WindowMark
 from quiesce_coordinator.repositories.threads import stop_on_exit
+from quiesce_coordinator.scheduling.policies import BackupPolicy, find_continuous_policy
+from quiesce_coordinator.scheduling.timetable import RunRetry
 from quiesce_coordinator.upkeep.archive_state import ArchiveState, ArchiveStateStore
 from quiesce_coordinator.upkeep.pruner import SnapshotOwner
 from quiesce_coordinator.upkeep.queue import (

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from quiesce_coordinator.policies.policies import BackupPolicy, RunKind
+from quiesce_coordinator.scheduling.policies import BackupPolicy, RunKind
 
 
 class WorkKind(StrEnum):

@@ -24,12 +24,12 @@ from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log
 from quiesce_coordinator.cluster_state.leadership import Leadership
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
-from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
-from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.lineage import LineageDecisions
 from quiesce_coordinator.repositories.threads import stop_on_exit
+from quiesce_coordinator.scheduling.policies import BackupPolicy, find_continuous_policy
+from quiesce_coordinator.scheduling.timetable import RunRetry
 from quiesce_coordinator.upkeep.archive_state import (
     ARCHIVER,
     ArchiverReport,
@@ -44,12 +44,12 @@ from quiesce_coordinator.upkeep.queue import (
     WorkPostponed,
     WorkQueue,
     postpone_on_error,
-    run_periodically,
 )
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
+from quiesce_core.base.waiting import Notifier, run_periodically
 from quiesce_core.daemon.children import Child, ChildFailed, run_child
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive
@@ -63,7 +63,6 @@ _KEY = WorkKey(WorkKind.ARCHIVE)
 _RESTART = RunRetry(first_ms=250, max_ms=8_000)
 # Without an archiver, the work still runs at this interval, because a failed request may have left the change log on.
 _IDLE_PERIOD_MS = 5_000
-_RETRY_S = 2.0
 # Rewrite the state at least this often, to correct a late write from a previous leader.
 _MAX_PUBLISH_PAUSE_S = 60.0
 # An archiver reports every five seconds.
@@ -110,7 +109,7 @@ class ArchiveSupervisor:
         # The last value of `_state` that was successfully stored in the cluster.
         self._stored_state: ArchiveState | None = None
         # Wakes the task that publishes `_state`.
-        self._state_changed = asyncio.Event()
+        self._state_changed = Notifier()
         self._is_repository_checked = False
         # The last position that the running archiver wrote.
         self._written: ChangePosition | None = None
@@ -186,7 +185,15 @@ class ArchiveSupervisor:
             self._reported = None
 
         # Publish in a separate task, so that a slow cluster does not hold up the archiver.
-        publisher = asyncio.create_task(run_periodically(self._publish_state, self._state_changed, _RETRY_S, "archive"))
+        publisher = asyncio.create_task(
+            run_periodically(
+                self._publish_state,
+                _MAX_PUBLISH_PAUSE_S,
+                wake_on=[self._state_changed],
+                errors=QuiesceError,
+                warning="could not publish the state of the archive",
+            )
+        )
         try:
             await self._run_archiver(policy.spec)
         finally:
@@ -343,10 +350,10 @@ class ArchiveSupervisor:
         self._written = report.progress.end.position
         if report.progress != self._state.progress or self._written != self._reported:
             self._state = replace(self._state, progress=report.progress)
-            self._state_changed.set()
+            self._state_changed.notify()
 
-    async def _publish_state(self) -> float:
-        """Report the archived position to the nodes and store the state. Return the seconds until the next call."""
+    async def _publish_state(self) -> None:
+        """Report the archived position to the nodes and store the state."""
         self._leadership.check_is_leader()
         state = self._state
         position = self._written
@@ -358,9 +365,9 @@ class ArchiveSupervisor:
                 )
             self._reported = position
             hit_failpoint("archive.reported")
-        await self._states.store_single(state)
+        with share_validation():
+            await self._states.store_single(state)
         self._stored_state = state
-        return _MAX_PUBLISH_PAUSE_S
 
 
 async def _append_missing_files(other: RepositoryHandle, repository: RepositoryHandle, target: Archive) -> None:

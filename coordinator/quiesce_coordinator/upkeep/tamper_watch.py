@@ -24,10 +24,10 @@ from quiesce.errors import QuiesceError, RepositoryChanged, RepositoryUnreachabl
 from quiesce.text import format_amount
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.incidents import Incident
-from quiesce_coordinator.policies.policies import BackupPolicy
-from quiesce_coordinator.policies.retention import RetentionCandidate, plan_retention
-from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import RepositoryHandle
+from quiesce_coordinator.scheduling.policies import BackupPolicy
+from quiesce_coordinator.scheduling.retention import RetentionCandidate, plan_retention
+from quiesce_coordinator.scheduling.timetable import RunRetry
 from quiesce_coordinator.upkeep.queue import PLAN_INTERVAL_S, UpkeepContext
 from quiesce_coordinator.upkeep.record_loss import format_pin_reason
 from quiesce_core.repository import Repository
@@ -128,6 +128,7 @@ class TamperWatch:
             memory = self._memories.get(location)
             if memory and (wait_s := memory.ended_s + self.interval_s - time.monotonic()) > 0:
                 failures = 0
+                # The time is computed again afterwards, because a check may report the contents meanwhile.
                 await asyncio.sleep(wait_s)
                 continue
             try:
@@ -141,6 +142,7 @@ class TamperWatch:
             else:
                 continue
             failures += 1
+            # The first retry comes sooner than with `retry`, because nothing is watched until a read succeeds.
             await asyncio.sleep(retry.compute_backoff_ms(failures) / 1000)
 
     async def read_and_compare(self, location: str) -> None:

@@ -10,10 +10,10 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from quiesce.errors import QuiesceError
-from quiesce_coordinator.policies.policies import BackupPolicy
-from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions
+from quiesce_coordinator.scheduling.policies import BackupPolicy
+from quiesce_coordinator.scheduling.timetable import RunRetry
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkItem
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.paths import is_bucket_address

@@ -38,4 +38,5 @@ def _pause_until_file_removed(file: Path) -> None:
     file.touch()
     deadline_s = time.monotonic() + _MAX_PAUSE_S
     while file.exists() and time.monotonic() < deadline_s:
+        # This polls, because a test in another process removes the file.
         time.sleep(0.01)

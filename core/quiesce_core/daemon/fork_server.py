@@ -49,18 +49,26 @@ class _SocketStream(NamedTuple):
     writer: asyncio.StreamWriter
 
 
+class _ChildStreams(NamedTuple):
+    """The daemon's ends of a child's sockets. On `status`, the server sends the pid, and later the exit code."""
+
+    stdin: _SocketStream
+    stdout: _SocketStream
+    stderr: _SocketStream
+    status: _SocketStream
+
+
 class ForkedChild:
     """The daemon's handle for a child of the fork server. It resembles `asyncio.subprocess.Process`."""
 
-    def __init__(self, pid: int, streams: list[_SocketStream]) -> None:
-        stdin, stdout, stderr, status = streams
+    def __init__(self, pid: int, streams: _ChildStreams) -> None:
         self.pid = pid
-        self.stdin = stdin.writer
-        self.stdout = stdout.reader
-        self.stderr = stderr.reader
+        self.stdin = streams.stdin.writer
+        self.stdout = streams.stdout.reader
+        self.stderr = streams.stderr.reader
         self.returncode: int | None = None
         self._streams = streams
-        self._exit = asyncio.create_task(self._read_exit_code(status.reader))
+        self._exit = asyncio.create_task(self._read_exit_code(streams.status.reader))
 
     async def wait(self) -> None:
         """Wait until the child has exited."""
@@ -157,33 +165,46 @@ def _spawn_server() -> _ServerProcess:
 
 async def _request_fork(requests: socket.socket, launch: ChildLaunch, line_bytes: int, timeout_s: float) -> ForkedChild:
     """Send one request. After a failure, the sockets are closed, so a late child exits for lack of a task."""
-    with contextlib.ExitStack() as on_failure:
-        streams = []
-        with contextlib.ExitStack() as child_ends:
-            descriptors = []
-            for _ in range(_SOCKETS_PER_REQUEST):
-                own_end, child_end = socket.socketpair()
-                descriptors.append(child_ends.enter_context(child_end).fileno())
-                stream = _SocketStream(*await asyncio.open_unix_connection(sock=own_end, limit=line_bytes))
-                on_failure.callback(stream.writer.close)
-                streams.append(stream)
-            if requests.fileno() < 0:
-                raise ConnectionResetError("the fork server was stopped")
-            requests.setblocking(False)
-            socket.send_fds(requests, [msgspec.json.encode(launch)], descriptors)
+    own_streams: list[_SocketStream] = []
+    child_sockets: list[socket.socket] = []
+    try:
+        for _ in range(_SOCKETS_PER_REQUEST):
+            own_socket, child_socket = socket.socketpair()
+            child_sockets.append(child_socket)
+            own_streams.append(_SocketStream(*await asyncio.open_unix_connection(sock=own_socket, limit=line_bytes)))
+        _send_request(requests, launch, child_sockets)
+        streams = _ChildStreams(*own_streams)
+        return ForkedChild(await _read_pid(streams.status.reader, timeout_s), streams)
+    except BaseException:
+        for stream in own_streams:
+            stream.writer.close()
+        for child_socket in child_sockets:
+            child_socket.close()
+        raise
 
-        try:
-            async with asyncio.timeout(timeout_s):
-                reply = await streams[-1].reader.readline()
-        except TimeoutError:
-            raise TimeoutError("the fork server does not respond") from None
-        if not reply:
-            raise ConnectionResetError("the fork server has exited")
-        pid = int(reply)
-        if pid < 0:
-            raise OSError(f"fork failed: {os.strerror(-pid)}")
-        on_failure.pop_all()
-        return ForkedChild(pid, streams)
+
+def _send_request(requests: socket.socket, launch: ChildLaunch, child_sockets: list[socket.socket]) -> None:
+    """Pass the child's sockets to the server, and close them here, so that the server's death ends their streams."""
+    if requests.fileno() < 0:
+        raise ConnectionResetError("the fork server was stopped")
+    requests.setblocking(False)
+    socket.send_fds(requests, [msgspec.json.encode(launch)], [end.fileno() for end in child_sockets])
+    for child_socket in child_sockets:
+        child_socket.close()
+
+
+async def _read_pid(status: asyncio.StreamReader, timeout_s: float) -> int:
+    try:
+        async with asyncio.timeout(timeout_s):
+            reply = await status.readline()
+    except TimeoutError:
+        raise TimeoutError("the fork server does not respond") from None
+    if not reply:
+        raise ConnectionResetError("the fork server has exited")
+    pid = int(reply)
+    if pid < 0:
+        raise OSError(f"fork failed: {os.strerror(-pid)}")
+    return pid
 
 
 # --- the server's side

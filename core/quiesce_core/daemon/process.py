@@ -20,10 +20,12 @@ from typing import Any, NoReturn
 
 import structlog
 
+from quiesce.backoff import SLOW_POLL_S
 from quiesce.text import escape_control_characters, escape_to_single_line
 from quiesce_core.base import event_log
 from quiesce_core.base.allocator import fix_mmap_threshold
 from quiesce_core.base.rates import RateLimit
+from quiesce_core.base.waiting import run_periodically
 from quiesce_core.daemon.configuration import warn_of_unknown_variables
 from quiesce_core.daemon.fork_server import fork_server
 from quiesce_core.daemon.log_stream import call_on_recovery, count_lost_lines, flush_logs
@@ -182,7 +184,6 @@ def _make_field_adder(fields: dict[str, object]) -> structlog.typing.Processor:
     return add_fields
 
 
-_TRIM_CHECK_INTERVAL_S = 1.0
 # The first checks after growth are more frequent. Each of gRPC's threads has a heap of its own, and a flood can fill
 # one after the other within a second.
 _FAST_CHECKS = 16
@@ -217,7 +218,8 @@ class HeapTrimmer:
         checks_since_growth = _FOLLOW_UP_CHECKS[-1]
         while True:
             has_grown_recently = checks_since_growth < _FAST_CHECKS
-            await asyncio.sleep(_FAST_CHECK_INTERVAL_S if has_grown_recently else _TRIM_CHECK_INTERVAL_S)
+            # The interval varies, because memory that has just grown is likely to grow further.
+            await asyncio.sleep(_FAST_CHECK_INTERVAL_S if has_grown_recently else SLOW_POLL_S)
             current_bytes = read_resident_bytes()
             has_grown = current_bytes > baseline_bytes + _GROWTH_BYTES
             checks_since_growth = 0 if has_grown else checks_since_growth + 1
@@ -268,9 +270,10 @@ def report_ready_to_systemd(check_progress: Callable[[], Awaitable[object]] | No
 
 
 async def _ping_watchdog(check_progress: Callable[[], Awaitable[object]] | None) -> None:
-    period_s = int(os.environ.get("WATCHDOG_USEC", "0")) / 1_000_000
-    while period_s:
+    async def ping() -> None:
         if check_progress is not None:
             await check_progress()
         notify_systemd("WATCHDOG=1")
-        await asyncio.sleep(period_s / _PINGS_PER_PERIOD)
+
+    if period_s := int(os.environ.get("WATCHDOG_USEC", "0")) / 1_000_000:
+        await run_periodically(ping, period_s / _PINGS_PER_PERIOD)

@@ -19,12 +19,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
-import random
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from itertools import chain
 from operator import attrgetter
 from typing import Any
 
+from quiesce.backoff import POLL_S, choose_pause_s
 from quiesce.client.watch import RawWatchEvent
 from quiesce.errors import (
     AtomicWriteContended,
@@ -72,9 +72,6 @@ TaskGroups = Sequence[Sequence[PartTask]]
 _MAX_READ_BYTES = 2 * BATCH_BYTES
 # Bounds the memory of an atomic write, in which a huge number of link tasks may change only a few records.
 MAX_ATOMIC_TASKS = 10 * BATCH_OPERATIONS
-# The maximum random pause before a retry grows with each failure, up to a limit.
-_PAUSE_PER_FAILURE_S = 0.01
-_MAX_PAUSE_S = 0.2
 # An upper bound for the size of an operation or a stored record, excluding its body.
 _OVERHEAD_BYTES = 128
 _WRITE_IN_STEPS = "write in several steps"
@@ -293,8 +290,8 @@ class PartWriter:
                         failures += 1
                         _check_attempts_left(error, failures, max_attempts, atomic=atomic)
                     max_groups = max(len(step) // 2, 1)
-                    max_pause_s = min(_PAUSE_PER_FAILURE_S * failures, _MAX_PAUSE_S)
-                    await asyncio.sleep(random.uniform(0, max_pause_s))  # noqa: S311
+                    # This is not `retry`, because the next attempt is a different, smaller write.
+                    await asyncio.sleep(choose_pause_s(failures, POLL_S))
                 else:
                     del groups[: len(step)]
                     done += sum(map(len, step))

@@ -90,6 +90,7 @@ from quiesce.v1.policies_pb2 import ApplyPoliciesRequest, CreatePolicyRequest, U
 from quiesce.v1.records_pb2 import CombineRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.users_pb2 import User
+from quiesce_core.base.waiting import run_periodically
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.audit.subjects import describe_request
 from quiesce_core.server.audit.trail import AuditTrail
@@ -426,10 +427,12 @@ class Authorizer:
 
     async def reauthorize_streams(self) -> None:
         """Periodically abort streams whose callers have lost access, since a stream may stay open for hours."""
-        while True:
-            await asyncio.sleep(REAUTHORIZE_INTERVAL_S)
+
+        async def reauthorize_all() -> None:
             # Check concurrently, because each check may block on an unreachable quorum.
             await asyncio.gather(*(stream.reauthorize() for stream in [*self.streams]))
+
+        await run_periodically(reauthorize_all, REAUTHORIZE_INTERVAL_S)
 
     async def authenticate_caller(
         self, token: str, context: Context, limit: TokenCheckLimit, *, confirmed: bool

@@ -90,7 +90,7 @@ from quiesce_core.server.calls import (
 from quiesce_core.server.measurements import (
     IS_CLIENT_CALL,
     MethodCounts,
-    RecentLatencies,
+    RecentCalls,
     RequestCounts,
     is_client_request,
 )
@@ -193,8 +193,7 @@ class Intake:
         authorizer: authenticates callers. If None, all calls are allowed.
         admit: per-method checks that run before the request is read, to reject calls that would fail anyway.
         packed: the methods whose handlers return already serialized responses.
-        latencies: where to record each method's latency, measured from the call's arrival until its first response,
-            its cancellation or its deadline.
+        traffic: where to count each method's calls, if they are reads or writes of clients.
         requests: counts calls for the metrics.
         translate_error: maps a raised error to the error that is sent to the caller.
         wrap_handler: takes a method name and its handler, and returns the handler to use for admitted calls.
@@ -210,7 +209,7 @@ class Intake:
         authorizer: Authorizer | None,
         admit: Mapping[str, Callable[[Context], None]] | None = None,
         packed: Container[str] = (),
-        latencies: Mapping[str, RecentLatencies] | None = None,
+        traffic: Mapping[str, RecentCalls] | None = None,
         requests: RequestCounts | None = None,
         translate_error: ErrorTranslator | None = None,
         wrap_handler: HandlerWrapper = lambda _, handler: handler,
@@ -219,7 +218,7 @@ class Intake:
         """Set up admission control for a group of services on `server`. `calls` limits their open calls.
 
         `admit` (checks that run before a request is read), `packed` (methods that return serialized responses) and
-        `latencies` are all keyed by full method name.
+        `traffic` are all keyed by full method name.
         """
         self._server = server
         self._pools = pools
@@ -227,7 +226,7 @@ class Intake:
         self._authorizer = authorizer
         self._admission_checks = dict(admit or {})
         self._packed_methods = packed
-        self._latencies = dict(latencies or {})
+        self._traffic = dict(traffic or {})
         self._requests = requests or RequestCounts()
         self._translate_error = translate_error
         self._wrap_handler = wrap_handler
@@ -255,7 +254,8 @@ class Intake:
     async def wait_until_idle(self, timeout_s: float) -> bool:
         """Wait until all calls have finished. Return False on timeout."""
         deadline_s = _clock() + timeout_s
-        while self.calls.used and _clock() < deadline_s:  # noqa: ASYNC110 - a daemon waits for this once, when it stops
+        while self.calls.used and _clock() < deadline_s:  # noqa: ASYNC110
+            # This polls, because a notification would slow down every call, for a wait that happens once.
             await asyncio.sleep(_IDLE_POLL_S)
         return not self.calls.used
 
@@ -286,12 +286,12 @@ class Intake:
         if handler.unary_unary is not None:
             unary = metrics.wrap_with_metrics(
                 self._wrap_unary_handler(access.wrap_with_tracking(inner_handler), access, admit),
-                self._latencies.get(method),
+                self._traffic.get(method),
             )
             return grpc.stream_unary_rpc_method_handler(unary, **serializers)
         if handler.unary_stream is not None:
             server_stream = self._wrap_server_stream_handler(inner_handler, access, admit)
-            server_stream = metrics.wrap_with_metrics(server_stream, self._latencies.get(method))
+            server_stream = metrics.wrap_with_metrics(server_stream, self._traffic.get(method))
             return grpc.stream_stream_rpc_method_handler(server_stream, **serializers)
         client_stream = metrics.wrap_with_metrics(
             self._wrap_client_stream_handler(inner_handler, access, streams_responses=handler.response_streaming)
@@ -481,7 +481,7 @@ class Intake:
         request, size_bytes = message
         access.authorize_request(request, context)
         if not is_client_request(request):
-            # This is a coordinator accessing its own state, which does not count towards client latency.
+            # This is a coordinator accessing its own state, which does not count as client traffic.
             IS_CLIENT_CALL.set(False)
             if slot.principal == SOLE_USER:
                 # Without certificates, all callers share one principal. Give the coordinator a separate one, so that

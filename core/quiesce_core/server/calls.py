@@ -312,6 +312,7 @@ class ResponseStream:
         with contextlib.suppress(grpc.aio.BaseError):
             while True:
                 written_s = self._written_s
+                # The pause varies, because each response postpones the next keepalive.
                 await asyncio.sleep(written_s + interval_s - self._clock())
                 if self._written_s == written_s:
                     await self.write(KEEPALIVE)

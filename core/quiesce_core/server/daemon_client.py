@@ -18,7 +18,6 @@ from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest, ChangeRoleRe
 from quiesce.internal.v1.checkpoints_pb2 import (
     ComputeContentIdRequest,
     ContentIdProgress,
-    GetClientLatencyResponse,
     RecordVerificationRequest,
     SnapshotProgress,
     TakeSnapshotRequest,
@@ -166,15 +165,6 @@ class DaemonAdmin(AsyncAdmin):
             ClusterDegraded: no voter would be left to serve reads.
         """
         await self._calls.call_leader(internal_rpc.Checkpoints.RecordVerification.with_request(request))
-
-    async def get_client_latency(
-        self, node_id: int, *, since: int = 0, timeout_s: float = 2.0
-    ) -> GetClientLatencyResponse:
-        """Return the latencies of client calls on a node in the last ten seconds.
-
-        To get only newer data, pass the `second` field of an earlier response as `since`.
-        """
-        return await self._call_node(node_id, internal_rpc.Checkpoints.GetClientLatency(since=since), timeout_s)
 
     async def prepare_restore(self, address: str, cluster_id: str, *, timeout_s: float) -> None:
         """Have a node that is waiting for a restore record the id of the new cluster that it will join."""

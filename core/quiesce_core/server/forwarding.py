@@ -62,7 +62,13 @@ class LeaderConnections(ConnectionPool):
         next leader. So probe before forwarding a call that cannot be repeated.
         """
         try:
-            await self.call_unary(address, HEALTH_CHECK.select_method, HEALTH_CHECK.request, "health check", timeout_s)
+            await self.send_unary(
+                self.get_connection(address),
+                HEALTH_CHECK.select_method,
+                HEALTH_CHECK.request,
+                "health check",
+                timeout_s,
+            )
         except ServerOverloaded:
             # The leader is alive. The limits for anonymous health checks do not apply to the real call.
             return None

@@ -304,7 +304,7 @@ class Manifest(SnapshotState, frozen=True, kw_only=True):
     # Unix milliseconds on the node's clock.
     started_ms: Time
     ended_ms: Time
-    # The impact on clients, as the coordinator measured it.
+    # The job that took the snapshot, with its steps and its drain.
     impact: dict[str, Any] | None = None
     # The content id that each replica has confirmed or computed at the log position, by node id.
     replica_content_ids: dict[NodeId, Name] | None = None

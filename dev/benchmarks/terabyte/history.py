@@ -26,7 +26,7 @@ from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.coverage import build_summary
-from quiesce_core.repository.maintenance.garbage import WriterLease, find_unreusable_objects
+from quiesce_core.repository.maintenance.garbage import WriterRegistration, find_unreusable_objects
 from quiesce_core.repository.maintenance.summary import DrillRecord, put_drill_record
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot import containers
@@ -97,7 +97,7 @@ def write_checkpoint(directory: Path, size: ModelSize) -> None:
 def upload_snapshot(repository: Repository, directory: Path, size: ModelSize, snapshot_id: str) -> Manifest:
     """Do the work of a snapshot worker for the checkpoint, and return the draft of the manifest."""
     position = size.last_position
-    WriterLease(repository, snapshot_id, clock_ms)
+    WriterRegistration(repository, snapshot_id, clock_ms)
     reusable = find_reusable_content(
         repository, CLUSTER_ID, position, [DATABASE], print, find_unreusable_objects(repository)
     )

@@ -46,7 +46,7 @@ from quiesce.v1.records_pb2 import (
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context, get_remaining_timeout_s
-from quiesce_core.server.measurements import OK, ClientLatencies, get_cancellation_code, is_client_request
+from quiesce_core.server.measurements import OK, ClientTraffic, get_cancellation_code, is_client_request
 from quiesce_core.server.shares import PRINCIPAL
 from quiesce_node.api.concurrent_calls import CallBatcher
 from quiesce_node.api.forwarding import NodeForwarder, should_forward
@@ -84,7 +84,7 @@ class BatchExecutor:
         calls: ClientCalls,
         reads: ViewProvider,
         proposals: Proposer,
-        latencies: ClientLatencies,
+        traffic: ClientTraffic,
         *,
         scheduler: ReadScheduler,
         writes: WriteHandler,
@@ -101,7 +101,7 @@ class BatchExecutor:
         self._calls = calls
         self._reads = reads
         self._proposals = proposals
-        self._latencies = latencies
+        self._traffic = traffic
         self._open_requests = calls.create_pool("combined_requests", OPEN_BATCHED_REQUESTS)
         # A read barrier costs as much as several reads, so reads wait for the previous batch, as in etcd. Writes
         # need not wait here, because the Raft thread already collects them while the previous entry is uncommitted.
@@ -193,7 +193,7 @@ class BatchExecutor:
         limit_bytes: int,
         context: Context,
     ) -> CombineResponse:
-        """Run `handler` on a group of requests, record latency and metrics, and return the responses.
+        """Run `handler` on a group of requests, count them, and return the responses.
 
         Args:
             kind: `write`, `get` or `lookup`, or an empty string for a part that contains no request.
@@ -204,7 +204,7 @@ class BatchExecutor:
             context: the `Combine` call.
         """
         started_s = time.monotonic()
-        should_record_latency = True
+        is_served_here = True
         response = CombineResponse()
         try:
             try:
@@ -212,22 +212,22 @@ class BatchExecutor:
             except (NotLeader, NoLeader) as refusal:
                 if kind != "write" or self._forwarder is None or not should_forward(refusal, context):
                     raise
-                # The leader measures these writes.
-                should_record_latency = False
+                # The leader counts these writes.
+                is_served_here = False
                 await _forward_writes(self._forwarder, requests, response, limit_bytes, context)
         except Exception as error:  # noqa: BLE001  the other requests in the call still need their responses
-            # Timeouts and cancellations are measured, but rejections are not: many fast ones would hide slow calls.
-            should_record_latency &= isinstance(error, DeadlineExceeded)
+            # Timeouts and cancellations count as traffic, but rejections do not.
+            is_served_here &= isinstance(error, DeadlineExceeded)
             answered_indexes = {part.place for part in response.parts}
             for part_index in requests.keys() - answered_indexes:
                 _add_error_part(response, part_index, error)
         finally:
             now = time.monotonic()
             seconds = now - started_s
-            client_requests = _count_client_requests(kind, requests.values()) if should_record_latency else 0
+            client_requests = _count_client_requests(kind, requests.values()) if is_served_here else 0
             if client_requests:
-                latencies = self._latencies.writes if kind == "write" else self._latencies.reads
-                latencies.record_latency(seconds, now, client_requests)
+                recent_calls = self._traffic.writes if kind == "write" else self._traffic.reads
+                recent_calls.record_calls(now, client_requests)
             if kind:
                 self._record_metrics(kind, response, seconds, len(requests), context)
         return response
@@ -236,7 +236,7 @@ class BatchExecutor:
         self, kind: str, response: CombineResponse, seconds: float, request_count: int, context: Context
     ) -> None:
         """Count each request in the metrics as if it were a separate call."""
-        counts = self._latencies.requests.get_method_counts(f"Records/{kind.capitalize()}")
+        counts = self._traffic.requests.get_method_counts(f"Records/{kind.capitalize()}")
         errors = [build_error_from_reason(part.error.reason, {}) for part in response.parts if part.HasField("error")]
         for error in errors:
             counts.count_requests(error.status.name, seconds)

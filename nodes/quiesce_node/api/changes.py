@@ -44,6 +44,7 @@ from quiesce.records.changes import ChangePosition, WatchToken, remove_secret
 from quiesce.v1 import changes_pb2, changes_pb2_grpc
 from quiesce.v1.changes_pb2 import Change, ChangeLogStatus, Replication, WatchRequest, WatchResponse
 from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.base.waiting import Notifier, Subscription, subscribe
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context, get_remaining_timeout_s
@@ -52,7 +53,6 @@ from quiesce_core.server.shares import PRINCIPAL, EvictableBlock
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, sum_checksums
 from quiesce_node.api.validation import validate_database_name
 from quiesce_node.api.views import ReadScheduler, send_stream_message
-from quiesce_node.notifier import Notifier, Subscription, subscribe
 from quiesce_node.raft import Consensus
 from quiesce_node.raft.consensus import encode_protobuf_field
 from quiesce_node.serving.calls import ClientCalls
@@ -543,6 +543,7 @@ class ChangeLogTrimmer:
                 while self._store.state.change_log is None:
                     await changes.wait()
                     self._accepted_writes_at_s = time.monotonic()
+                # A notification does not end this pause, because the log is trimmed by age.
                 await asyncio.sleep(_MAINTENANCE_INTERVAL_S)
                 if not self._refuses_writes():
                     self._accepted_writes_at_s = time.monotonic()

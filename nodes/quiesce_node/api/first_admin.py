@@ -6,21 +6,18 @@ replicated state therefore records that the user was created, and no node ever c
 
 from __future__ import annotations
 
-import asyncio
-
 import structlog
 
 from quiesce.errors import QuiesceError
 from quiesce.internal.v1.peer_pb2 import Account, ChangeAccount
 from quiesce.text import clock_ms
 from quiesce.v1.users_pb2 import TokenInfo, User
+from quiesce_core.base.waiting import retry, subscribe
 from quiesce_core.server.access import FIRST_ADMIN, SETUP_ADMIN_ROLES
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
 
-_POLL_INTERVAL_S = 0.1
-_RETRY_INTERVAL_S = 1.0
 _TIMEOUT_S = 10.0
 _log = structlog.get_logger("users")
 
@@ -29,15 +26,16 @@ async def create_first_admin(
     token_hash: str, consensus: Consensus, state: ReplicatedState, proposals: Proposer
 ) -> None:
     """Wait until the first administrator can no longer be created. If this node leads before then, create the user."""
-    while not state.store.state.is_first_admin_closed:
-        if consensus.is_leader:
-            try:
-                await proposals.propose(timeout_s=_TIMEOUT_S, change_account=_build_creation(token_hash))
-                _log.info("created the first administrator", user=FIRST_ADMIN)
-            except QuiesceError as error:
-                _log.info("did not create the first administrator", error=str(error))
-                await asyncio.sleep(_RETRY_INTERVAL_S)
-        await asyncio.sleep(_POLL_INTERVAL_S)
+
+    async def create_if_leader() -> None:
+        if consensus.is_leader and not state.store.state.is_first_admin_closed:
+            await proposals.propose(timeout_s=_TIMEOUT_S, change_account=_build_creation(token_hash))
+            _log.info("created the first administrator", user=FIRST_ADMIN)
+
+    with subscribe(state.changed, consensus.leader_changed) as changes:
+        while not state.store.state.is_first_admin_closed:
+            await retry(create_if_leader, QuiesceError, warning="did not create the first administrator")
+            await changes.wait()
 
 
 def _build_creation(token_hash: str) -> ChangeAccount:

@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from quiesce.backoff import FAST_POLL_S
 from quiesce.client.connections import NODE_ID_KEY, Connection, cancel_tasks
 from quiesce.client.retries import LOST_ATTEMPT, describe_failure, is_outcome_ambiguous
 from quiesce.errors import (
@@ -48,8 +49,6 @@ from quiesce_node.serving.calls import ClientCalls
 
 Handler = Callable[[Any, Context], Any]
 
-# How often a waiting call checks who leads.
-_POLL_S = 0.05
 # The methods whose effect or response depends on the node that receives them.
 _NODE_METHODS = (
     rpc.Node.GetStatus,
@@ -208,10 +207,11 @@ class NodeForwarder:
                     raise
 
             is_safe = lost_attempt is None or call.idempotency is Idempotency.IDEMPOTENT
-            has_time = asyncio.get_running_loop().time() + _POLL_S < wait_until_s
+            has_time = asyncio.get_running_loop().time() + FAST_POLL_S < wait_until_s
             if not (is_safe and has_time and _wants_to_wait(context)) or self._calls.gate.stopping:
                 raise lost_attempt or refusal
-            await asyncio.sleep(_POLL_S)
+            # There is no backoff, because a client is waiting, and looking up the leader costs nothing.
+            await asyncio.sleep(FAST_POLL_S)
 
     async def _attempt(
         self, call: RpcCall[ResponseT], context: Context, address: str, wait_until_s: float
@@ -237,8 +237,13 @@ class NodeForwarder:
             return _collect_parts(method) if isinstance(call.request, CombineRequest) else method
 
         try:
-            response: ResponseT = await self._connections.call_unary(
-                address, select_method, call.request, call.method.operation, timeout_s, metadata=call.metadata
+            response: ResponseT = await self._connections.send_unary(
+                self._connections.get_connection(address),
+                select_method,
+                call.request,
+                call.method.operation,
+                timeout_s,
+                metadata=call.metadata,
             )
         except WrongCluster:
             # Passing this on would tell the caller that this node belongs to another cluster.
@@ -257,7 +262,7 @@ class NodeForwarder:
                 allowed_ms = max(0, round((wait_until_s - started_s) * 1000))
                 detail = f"it did not answer a health check within the {allowed_ms} ms that your deadline allowed"
                 raise _build_unsent_error(address, detail)
-            await asyncio.wait([probe], timeout=_POLL_S)
+            await asyncio.wait([probe], timeout=FAST_POLL_S)
         if failure := probe.result():
             raise _build_unsent_error(address, failure.fields["detail"])
 
@@ -268,7 +273,7 @@ class NodeForwarder:
         is alive, however, still reports the outcome, as it does whenever a backup transfers the leadership.
         """
         while True:
-            await asyncio.wait([sending], timeout=_POLL_S)
+            await asyncio.wait([sending], timeout=FAST_POLL_S)
             if sending.done():
                 return
             if self._find_leader() != address:

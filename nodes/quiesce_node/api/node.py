@@ -16,17 +16,19 @@ from dataclasses import dataclass, field
 from prometheus_client import Metric
 
 from quiesce import __version__
+from quiesce.backoff import FAST_POLL_S, choose_pause_s
 from quiesce.errors import ClusterDegraded, DamagedStore, InvalidRequest, NotAwaitingRestore, ReplicaDiverged
 from quiesce.internal.v1 import checkpoints_pb2, checkpoints_pb2_grpc, node_restore_pb2, node_restore_pb2_grpc
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, SERVING_STATE_SERVING, NodeStatus, ServingState
 from quiesce_core.base.leases import LEARNER_BACKUP_LEVEL, find_drain_lease
+from quiesce_core.base.waiting import retry
 from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.storage.sas_token import read_sas_expiry_ms
 from quiesce_core.server.calls import Context, get_remaining_timeout_s
-from quiesce_core.server.measurements import ClientLatencies
+from quiesce_core.server.measurements import ClientTraffic
 from quiesce_core.server.tls import read_certificate_expiry
 from quiesce_node.data_directory import DataDirectory, NodeIdentity
 from quiesce_node.disk.compactor import Compactor
@@ -49,9 +51,6 @@ from quiesce_node.worker.runner import CheckpointWorkers
 _DRAIN_CHECK_TIMEOUT_S = 1.0
 # A third of the time that the coordinator allows for a backup's checkpoint step.
 _PREPARATION_TIMEOUT_S = 5.0
-_POLL_INTERVAL_S = 0.05
-# A follower usually applies an entry a few milliseconds after the leader.
-_FIRST_LAG_POLL_S = 0.001
 _MAX_LISTED_HOLDERS = 10
 
 
@@ -74,7 +73,7 @@ class NodeService(
     serving_control: ServingControl
     workers: CheckpointWorkers
     write_checks: RepositoryWriteChecks = field(default_factory=RepositoryWriteChecks)
-    latencies: ClientLatencies
+    traffic: ClientTraffic
     watermark: Watermark
     compactor: Compactor
     get_scrub_status: Callable[[], node_pb2.ScrubStatus]
@@ -287,14 +286,16 @@ class NodeService(
         """Upload this node's checkpoint as a snapshot in a worker process, and stream the progress."""
         self.calls.check_cluster_id(context)
         # The leader may acknowledge the checkpoint command before this node has applied it.
-        pause_s = _FIRST_LAG_POLL_S
+        pauses = 0
         while (entries_behind := request.log_index - self.consensus.get_status().applied_index) > 0:
             if problem := self.serving_control.readiness.problem:
                 raise self.calls.build_not_serving_error(problem)
-            if pause_s == _POLL_INTERVAL_S:
+            pause_s = choose_pause_s(pauses, FAST_POLL_S)
+            if pause_s >= FAST_POLL_S / 2:
                 yield checkpoints_pb2.SnapshotProgress(entries_behind=entries_behind)
+            # This is not `poll_until`, because it yields its progress.
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _POLL_INTERVAL_S)
+            pauses += 1
         self.serving_control.refresh_lease()
         if self.identity.node_id in list_diverged_members(self.state.store.state):
             raise ReplicaDiverged(
@@ -355,17 +356,10 @@ class NodeService(
         await self.proposals.propose(timeout_s=timeout_s, record_verification=request)
         return checkpoints_pb2.RecordVerificationResponse()
 
-    async def GetClientLatency(
-        self, request: checkpoints_pb2.GetClientLatencyRequest, context: Context
-    ) -> checkpoints_pb2.GetClientLatencyResponse:
-        """Return the latencies of client calls on this node."""
-        self.calls.check_cluster_id(context)
-        return self.latencies.build_latency_response(request.since, time.monotonic())
-
     async def GetRequestRate(self, request: node_pb2.GetRequestRateRequest, context: Context) -> node_pb2.RequestRate:
         """Return the number of client requests that this node served in each of the last `seconds` seconds."""
         self.calls.check_cluster_id(context)
-        return self.latencies.build_request_rate(request.seconds, time.monotonic())
+        return self.traffic.build_request_rate(request.seconds, time.monotonic())
 
     async def PrepareRestore(
         self, _request: node_restore_pb2.PrepareRestoreRequest, _context: Context
@@ -397,32 +391,28 @@ class NodeService(
         keep_serving = isinstance(request, checkpoints_pb2.AcquireBackupLeaseRequest) and request.keep_serving
         if not keep_serving:
             check_drainable(request.node_id, self.state.membership)
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + min(call_timeout_s / 2, _DRAIN_CHECK_TIMEOUT_S)
-        while True:
+
+        async def check_grantable() -> None:
             with self.state.store.open_view() as view:
                 leases = view.get_leases()
                 log_time_ms = view.get_log_time_ms()
-            try:
-                check_can_drain(
-                    request.node_id,
-                    voters=self.leadership.get_voters_as_leader(),
-                    learner_ids=[node for node, peer in self.leadership.get_member_progress().items() if peer.learner],
-                    last_index=self.consensus.get_status().last_index,
-                    max_lag=self.max_lag_entries,
-                    lease=leases.backup if is_for_backup else leases.maintenance,
-                    log_time_ms=log_time_ms,
-                    # Used only to show in an error when the current lease expires.
-                    calendar_ms=min(log_time_ms, self.proposals.calendar_ms()),
-                    keep_serving=keep_serving,
-                    diverged=list_diverged_members(self.state.store.state),
-                    unready=self.serving_control.readiness.find_unready_members(),
-                )
-                return
-            except ClusterDegraded:
-                if loop.time() >= deadline:
-                    raise
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            check_can_drain(
+                request.node_id,
+                voters=self.leadership.get_voters_as_leader(),
+                learner_ids=[node for node, peer in self.leadership.get_member_progress().items() if peer.learner],
+                last_index=self.consensus.get_status().last_index,
+                max_lag=self.max_lag_entries,
+                lease=leases.backup if is_for_backup else leases.maintenance,
+                log_time_ms=log_time_ms,
+                # Used only to show in an error when the current lease expires.
+                calendar_ms=min(log_time_ms, self.proposals.calendar_ms()),
+                keep_serving=keep_serving,
+                diverged=list_diverged_members(self.state.store.state),
+                unready=self.serving_control.readiness.find_unready_members(),
+            )
+
+        timeout_s = min(call_timeout_s / 2, _DRAIN_CHECK_TIMEOUT_S)
+        await retry(check_grantable, ClusterDegraded, max_pause_s=FAST_POLL_S, timeout_s=timeout_s)
 
 
 def build_node_metrics(status: NodeStatus) -> list[Metric]:

@@ -28,7 +28,7 @@ from quiesce.v1.changes_pb2 import WatchToken
 from quiesce_core.server.access import CALLER, Authorizer
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
-from quiesce_core.server.measurements import ClientLatencies
+from quiesce_core.server.measurements import ClientTraffic
 from quiesce_core.server.shares import PRINCIPAL, Slot
 from quiesce_node.api.batching import BatchExecutor
 from quiesce_node.api.databases import strip_definition_if_too_large
@@ -85,7 +85,7 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
         reads: ViewProvider,
         proposals: Proposer,
         scheduler: ReadScheduler,
-        latencies: ClientLatencies,
+        traffic: ClientTraffic,
         *,
         scan_stall_s: float,
         authorizer: Authorizer | None,
@@ -107,7 +107,7 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
             calls,
             reads,
             proposals,
-            latencies,
+            traffic,
             scheduler=scheduler,
             writes=self.writes,
             forwarder=forwarder,

@@ -203,6 +203,7 @@ class AppliedIndexWaiter:
 
     async def _wake_waiting_readers(self) -> None:
         while self._waiting:
+            # This polls, because a notification for each applied entry would cost the applier more.
             await asyncio.sleep(_POLL_INTERVAL_S)
             applied = self._applied()
             while self._waiting and self._waiting[0][0] <= applied:
@@ -408,6 +409,7 @@ class SharedView:
             remaining_s = stall_s if self._reads else self._last_used_s + stall_s - now_s
             if remaining_s <= 0:
                 raise ScanStalled(seconds=f"{stall_s:g}")
+            # This is a loop, because each read postpones the expiry.
             await asyncio.sleep(min(remaining_s, deadline_s - now_s))
         raise DeadlineExceeded(operation="The query", seconds=VIEW_S)
 

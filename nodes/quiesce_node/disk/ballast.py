@@ -19,10 +19,12 @@ from pathlib import Path
 
 import structlog
 
+from quiesce.backoff import SLOW_POLL_S
 from quiesce.errors import QuiesceError
 from quiesce.limits import MEBIBYTE
 from quiesce_core.base.durable_files import remove_tree
 from quiesce_core.base.paths import read_free_bytes
+from quiesce_core.base.waiting import WARNING_INTERVAL_S
 from quiesce_node.data_directory import DataDirectory
 from quiesce_node.disk.watermark import compute_floor_bytes
 from quiesce_node.store.engine import Engine
@@ -30,8 +32,6 @@ from quiesce_node.store.store import find_current_directory
 
 # Space for the files other than tables that RocksDB writes at startup: MANIFEST, options and info log.
 _START_OVERHEAD_BYTES = 2 * MEBIBYTE
-_MEASURE_INTERVAL_S = 1.0
-_LOG_INTERVAL_S = 10.0
 _log = structlog.get_logger("disk")
 
 
@@ -119,13 +119,13 @@ async def wait_for_free_space(
 ) -> bool:
     """Wait until `needed_bytes` are free on the disk that contains `path`. Return False if `stop` is set first."""
     loop = asyncio.get_running_loop()
-    logged_at_s = -_LOG_INTERVAL_S
+    logged_at_s = -WARNING_INTERVAL_S
     while (free_bytes := await asyncio.to_thread(measure_free, path)) < needed_bytes:
-        if loop.time() - logged_at_s >= _LOG_INTERVAL_S:
+        if loop.time() - logged_at_s >= WARNING_INTERVAL_S:
             logged_at_s = loop.time()
             _log.warning("waiting for free space on the disk", path=str(path), free=free_bytes, needed=needed_bytes)
         try:
-            async with asyncio.timeout(_MEASURE_INTERVAL_S):
+            async with asyncio.timeout(SLOW_POLL_S):
                 await stop.wait()
         except TimeoutError:
             continue

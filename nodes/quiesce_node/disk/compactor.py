@@ -18,9 +18,11 @@ from pathlib import Path
 
 import structlog
 
+from quiesce.backoff import SLOW_POLL_S
 from quiesce.errors import QuiesceError
 from quiesce.limits import MEBIBYTE
 from quiesce.v1.node_pb2 import SpaceHolder
+from quiesce_core.base.waiting import run_periodically
 from quiesce_node.data_directory import DataDirectory
 from quiesce_node.disk.ballast import Ballast
 from quiesce_node.disk.watermark import Watermark
@@ -34,7 +36,6 @@ from quiesce_node.store.compaction import (
 from quiesce_node.store.engine import CHANGES, FAMILIES, Engine, KeyRange, Table
 from quiesce_node.store.store import Store
 
-_POLL_INTERVAL_S = 1.0
 # Each compaction also rewrites live data, so drops within this interval share one compaction.
 RECLAIM_INTERVAL_S = 10.0
 # No compaction writes this much. If this much is free on top of the reserve, the estimate is skipped.
@@ -87,9 +88,7 @@ class Compactor:
         Raises:
             DiskFailed, DamagedStore: the store reported an error.
         """
-        while True:
-            await asyncio.sleep(_POLL_INTERVAL_S)
-            await asyncio.to_thread(self.reclaim_space)
+        await run_periodically(lambda: asyncio.to_thread(self.reclaim_space), SLOW_POLL_S)
 
     def limit_compactions(self) -> None:
         """Estimate the space that the largest compaction needs, and pause compactions if it does not fit. Blocking."""

@@ -16,16 +16,16 @@ from pathlib import Path
 
 import structlog
 
+from quiesce.backoff import SLOW_POLL_S
 from quiesce.errors import DiskFull, NotApplied
 from quiesce.text import format_node_ids, format_size
+from quiesce_core.base.waiting import Notifier, subscribe
 from quiesce_node.disk.compactor import Compactor
 from quiesce_node.disk.watermark import Watermark
-from quiesce_node.notifier import Notifier, subscribe
 from quiesce_node.raft import Consensus
 from quiesce_node.raft.peers import DiskState
 from quiesce_node.serving.leadership import NodeLeadership
 
-_SLOW_INTERVAL_S = 1.0
 _FAST_INTERVAL_S = 0.1
 # The fast interval applies when the free space is within this distance of the write threshold.
 _NEAR_BYTES = 1 << 30
@@ -173,7 +173,8 @@ class FreeSpaceMonitor:
             if is_near or was_near or watermark.full:
                 self._space_low.notify()
             was_near = is_near
-            await asyncio.sleep(_FAST_INTERVAL_S if is_near else _SLOW_INTERVAL_S)
+            # This polls, because nothing announces that another program has filled the disk.
+            await asyncio.sleep(_FAST_INTERVAL_S if is_near else SLOW_POLL_S)
 
     def _measure_disk(self) -> None:
         self._watermark.measure_free_space()
@@ -187,7 +188,8 @@ class FreeSpaceMonitor:
                     await measurements.wait()
                 if not await self._release_state_transfers():
                     await self._leadership.step_down(_CONSENSUS_TIMEOUT_S)
-                await asyncio.sleep(_SLOW_INTERVAL_S)
+                # A measurement does not end this pause, because each leadership transfer delays writes.
+                await asyncio.sleep(SLOW_POLL_S)
 
     async def _release_state_transfers(self) -> bool:
         """Release outgoing checkpoints, if that frees enough space to resume writes. Return whether any were released.

@@ -15,7 +15,7 @@ from pathlib import Path
 import structlog
 
 from quiesce.v1.node_pb2 import DiskLatency
-from quiesce_node.notifier import subscribe
+from quiesce_core.base.waiting import subscribe
 from quiesce_node.raft import Consensus
 from quiesce_node.raft.timing import MovingAverage
 from quiesce_node.serving.control import ServingControl
@@ -96,6 +96,7 @@ class DiskLatencyMonitor:
             with subscribe(self._consensus.fsync_timer.started, self._consensus.peers.disks_changed) as changes:
                 while True:
                     due_at_s = clock() + _CHECK_INTERVAL_S
+                    # This is a plain sleep, because its delay measures the lag of the event loop.
                     await asyncio.sleep(_CHECK_INTERVAL_S)
                     self._loop_lag.add_sample(clock() - due_at_s, clock())
                     self._check_disk()

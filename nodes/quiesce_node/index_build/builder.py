@@ -10,6 +10,7 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import structlog
@@ -17,8 +18,8 @@ import structlog
 from quiesce.errors import DamagedStore, DiskFailed, DiskFull, IndexNotBuilt, QuiesceError, ReadOnlyCluster
 from quiesce.internal.v1.peer_pb2 import BuildIndex
 from quiesce_core.base.durable_files import remove_tree
+from quiesce_core.base.waiting import retry, subscribe
 from quiesce_core.daemon.children import URGENT_NICE, ChildFailed, ChildProgram, run_child
-from quiesce_node.notifier import subscribe
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
@@ -88,6 +89,7 @@ class IndexBuilder:
                         _log.info("index build interrupted", error=str(error))
                     if isinstance(error, DamagedStore):
                         self._on_damage(error)
+                    # There is no backoff, because each attempt takes a checkpoint and sorts the whole class.
                     await asyncio.sleep(ERROR_BACKOFF_S)
 
     async def _attempt_build(self, database_id: int, index_id: int, name: str) -> None:
@@ -125,7 +127,7 @@ class IndexBuilder:
                     # The build failed, or the index was dropped.
                     return
                 if self._has_clients():
-                    # Pause for as long as the step took, to leave at least half of the time to other commands.
+                    # Pause for as long as the step took, because other commands must get at least half of the time.
                     await asyncio.sleep(time.monotonic() - started_s)
 
     async def _propose_step(self, step: BuildIndex) -> bool:
@@ -136,17 +138,19 @@ class IndexBuilder:
         Raises:
             QuiesceError: the disk is full, the cluster was demoted, or this node is no longer the leader.
         """
-        while True:
-            try:
-                await self._proposals.propose(
-                    timeout_s=_PROPOSE_TIMEOUT_S, frees_space=step.HasField("failure"), build_index=step
-                )
-                return find_index_build(self._state.store.state, step) is not None
-            except QuiesceError as error:
-                if isinstance(error, DiskFull | ReadOnlyCluster) or not self._consensus.is_leader:
-                    raise
-                _log.info("retrying index build step", error=str(error))
-                await asyncio.sleep(ERROR_BACKOFF_S)
+        propose = partial(
+            self._proposals.propose,
+            timeout_s=_PROPOSE_TIMEOUT_S,
+            frees_space=step.HasField("failure"),
+            build_index=step,
+        )
+        await retry(
+            propose,
+            QuiesceError,
+            when=lambda error: self._consensus.is_leader and not isinstance(error, DiskFull | ReadOnlyCluster),
+            warning="retrying index build step",
+        )
+        return find_index_build(self._state.store.state, step) is not None
 
 
 def _is_sort_failure(error: Exception) -> bool:

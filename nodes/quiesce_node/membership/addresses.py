@@ -16,6 +16,7 @@ from pathlib import Path
 import structlog
 
 from quiesce.addresses import format_members
+from quiesce.backoff import POLL_S
 from quiesce.client.connections import ConnectionPool
 from quiesce.errors import DeadlineExceeded, InvalidConfiguration, NodeRemoved, OutcomeUnknown, QuiesceError
 from quiesce.internal.v1.peer_pb2 import Membership
@@ -28,7 +29,6 @@ from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
 
 _log = structlog.get_logger("members")
-_POLL_INTERVAL_S = 0.2
 _PROPOSAL_TIMEOUT_S = 2.0
 # Retry slowly after a rejection, because every attempt will fail until an operator intervenes.
 _REFUSAL_PAUSE_S = 10.0
@@ -114,7 +114,8 @@ class AddressReconciler:
         while (membership := self._state.membership) is None:
             if consensus.is_leader:
                 await self._run_logging_errors(partial(self._propose_initial_members, proposals))
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            # This polls, because a failed attempt must be repeated even if nothing changes.
+            await asyncio.sleep(POLL_S)
         if self._startup_membership is None:
             self._startup_membership = membership
             self.new_addresses = find_new_addresses(self._identity, self._configured, membership)
@@ -132,7 +133,8 @@ class AddressReconciler:
                 await self._run_logging_errors(partial(self._propose_new_addresses, proposals))
             elif leader := consensus.peers.addresses.get(consensus.get_status().leader_id):
                 await self._run_logging_errors(partial(self._request_address_changes, leader))
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            # This polls, because a failed attempt must be repeated even if nothing changes.
+            await asyncio.sleep(POLL_S)
             self.new_addresses = find_unreplicated_addresses(
                 self.new_addresses, self._startup_membership, self._state.membership or membership
             )

@@ -22,6 +22,7 @@ import structlog
 
 from quiesce import __version__
 from quiesce.addresses import format_members, to_client_address, to_internal_address
+from quiesce.backoff import FAST_POLL_S
 from quiesce.errors import (
     DirectoryLost,
     DiskFailed,
@@ -37,6 +38,7 @@ from quiesce.errors import (
 from quiesce.internal.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce_core.base.durable_files import sync_directory
+from quiesce_core.base.waiting import WARNING_INTERVAL_S
 from quiesce_core.server.calls import Context
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.lineage import Lineage, generate_cluster_id
@@ -60,8 +62,6 @@ from quiesce_node.state.membership import MAX_VOTERS
 
 _log = structlog.get_logger("new cluster")
 _REQUEST_TIMEOUT_S = 2.0
-_RETRY_INTERVAL_S = 0.1
-_WARNING_INTERVAL_S = 10.0
 # How long in-flight calls may take to finish when the server stops.
 _GRACE_S = 0.5
 
@@ -234,13 +234,14 @@ async def _poll_initial_members(identity: NodeIdentity, bootstrap: Bootstrap, re
             raise PeersUnreachable(
                 members=_format_missing_members(identity.members, bootstrap), seconds=f"{require_within_s:g}"
             )
-        if now - warned_at >= _WARNING_INTERVAL_S:
+        if now - warned_at >= WARNING_INTERVAL_S:
             warned_at = now
             for node in sorted(bootstrap.missing_members):
                 _log.warning(
                     "a new cluster starts when all initial members are running", missing=node, reason=causes[node]
                 )
-        await asyncio.sleep(_RETRY_INTERVAL_S)
+        # There is no backoff, because the cluster should form as soon as its last member starts.
+        await asyncio.sleep(FAST_POLL_S)
 
 
 async def _send_bootstrap_request(identity: NodeIdentity, node: int) -> MeetResponse | QuiesceError:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 import structlog
 
 from quiesce.addresses import format_members, parse_node_address, to_client_address
+from quiesce.backoff import POLL_S, SLOW_POLL_S
 from quiesce.client.connections import ConnectionPool
 from quiesce.errors import (
     DirectoryLost,
@@ -26,6 +27,7 @@ from quiesce.errors import (
 from quiesce.limits import NAME_LOOKUP_S
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1 import node_pb2
+from quiesce_core.base.waiting import WARNING_INTERVAL_S, poll_until, subscribe
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
@@ -36,8 +38,6 @@ from quiesce_node.raft import initialise_log
 from quiesce_node.state import ReplicatedState, membership
 
 _REQUEST_TIMEOUT_S = 2.0
-_RETRY_INTERVAL_S = 0.5
-_WARNING_INTERVAL_S = 10.0
 _log = structlog.get_logger("join")
 
 
@@ -183,10 +183,11 @@ async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) 
             now = monotonic()
             if config.require_leader_within and not had_leader and now - started_at >= config.require_leader_within:
                 raise PeersUnreachable(members=", ".join(config.join), seconds=f"{config.require_leader_within:g}")
-            if now - warned_at >= _WARNING_INTERVAL_S:
+            if now - warned_at >= WARNING_INTERVAL_S:
                 warned_at = now
                 _log.warning("still waiting to join", **_describe_wait_reason(config, responses, errors))
-            await asyncio.sleep(_RETRY_INTERVAL_S)
+            # There is no backoff, because an operator is waiting for the node to join.
+            await asyncio.sleep(POLL_S)
 
 
 async def fetch_member_lists(
@@ -219,21 +220,29 @@ async def become_voter(config: NodeConfig, state: ReplicatedState, addresses: It
     """Keep asking the leader to promote this node until it is a voter, unless it should remain a learner."""
     node_id = config.node_id
     # A successor learns which role it inherits only from the membership, which arrives with its data.
-    while not (config.promote or _is_member(node_id, state)):  # noqa: ASYNC110 - the applier thread sets it
-        await asyncio.sleep(_RETRY_INTERVAL_S)
+    with subscribe(state.changed) as changes:
+        while not (config.promote or _is_member(node_id, state)):
+            await changes.wait()
     if not should_vote(config, state):
         return
 
     warned_at = time.monotonic()
+
+    async def request_promotion() -> bool:
+        nonlocal warned_at
+        if is_voter(node_id, state):
+            return True
+        try:
+            await client.admin.promote_node(node_id)
+        except QuiesceError as error:
+            # A refusal is normal while the node catches up.
+            if time.monotonic() - warned_at >= WARNING_INTERVAL_S:
+                warned_at = time.monotonic()
+                _log.warning("still waiting to become a voter", error=str(error))
+        return False
+
     async with DaemonClient(list(addresses)) as client:
-        while not is_voter(node_id, state):
-            try:
-                await client.admin.promote_node(node_id)
-            except QuiesceError as error:
-                if time.monotonic() - warned_at >= _WARNING_INTERVAL_S:
-                    warned_at = time.monotonic()
-                    _log.warning("still waiting to become a voter", error=str(error))
-            await asyncio.sleep(_RETRY_INTERVAL_S)
+        await poll_until(request_promotion, SLOW_POLL_S)
 
 
 def _is_member(node_id: int, state: ReplicatedState) -> bool:

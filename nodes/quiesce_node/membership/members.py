@@ -15,11 +15,13 @@ import structlog
 
 from quiesce import __version__
 from quiesce.addresses import split_address, to_client_address, to_internal_address
+from quiesce.backoff import FAST_POLL_S, POLL_S
 from quiesce.errors import ClusterDegraded, InvalidRequest, MembershipChangeRefused, QuiesceError
 from quiesce.internal.v1.peer_pb2 import Command, Membership, MembershipChange
 from quiesce.v1 import node_pb2
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY
 from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.base.waiting import retry, subscribe
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
 from quiesce_node.levels import compute_next_level
@@ -30,15 +32,12 @@ from quiesce_node.membership.checks import (
     check_voter_removal,
     is_active,
 )
-from quiesce_node.notifier import subscribe
 from quiesce_node.raft import Consensus, PeerProgress
 from quiesce_node.serving.leadership import NodeLeadership
 from quiesce_node.serving.proposals import Proposer, raise_on_failure
 from quiesce_node.state import ReplicatedState, membership
 
 _TIMEOUT_S = 1.0
-_POLL_INTERVAL_S = 0.05
-_LEVEL_RETRY_S = 0.2
 _log = structlog.get_logger("members")
 
 
@@ -272,7 +271,8 @@ class ClusterMembers:
                     await changes.wait()
                 else:
                     await self._raise_level(node_pb2.ClusterLevel(level=level, version=__version__))
-                    await asyncio.sleep(_LEVEL_RETRY_S)
+                    # Pause, because a proposal that fails at once would otherwise be repeated without end.
+                    await asyncio.sleep(POLL_S)
 
     def _find_next_level(self) -> int | None:
         """Return the level to which this node should raise the cluster now, or None."""
@@ -398,7 +398,10 @@ class ClusterMembers:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _TIMEOUT_S
         start_tick = self._consensus.get_status().tick
-        while True:
+        is_last_attempt = False
+
+        async def run_check() -> None:
+            nonlocal is_last_attempt
             # Raises an error if this node is no longer the leader.
             self._leadership.get_voters_as_leader()
             is_last_attempt = loop.time() >= deadline
@@ -406,12 +409,9 @@ class ClusterMembers:
                 node_id: replace(peer, active=node_id == self._node_id or peer.last_contact_tick > start_tick)
                 for node_id, peer in self._leadership.get_member_progress().items()
             }
-            try:
-                return check(progress, is_last_attempt)
-            except QuiesceError as error:
-                if not isinstance(error, MembershipChangeRefused) or is_last_attempt:
-                    raise
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            check(progress, is_last_attempt)
+
+        await retry(run_check, MembershipChangeRefused, when=lambda _: not is_last_attempt, max_pause_s=FAST_POLL_S)
 
 
 def build_member_message(node_id: int, address: str) -> node_pb2.Member:

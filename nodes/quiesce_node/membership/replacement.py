@@ -21,6 +21,7 @@ from typing import NoReturn
 import structlog
 
 from quiesce.addresses import is_same_or_successor, to_client_address
+from quiesce.backoff import POLL_S
 from quiesce.client.connections import ConnectionPool
 from quiesce.errors import (
     AwaitingReplacement,
@@ -47,7 +48,6 @@ from quiesce_node.serving.calls import start_rejecting_server
 # later start tries the data again, for example after an operator has mounted the right disk.
 _CAUSE_VARIABLE = "QUIESCE_REPLACEMENT_CAUSE"
 _CAUSES = (DamagedStore, DamagedLog, LogRolledBack, WritesLost, DirectoryLost)
-_POLL_INTERVAL_S = 0.5
 _GRACE_S = 0.5
 _RESTART_TIMEOUT_S = 10.0
 _log = structlog.get_logger("replacement")
@@ -147,7 +147,8 @@ async def wait_for_successor(config: NodeConfig, *, may_restore: bool) -> NodeId
             if may_restore and not member_lists and any(isinstance(error, AwaitingRestore) for error in errors):
                 _log.warning("the other nodes have lost their data too")
                 return None
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            # This is not `poll_for`, because None is one of its results.
+            await asyncio.sleep(POLL_S)
 
 
 def _build_successor_identity(config: NodeConfig, member_list: MemberList) -> NodeIdentity | None:

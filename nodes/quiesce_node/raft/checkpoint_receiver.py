@@ -31,7 +31,7 @@ from quiesce.internal.v1.peer_pb2 import ReceivedState, StateChunk, StateInstall
 from quiesce.text import format_duration, format_size
 from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_core._native import describe_snapshot
-from quiesce_node.notifier import Notifier, subscribe
+from quiesce_core.base.waiting import Notifier, subscribe
 from quiesce_node.raft.checkpoint_staging import CheckpointStagingArea, CheckpointWriter
 from quiesce_node.raft.options import DEFAULT_CHECKPOINT_RATE, ConsensusOptions, StateTransferChecks
 
@@ -335,6 +335,7 @@ class CheckpointReceiver:
         interval_s = min(WATCH_INTERVAL_S, self._options.checkpoint_stall_s / 4)
         with subscribe(self._offer_accepted) as offers:
             while True:
+                # The interval is fixed, because the rate and the silence are computed from it.
                 await asyncio.sleep(interval_s)
                 if self._transfer is not None and self._installing is None:
                     self._measure_progress(self._transfer, interval_s)

@@ -250,6 +250,7 @@ class CheckpointSender:
                         self._record_failure(transfer, error)
                     else:
                         raise
+                # There are no quick first retries, because each failure is counted and reported.
                 await asyncio.sleep(PAUSE_AFTER_FAILURE_S)
                 self._checks.check_may_send_store()
 
@@ -287,8 +288,8 @@ class CheckpointSender:
                 lambda path: self._verify_file_once(transfer, path),
             )
             while (chunk := await transfer.run_in_thread(next, chunks, None)) is not None:
-                # Wait for earlier chunks before reserving this one, so that a transfer that is cancelled while
-                # waiting uses none of the bandwidth limit.
+                # Wait for earlier chunks before reserving this one, because a transfer that is cancelled while
+                # waiting must use none of the bandwidth limit.
                 await asyncio.sleep(self._throttle.reserve_bytes(0))
                 self._throttle.reserve_bytes(len(chunk.data))
                 await call.send(chunk, timeout_s=stall_s)

@@ -46,8 +46,8 @@ from quiesce.errors import (
 from quiesce.internal.v1.peer_pb2 import Command, GetAcknowledgedResponse, LogEntry, Membership, Outcome, TermHistory
 from quiesce.limits import MEBIBYTE, MESSAGE_BYTES
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, NodeRole, StateTransferStatus
+from quiesce_core.base.waiting import Notifier, subscribe
 from quiesce_core.server.shares import PRINCIPAL, SOLE_USER, CallerClass, Pool, Principal, Slot
-from quiesce_node.notifier import Notifier, subscribe
 from quiesce_node.raft.applier import Applier, Outcomes, StateMachine
 from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver, ReceiverPosition
 from quiesce_node.raft.checkpoint_sender import CheckpointSender

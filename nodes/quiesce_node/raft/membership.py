@@ -183,6 +183,7 @@ class RemovalWatcher:
                 )
                 break
             self._probe()
+            # There is no backoff, because the probes follow the timing of Raft.
             await asyncio.sleep(min(self._interval_s, remaining_s))
         self._on_removed()
 

@@ -27,7 +27,7 @@ from quiesce.internal.v1.peer_pb2 import Membership, ReplicaReport
 from quiesce.limits import MEBIBYTE
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NODE_ROLE_UNSPECIFIED, NodeRole, VoteDelay
 from quiesce_core._native import LightReady, RaftCore, Ready, Status, snapshot_members
-from quiesce_node.notifier import Notifier
+from quiesce_core.base.waiting import Notifier
 from quiesce_node.raft.applier import Applier, CheckpointMetadata, CommittedEntry
 from quiesce_node.raft.log import DurableLog, HardState, LogPosition, LogState, StoredEntry
 from quiesce_node.raft.log_cache import LogCache

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import structlog
 
 from quiesce.addresses import to_client_address, to_internal_address
+from quiesce.backoff import SLOW_POLL_S
 from quiesce.errors import InvalidRequest, NodeRemoved, QuiesceError, WrongCluster
 from quiesce.internal.v1.peer_pb2 import (
     GetAcknowledgedRequest,
@@ -32,7 +33,7 @@ from quiesce.internal.v1.peer_pb2 import (
     StateOffer,
 )
 from quiesce.v1.node_pb2 import StateTransferStatus
-from quiesce_node.notifier import Notifier, subscribe
+from quiesce_core.base.waiting import Notifier, subscribe
 from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver
 from quiesce_node.raft.node import PeerMessages, RaftThread
 from quiesce_node.raft.options import ConsensusOptions
@@ -46,8 +47,6 @@ REMOVED_LINK_GRACE_S = 10.0
 _MAX_NON_MEMBERS = 8
 # The timeout for asking a leader what this node has acknowledged.
 _QUERY_TIMEOUT_S = 5.0
-# The minimum pause between two such queries.
-_QUERY_PAUSE_S = 1.0
 _BACKPRESSURE_POLL_S = 0.005
 
 
@@ -177,6 +176,7 @@ class Peers:
         """
         with subscribe(thread.large_write_started) as large_writes:
             while True:
+                # The interval is fixed, because it is that of the heartbeats.
                 await asyncio.sleep(self._options.heartbeat_ticks * self._options.tick_ms / 1000)
                 if self._options.monotonic() < thread.busy_until_s:
                     for link in self._links.values():
@@ -309,7 +309,7 @@ class Peers:
             _log.warning(
                 "the leader contradicts this log, but could not be asked to confirm it", leader=leader, error=str(error)
             )
-        await asyncio.sleep(_QUERY_PAUSE_S)
+        await asyncio.sleep(SLOW_POLL_S)
 
     async def _call_get_acknowledged(self, member: int) -> GetAcknowledgedResponse:
         return await call_peer(
@@ -493,8 +493,8 @@ class PeerService:
         """Put messages into the Raft thread's inbox. Wait while it exceeds `max_bytes`, which slows the sender down."""
         self._received_bytes += event.size
         self._thread.inbox.put(event)
-        # Poll, because the limit is rarely reached: a notification from the Raft thread would cost more.
         while self._received_bytes - self._thread.peer_bytes_dequeued > max_bytes:  # noqa: ASYNC110
+            # Poll, because the limit is rarely reached: a notification from the Raft thread would cost more.
             await asyncio.sleep(_BACKPRESSURE_POLL_S)
 
     async def _receive_offer(self, call: IncomingCall) -> ReceivedState:

@@ -14,8 +14,8 @@ from prometheus_client import Metric
 from prometheus_client.core import HistogramMetricFamily
 
 from quiesce.limits import MEBIBYTE
+from quiesce_core.base.waiting import Notifier
 from quiesce_core.server.measurements import BUCKETS_S
-from quiesce_node.notifier import Notifier
 
 _WINDOW_S = 5.0
 _MAX_SAMPLES = 256

@@ -16,12 +16,14 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, nullcontext, suppress
 from enum import IntEnum
+from functools import partial
 from typing import TypeVar
 
 import structlog
 from google.protobuf.message import DecodeError, Message
 
 from quiesce.addresses import is_same_or_successor, join_address, split_address
+from quiesce.backoff import POLL_S
 from quiesce.errors import (
     DeadlineExceeded,
     InvalidRequest,
@@ -45,6 +47,7 @@ from quiesce.limits import (
 )
 from quiesce.rpc import tls
 from quiesce.text import clock_ms
+from quiesce_core.base.waiting import retry, run_periodically
 from quiesce_core.daemon.host_names import resolve_host
 from quiesce_core.server.daemon_certificate import CERTIFICATE, get_process_certificate
 from quiesce_core.server.server import open_listening_socket
@@ -69,7 +72,6 @@ _LARGE_FRAME_BYTES = MEBIBYTE + (64 << 10)
 # from a partition, because TCP retransmits less and less often.
 _TCP_HANDSHAKE_TIMEOUT_S = 5.0
 _STARTING = "the node is still starting"
-_ACCEPT_RETRY_S = 0.1
 # After responding, the server keeps reading for up to this long. If it closed the connection immediately, the caller
 # could lose the response.
 _LINGER_S = 1.0
@@ -531,7 +533,7 @@ class PeerServer:
             # Accepted sockets inherit this option, which closes them if the caller stops acknowledging data.
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(PEER_SILENCE_S * 1000))
         self._start_task(self._accept_connections(listener, context))
-        self._start_task(self._send_keepalives())
+        self._start_task(run_periodically(self._send_keepalives, PEER_KEEPALIVE_S))
 
     def set_handlers(self, handlers: PeerHandlers, refusal_detail: str = "the node does not support this call") -> None:
         """Replace the call handlers. Calls to any other method are rejected with `refusal_detail`."""
@@ -560,12 +562,10 @@ class PeerServer:
         An asyncio server cannot do this, because it only reports a connection after the TLS handshake.
         """
         while True:
-            try:
-                connection, peer = await asyncio.get_running_loop().sock_accept(listener)
-            except OSError as error:
-                _log.warning("could not accept a peer connection", error=str(error))
-                await asyncio.sleep(_ACCEPT_RETRY_S)
-                continue
+            accept = partial(asyncio.get_running_loop().sock_accept, listener)
+            connection, peer = await retry(
+                accept, OSError, max_pause_s=POLL_S, warning="could not accept a peer connection"
+            )
             try:
                 slot = self.connections.acquire(Principal.from_address(peer[0]))
             except ServerOverloaded:
@@ -613,11 +613,9 @@ class PeerServer:
             raise call.build_refusal_error(self._refusal_detail)
         return handler
 
-    async def _send_keepalives(self) -> None:
-        while True:
-            await asyncio.sleep(PEER_KEEPALIVE_S)
-            for call in self._calls:
-                call.send_keepalive()
+    def _send_keepalives(self) -> None:
+        for call in self._calls:
+            call.send_keepalive()
 
 
 async def _open_streams(

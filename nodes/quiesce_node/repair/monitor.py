@@ -16,14 +16,15 @@ from functools import partial
 
 import structlog
 
+from quiesce.backoff import POLL_S, SLOW_POLL_S
 from quiesce.errors import NotTied, QuiesceError, StateTransferRefused
 from quiesce.internal.v1.checkpoints_pb2 import RecordVerificationRequest
 from quiesce.internal.v1.peer_pb2 import Command, CompareReplicas, ReplicaReport
 from quiesce.text import format_node_ids
 from quiesce.v1.node_pb2 import RepairStatus
+from quiesce_core.base.waiting import Notifier, run_periodically, subscribe
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_node.data_directory import DataDirectory
-from quiesce_node.notifier import Notifier, subscribe
 from quiesce_node.raft import Consensus
 from quiesce_node.repair.comparison import ReplicaReports
 from quiesce_node.repair.history import RepairHistory, StoreDamage
@@ -34,11 +35,7 @@ from quiesce_node.state.divergence import list_diverged_members
 
 COMPARISON_INTERVAL_S = 60.0
 _MAX_LOG_SCRUB_INTERVAL_S = 600.0
-# How often the store is judged while any replica has a fault. Otherwise it is only judged after changes.
-_FAULT_POLL_INTERVAL_S = 0.2
 _OLD_STORE_POLL_INTERVAL_S = 5.0
-# The pause after each proposal, so that a refusal or a faulty report cannot flood the log.
-_PROPOSAL_PAUSE_S = 1.0
 _PROPOSAL_TIMEOUT_S = 5.0
 _OUTVOTED = "its rolling checksums differ from the majority"
 _OVERRULED = "it was in a tie, and an operator named another node as correct"
@@ -160,7 +157,7 @@ class ReplicaMonitor:
                 self._judge_store()
                 self._judged.notify()
                 # A fault needs repeated action, and some obstacles to a repair expire with time.
-                await changes.wait(_FAULT_POLL_INTERVAL_S if self._collect_reports().has_fault() else None)
+                await changes.wait(POLL_S if self._collect_reports().has_fault() else None)
 
     def _judge_store(self) -> None:
         """Check the store's health, report it to the peers, and start a repair if one is needed and possible."""
@@ -234,15 +231,8 @@ class ReplicaMonitor:
 
     async def _maintain_provenance(self) -> None:
         """Durably record with which stores this store has agreed, and with which it is tied."""
-        with subscribe(self._judged) as judgements:
-            while True:
-                try:
-                    await self._update_provenance()
-                except QuiesceError as error:
-                    _log.warning("could not update the store's provenance", error=error.message())
-                    await asyncio.sleep(_PROPOSAL_PAUSE_S)
-                else:
-                    await judgements.wait()
+        warning = "could not update the store's provenance"
+        await run_periodically(self._update_provenance, wake_on=[self._judged], errors=QuiesceError, warning=warning)
 
     async def _update_provenance(self) -> None:
         replicas = self._collect_reports()
@@ -270,7 +260,8 @@ class ReplicaMonitor:
                     due_at_s = time.monotonic() + COMPARISON_INTERVAL_S
                 except QuiesceError as error:
                     _log.info("could not compare the replicas", error=error.message())
-                await asyncio.sleep(_PROPOSAL_PAUSE_S)
+                # Pause after each attempt, because a refusal or a faulty report could otherwise flood the log.
+                await asyncio.sleep(SLOW_POLL_S)
 
     async def _record_verdicts(self) -> None:
         """Keep this node marked as diverged while its store is faulty, so that it neither serves reads nor leads."""
@@ -283,7 +274,8 @@ class ReplicaMonitor:
                         await client.admin.record_verification(verdict)
                 except QuiesceError as error:
                     _log.warning("could not report this store's health to the cluster", error=error.message())
-                await asyncio.sleep(_PROPOSAL_PAUSE_S)
+                # Pause after each attempt, because a refusal or a faulty report could otherwise flood the log.
+                await asyncio.sleep(SLOW_POLL_S)
 
     def _build_verdict(self) -> RecordVerificationRequest | None:
         """Return a request that marks this node as diverged or clears that mark, or None if no change is needed.
@@ -322,6 +314,7 @@ class ReplicaMonitor:
         interval_s = min(store_scrub_period_s / 2, _MAX_LOG_SCRUB_INTERVAL_S)
         while True:
             await self._record_log_repair()
+            # The pause comes before the scrub, because the node has just read its newest segments at startup.
             await asyncio.sleep(interval_s)
             await self.consensus.scrub_log()
 
@@ -343,6 +336,7 @@ class ReplicaMonitor:
 
     async def _remove_old_store_when_expendable(self) -> None:
         while await asyncio.to_thread(self.data.damaged_store.exists):
+            # This polls, because the answer also depends on the free space and on the other nodes.
             await asyncio.sleep(_OLD_STORE_POLL_INTERVAL_S)
             if self._is_old_store_expendable():
                 _log.info("removing the old store after a repair", path=str(self.data.damaged_store))

@@ -15,6 +15,7 @@ from typing import NoReturn
 
 import structlog
 
+from quiesce.backoff import FAST_POLL_S
 from quiesce.errors import DamagedStore, NodeRemoved, NodeRepairing, QuiesceError
 from quiesce.internal.v1.peer_pb2 import ReplicaReport, TermHistory
 from quiesce.text import format_size
@@ -33,7 +34,6 @@ from quiesce_node.store.store import StoreFileSystem, replace_damaged_store
 from quiesce_node.store.verification import verify_store_file
 from quiesce_node.worker.trimming import trim_checkpoint
 
-_POLL_INTERVAL_S = 0.1
 _STOP_GRACE_S = 0.5
 _log = structlog.get_logger("repair")
 
@@ -159,7 +159,8 @@ class RepairingNode:
                 raise NodeRemoved(node_id=self._identity.node_id, cluster_id=self._identity.cluster_id)
             await asyncio.to_thread(self._watermark.measure_free_space)
             self._request_store(min_index)
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            # There is no backoff, because the request must reach a new leader quickly.
+            await asyncio.sleep(FAST_POLL_S)
         # Let the sender receive the response to its state transfer before the port closes.
         await self._consensus.state_receiver.wait_for_installation()
 

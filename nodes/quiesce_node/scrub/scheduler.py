@@ -21,10 +21,10 @@ from quiesce.errors import DamagedStore, QuiesceError, build_disk_error
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.node_pb2 import ScrubStatus
 from quiesce_core.base.durable_files import remove_tree, write_durably
+from quiesce_core.base.waiting import Notifier, subscribe
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
 from quiesce_node.data_directory import DataDirectory, NodeIdentity
 from quiesce_node.disk.watermark import Watermark
-from quiesce_node.notifier import Notifier, subscribe
 from quiesce_node.scrub.progress import (
     DAMAGED_FILE,
     NORMAL_RATE,
@@ -177,6 +177,7 @@ class Scrubber:
                     # Keep the message out of the status, because it may contain paths and worker output.
                     self._failure = f"a scrub step failed with {error.reason}; see the node's log"
                     _log.warning("scrub step failed", error=error.message())
+                    # There are no quick first retries, because each step takes a checkpoint and starts a worker.
                     await asyncio.sleep(self._retry_pause_s)
 
     def _compute_pause_s(self) -> float:

@@ -11,15 +11,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Literal
 
 import structlog
 
+from quiesce.backoff import FAST_POLL_S, POLL_S
 from quiesce.errors import QuiesceError
 from quiesce.internal.v1 import peer_pb2
 from quiesce.v1.node_pb2 import ReleaseLeaseRequest
 from quiesce_core.base.failpoints import hit_failpoint
-from quiesce_node.notifier import Notifier, subscribe
+from quiesce_core.base.waiting import Notifier, retry, subscribe
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.gate import (
@@ -42,12 +44,8 @@ from quiesce_node.state import ReplicatedState
 from quiesce_node.state.membership import is_backup_replica
 from quiesce_node.store.metadata import NO_LEASES
 
-_POLL_INTERVAL_S = 0.1
-# Kept short, because clients or a restore may be waiting for the node to start serving.
-_CATCH_UP_PAUSE_S = 0.02
 _ADVANCE_S = 1.0
 _MIN_ADVANCE_S = 0.02
-_LEADERSHIP_TRANSFER_INTERVAL_S = 0.5
 _CONSENSUS_TIMEOUT_S = 2.0
 # A placeholder lease epoch, used while this node is drained because it has diverged.
 _DIVERGED_EPOCH = -1
@@ -95,6 +93,7 @@ class ServingControl:
         self._drain: LeaseGranted | None = None
         # The reason why each component is blocking reads, or "" if it is not.
         self._obstacles: dict[str, str] = {}
+        self._obstacles_changed = Notifier()
 
     async def run(self) -> None:
         """Watch the lease, advance log time and transfer leadership when necessary. Runs until cancelled."""
@@ -125,7 +124,7 @@ class ServingControl:
                 with subscribe(self._state.checkpoints.changed, self._consensus.peers.disks_changed) as changes:
                     while self._state.checkpoints.is_preparing or self._is_other_voter_preparing():
                         # Nothing announces that a voter has become unreachable.
-                        await changes.wait(_POLL_INTERVAL_S)
+                        await changes.wait(FAST_POLL_S)
 
     def _is_other_voter_preparing(self) -> bool:
         disks = self._consensus.peers.get_voter_disk_states()
@@ -151,6 +150,7 @@ class ServingControl:
     def set_obstacle(self, component: Literal["disk", "store"], obstacle: str) -> None:
         """Stop serving reads, even after catching up, until this is called again with an empty `obstacle`."""
         self._obstacles[component] = obstacle
+        self._obstacles_changed.notify()
         if obstacle:
             self._step_gate(FellBehind(obstacle))
 
@@ -172,7 +172,7 @@ class ServingControl:
                     reported_serving = self._gate.is_open
                     await self._set_health(reported_serving)
                 # During a drain, the gate needs ticks to notice the end of its grace period.
-                await changes.wait(_POLL_INTERVAL_S if self._gate.state is GateState.DRAINING else next_check_s)
+                await changes.wait(FAST_POLL_S if self._gate.state is GateState.DRAINING else next_check_s)
 
     def _check_readiness(self) -> float:
         """Pass this node's readiness to the gate and to the other nodes. Return the seconds until the next check."""
@@ -245,23 +245,21 @@ class ServingControl:
 
     async def _catch_up(self, attempt: int) -> None:
         """Wait until no obstacle remains and a read barrier succeeds, then report `CaughtUp` to the gate."""
-        while True:
-            if any(self._obstacles.values()):
-                await asyncio.sleep(_POLL_INTERVAL_S)
-                continue
-            try:
-                await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
-            except QuiesceError as error:
-                _log.debug("not caught up yet", error=str(error))
-                await asyncio.sleep(_CATCH_UP_PAUSE_S)
-                continue
-            # An obstacle may have appeared during the barrier. The gate ignored it, because it was still closed.
-            if not any(self._obstacles.values()):
-                # The newly applied entries may contain a lease.
-                self.refresh_lease()
-                self._check_readiness()
-                self._step_gate(CaughtUp(attempt))
-                return
+        pass_barrier = partial(self._consensus.await_read_barrier, timeout_s=_CONSENSUS_TIMEOUT_S)
+        with subscribe(self._obstacles_changed) as changes:
+            while True:
+                if any(self._obstacles.values()):
+                    await changes.wait()
+                    continue
+                # The pauses are short, because clients or a restore may be waiting for the node to start serving.
+                await retry(pass_barrier, QuiesceError, max_pause_s=FAST_POLL_S)
+                # An obstacle may have appeared during the barrier. The gate ignored it, because it was still closed.
+                if not any(self._obstacles.values()):
+                    # The newly applied entries may contain a lease.
+                    self.refresh_lease()
+                    self._check_readiness()
+                    self._step_gate(CaughtUp(attempt))
+                    return
 
     async def _advance_log_time_periodically(self) -> None:
         """Advance log time while a lease exists, because the lease must expire even if there are no writes.
@@ -272,6 +270,7 @@ class ServingControl:
             while True:
                 while not any(self._state.store.state.leases):
                     await changes.wait()
+                # A change does not end this pause, because advancing the log time is a change itself.
                 await asyncio.sleep(self._compute_next_advance_delay_s())
                 if any(self.leases) and self._consensus.is_leader:
                     await self._advance_log_time()
@@ -309,4 +308,5 @@ class ServingControl:
                 while self._drain is None:
                     await changes.wait()
                 await self._leadership.step_down(_CONSENSUS_TIMEOUT_S)
-                await asyncio.sleep(_LEADERSHIP_TRANSFER_INTERVAL_S)
+                # Pause, because `step_down` returns at once if no other node can take over.
+                await asyncio.sleep(POLL_S)

@@ -150,6 +150,7 @@ class ProposalPacer:
                 try:
                     while delay_s := self._compute_delay_s(account, clock()):
                         was_in_debt = True
+                        # This is a loop, because the debt may grow during the pause.
                         await asyncio.sleep(max(delay_s, 0.001))
                 except BaseException:
                     account.turn.release()

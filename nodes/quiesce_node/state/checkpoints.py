@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from quiesce.errors import DamagedStore, DiskFailed
-from quiesce_node.notifier import Notifier
+from quiesce_core.base.waiting import Notifier
 from quiesce_node.store.checkpoint import PendingCheckpoint
 from quiesce_node.store.store import Store, StoreFileSystem
 

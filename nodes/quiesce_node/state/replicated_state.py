@@ -20,8 +20,8 @@ from quiesce.internal.v1.peer_pb2 import DivergedNodes, Membership, Outcome, Ter
 from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel
 from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.base.waiting import Notifier
 from quiesce_core.schema.system import SYSTEM
-from quiesce_node.notifier import Notifier
 from quiesce_node.raft.applier import CheckpointMetadata, CommittedEntry
 from quiesce_node.state import change_log, membership
 from quiesce_node.state.checkpoints import Checkpoints, RunInBackground
@@ -448,6 +448,7 @@ class ReplicatedState:
             state.dropped_databases,
             state.diverged,
             state.change_log is None,
+            state.is_first_admin_closed,
             self.digests,
             self.installed_index,
         )

@@ -15,9 +15,9 @@ import structlog
 from google.protobuf import json_format
 
 from quiesce.internal.v1.provenance_pb2 import Provenance
+from quiesce_core.base.waiting import Notifier
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json
 from quiesce_core.snapshot.witnesses import UNKNOWN_ORIGIN
-from quiesce_node.notifier import Notifier
 from quiesce_node.store.store import Store, StoreFileSystem
 
 PROVENANCE_FILE = "PROVENANCE"

@@ -20,6 +20,7 @@ from typing import Any
 import structlog
 
 from quiesce import __version__
+from quiesce.backoff import SLOW_POLL_S
 from quiesce.errors import (
     DamagedStore,
     InvalidRequest,
@@ -38,12 +39,12 @@ from quiesce.internal.v1.checkpoints_pb2 import (
 from quiesce.v1.databases_pb2 import Database
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository
+from quiesce_core.base.waiting import Notifier, run_periodically
 from quiesce_core.daemon.child_protocol import Report
 from quiesce_core.daemon.children import BACKUP_NICE
 from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies
 from quiesce_core.snapshot.manifest import ManifestPosition
 from quiesce_node.data_directory import DataDirectory
-from quiesce_node.notifier import Notifier, subscribe
 from quiesce_node.store import Store, StoreState, StoreView
 from quiesce_node.store.checkpoint_reader import read_cluster_tallies, read_snapshot_databases
 from quiesce_node.store.metadata import Leases
@@ -68,7 +69,6 @@ VERIFICATION = WorkerProgram(
 )
 _Request = TakeSnapshotRequest | ComputeContentIdRequest
 _BUCKET_MODULE = "quiesce_core.repository.storage.bucket"
-_POLL_INTERVAL_S = 1.0
 # If the caller falls behind, the oldest reports are dropped. That is harmless, because reports contain running totals.
 _MAX_UNREAD_REPORTS = 16
 _log = structlog.get_logger("worker")
@@ -190,15 +190,17 @@ class CheckpointWorkers:
 
     async def run(self, leases_changed: Notifier) -> None:
         """Whenever the disk is full, delete a checkpoint that only verifies another replica's snapshot."""
-        with subscribe(leases_changed) as changes:
-            while True:
-                await asyncio.sleep(_POLL_INTERVAL_S)
-                lease = self.get_leases().backup
-                if lease is None or lease.node_id == self.node_id:
-                    await changes.wait()
-                elif self.is_disk_full() and lease.epoch in self.data.list_checkpoint_epochs():
-                    _log.warning("disk full: deleting the checkpoint kept for replica verification", epoch=lease.epoch)
-                    await self.remove_checkpoint(lease.epoch)
+        await run_periodically(self._remove_checkpoint_if_disk_full, wake_on=[leases_changed])
+
+    async def _remove_checkpoint_if_disk_full(self) -> float | None:
+        """Return the seconds until the next check, or None if this node keeps no checkpoint for another replica."""
+        lease = self.get_leases().backup
+        if lease is None or lease.node_id == self.node_id:
+            return None
+        if self.is_disk_full() and lease.epoch in self.data.list_checkpoint_epochs():
+            _log.warning("disk full: deleting the checkpoint kept for replica verification", epoch=lease.epoch)
+            await self.remove_checkpoint(lease.epoch)
+        return SLOW_POLL_S
 
     async def remove_checkpoint(self, epoch: int) -> None:
         """Stop any workers that are reading a checkpoint, and then remove it."""

@@ -43,7 +43,7 @@ READ_ONLY_METHODS = [
 
 
 @dataclass
-class Site:
+class ProxiedArchive:
     """A cluster with continuous backup to a bucket behind a proxy, and one snapshot of database `shop`."""
 
     cluster: Cluster
@@ -83,7 +83,7 @@ class Site:
 
 
 @pytest.fixture(scope="module")
-def running_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def running_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProxiedArchive]:
     with running_s3(tmp_path_factory.mktemp("s3")) as s3, running_proxy(s3.endpoint) as proxy:
         options = {"repository": s3.address("shop", proxy.endpoint)}
         with (
@@ -94,16 +94,16 @@ def running_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         ):
             client.create_database("shop")
             archiving.turn_on(cluster)
-            yield Site(cluster, proxy, coordinator, channel, coordinator.snapshots.list()[-1].id)
+            yield ProxiedArchive(cluster, proxy, coordinator, channel, coordinator.snapshots.list()[-1].id)
 
 
 @pytest.fixture
-def site(running_site: Site) -> Site:
+def site(running_site: ProxiedArchive) -> ProxiedArchive:
     running_site.proxy.delay_s = DELAY_S
     return running_site
 
 
-def test_abandoned_reads_stop_asking_the_bucket(site: Site) -> None:
+def test_abandoned_reads_stop_asking_the_bucket(site: ProxiedArchive) -> None:
     fields = {
         "snapshot_id": site.snapshot_id,
         "database": "shop",
@@ -126,7 +126,7 @@ def test_abandoned_reads_stop_asking_the_bucket(site: Site) -> None:
     assert set(continuing) <= {"Snapshots.ListRepositories"}
 
 
-def test_read_stops_at_its_deadline(site: Site) -> None:
+def test_read_stops_at_its_deadline(site: ProxiedArchive) -> None:
     def count_further_reads() -> int:
         with site.connect(timeout_s=3 * DELAY_S) as coordinator, pytest.raises(NoAnswer):
             coordinator.snapshots.get("latest", with_window=True)
@@ -135,7 +135,7 @@ def test_read_stops_at_its_deadline(site: Site) -> None:
     assert any(count_further_reads() <= 2 for _ in range(3))
 
 
-def test_abandoned_verification_removes_its_pin(site: Site) -> None:
+def test_abandoned_verification_removes_its_pin(site: ProxiedArchive) -> None:
     def has_pin_request(http_method: str) -> bool:
         return any(method == http_method and "/pins/" in path for method, path in site.proxy.requests)
 
@@ -146,7 +146,7 @@ def test_abandoned_verification_removes_its_pin(site: Site) -> None:
     until(lambda: has_pin_request("DELETE"), 30, "the removal of the pin")
 
 
-def test_stream_outlasts_a_step_that_is_slower_than_its_timeout(site: Site) -> None:
+def test_stream_outlasts_a_step_that_is_slower_than_its_timeout(site: ProxiedArchive) -> None:
     site.proxy.delay_s = 2.0
     earlier_count = len(site.proxy.requests)
 
@@ -160,7 +160,7 @@ def test_stream_outlasts_a_step_that_is_slower_than_its_timeout(site: Site) -> N
         assert coordinator.retention.collect(dry_run=True).removed == 0
 
 
-def test_change_finishes_after_its_caller_has_left(site: Site) -> None:
+def test_change_finishes_after_its_caller_has_left(site: ProxiedArchive) -> None:
     site.list_further_reads()
     site.proxy.requests.clear()
     call = site.start_call(METHODS["Snapshots.Pin"], snapshot_id=site.snapshot_id, reason="legal hold")
@@ -170,7 +170,7 @@ def test_change_finishes_after_its_caller_has_left(site: Site) -> None:
     until(lambda: site.coordinator.snapshots.unpin(site.snapshot_id), 30, "the pin")
 
 
-def test_job_finishes_after_its_callers_deadline(site: Site) -> None:
+def test_job_finishes_after_its_callers_deadline(site: ProxiedArchive) -> None:
     metadata = build_auth_metadata(site.cluster.credentials)
     call = BackupsStub(site.channel).Create(CreateBackupRequest(), timeout=3, metadata=metadata)
     job_id = next(call).job_id

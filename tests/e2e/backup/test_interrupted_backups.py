@@ -36,7 +36,7 @@ STALL_MS = 15_000
 
 
 @dataclass
-class Site:
+class ClusterWithRepository:
     cluster: Cluster
     proxy: Proxy
     repository: Repository
@@ -74,7 +74,9 @@ class Site:
 
 
 @contextmanager
-def run_site(s3: S3Server, directory: Path, *, outage_s: float, min_bytes_per_s: float = 20e6) -> Iterator[Site]:
+def run_site(
+    s3: S3Server, directory: Path, *, outage_s: float, min_bytes_per_s: float = 20e6
+) -> Iterator[ClusterWithRepository]:
     prefix = os.urandom(8).hex()
     key = generate_key()
     (directory / "key").write_text(key)
@@ -87,24 +89,26 @@ def run_site(s3: S3Server, directory: Path, *, outage_s: float, min_bytes_per_s:
             with cluster.client() as client:
                 client.create_database("shop")
                 client.database("shop").create_class("Note")
-            yield Site(cluster, proxy, open_repository(s3.address(prefix)))
+            yield ClusterWithRepository(cluster, proxy, open_repository(s3.address(prefix)))
 
 
 @pytest.fixture(scope="module")
-def running_site(s3: S3Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def running_site(s3: S3Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterWithRepository]:
     with run_site(s3, tmp_path_factory.mktemp("cluster"), outage_s=600) as running:
         yield running
 
 
 @pytest.fixture
-def site(running_site: Site) -> Site:
+def site(running_site: ClusterWithRepository) -> ClusterWithRepository:
     running_site.write_two_packs()
     return running_site
 
 
 @pytest.mark.parametrize("has_lease_expired", [False, True])
 @pytest.mark.promise("P23", fault="the coordinator dies during an upload")
-def test_backup_keeps_its_packs_after_the_death_of_its_coordinator(site: Site, has_lease_expired: bool) -> None:
+def test_backup_keeps_its_packs_after_the_death_of_its_coordinator(
+    site: ClusterWithRepository, has_lease_expired: bool
+) -> None:
     old_packs = site.repository.list_packs().keys()
     # The packs are uploaded, but the attempt cannot end.
     with site.proxy.failing(Fault.UNAVAILABLE, "PUT", "/tables/"):
@@ -139,7 +143,7 @@ def test_backup_keeps_its_packs_after_the_death_of_its_coordinator(site: Site, h
 
 
 @pytest.mark.long
-def test_backup_waits_for_hanging_uploads_while_its_replica_serves(site: Site) -> None:
+def test_backup_waits_for_hanging_uploads_while_its_replica_serves(site: ClusterWithRepository) -> None:
     with site.proxy.failing(Fault.HANG, "PUT", "/packs/"):
         site.run_command("backup", "--detach")
         job = site.wait_for_job(lambda job: job.progress.repository_wait.elapsed_ms > STALL_MS, "the worker waits")
@@ -167,7 +171,7 @@ def test_endless_hang_fails_the_backup_and_blames_the_bucket(s3: S3Server, tmp_p
     assert job.repository in job.error.message
 
 
-def test_cancel_does_not_wait_for_an_upload(site: Site) -> None:
+def test_cancel_does_not_wait_for_an_upload(site: ClusterWithRepository) -> None:
     with site.proxy.failing(Fault.HANG, "PUT", "/packs/"):
         site.run_command("backup", "--detach")
         job = site.wait_for_job(lambda job: job.progress.repository_wait.problem, "the worker waits")

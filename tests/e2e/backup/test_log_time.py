@@ -38,8 +38,6 @@ def test_snapshots_have_calendar_times_while_log_time_is_ahead(tmp_path: Path) -
         advance_log_time(cluster, days=400)
         before_ms = clock_ms()
         job = backups.create().wait().proto
-        # No client has called meanwhile, and the calls of the coordinator do not count.
-        assert not job.backup.clients.during.writes
         manifest = open_repository(cluster.repository).read_manifest(job.snapshot_id)
         assert before_ms <= manifest.log_position.time_ms <= clock_ms()
 

@@ -75,7 +75,7 @@ def list_commands_with_repository() -> list[str]:
 
 
 @dataclass(frozen=True)
-class Site:
+class ClusterWithSnapshots:
     """A cluster with three snapshots in its default repository, and with an empty repository named `offsite`.
 
     The first snapshot has the label `_UNIQUE_LABEL`, and the other two have `_SHARED_LABEL`.
@@ -91,17 +91,17 @@ class Site:
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterWithSnapshots]:
     with Cluster(tmp_path_factory.mktemp("site"), size=1, repositories=["offsite"]) as cluster:
         with cluster.client() as client, cluster.backups() as backups:
             make_database(client, 5, database="shop")
             labels = (_UNIQUE_LABEL, _SHARED_LABEL, _SHARED_LABEL)
             snapshot_ids = tuple(backups.create(label=label).wait().snapshot_id for label in labels)
-        yield Site(cluster, snapshot_ids)
+        yield ClusterWithSnapshots(cluster, snapshot_ids)
 
 
 @pytest.fixture(autouse=True)
-def use_site(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def use_site(site: ClusterWithSnapshots, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("QUIESCE_CLUSTER", site.cluster.addresses)
     monkeypatch.setenv("QUIESCE_COORDINATOR", site.cluster.coordinator_address)
@@ -120,7 +120,7 @@ def run_with_repository(capsys: Capture, command: str, repository: str) -> tuple
 
 @pytest.mark.parametrize("command", list_commands_with_repository())
 def test_ambiguous_word_is_refused_with_both_readings(
-    command: str, site: Site, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+    command: str, site: ClusterWithSnapshots, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Path("offsite").mkdir()
     # An option that follows --repository must still determine which coordinator is asked.
@@ -135,7 +135,7 @@ def test_ambiguous_word_is_refused_with_both_readings(
 
 @pytest.mark.parametrize("command", sorted(set(list_commands_with_repository()) - _COORDINATOR_COMMANDS))
 def test_existing_directory_needs_no_cluster(
-    command: str, site: Site, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+    command: str, site: ClusterWithSnapshots, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Path("backups").symlink_to(site.cluster.repository)
     monkeypatch.setenv("QUIESCE_COORDINATOR", ",".join(f"127.0.0.1:{port}" for port in free_ports(2)))
@@ -160,7 +160,7 @@ def test_coordinator_refuses_a_directory_that_is_not_configured(command: str, re
 
 @pytest.mark.parametrize("command", ["snapshots show", "recover", "restore", "status"])
 def test_every_spelling_of_a_configured_repository_is_accepted(
-    command: str, site: Site, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+    command: str, site: ClusterWithSnapshots, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def check_accepted(repository: str) -> None:
         code, text = run_with_repository(capsys, command, repository)
@@ -257,7 +257,7 @@ def build_call(name: str, snapshot_id: str) -> RpcCall[Any]:
     return method.with_request(request)
 
 
-async def send_call(site: Site, address: str, call: RpcCall[Any]) -> None:
+async def send_call(site: ClusterWithSnapshots, address: str, call: RpcCall[Any]) -> None:
     connections = ConnectionPool(site.cluster.credentials)
     try:
         if call.method.is_stream:
@@ -269,14 +269,18 @@ async def send_call(site: Site, address: str, call: RpcCall[Any]) -> None:
         await connections.close()
 
 
-def run_with_snapshot(capsys: Capture, site: Site, command: str, route: str, snapshot_id: str) -> tuple[int, str]:
+def run_with_snapshot(
+    capsys: Capture, site: ClusterWithSnapshots, command: str, route: str, snapshot_id: str
+) -> tuple[int, str]:
     option = "" if command.startswith("repository") else "--repository"
     repository = f"{option} {site.cluster.repository}" if route == "directly" else ""
     return run_line(capsys, f"{command} {repository} {_SNAPSHOT_ARGUMENTS[command].format(snapshot_id)}")
 
 
 @pytest.mark.parametrize(("command", "route"), list_snapshot_commands())
-def test_command_lists_the_matches_of_an_ambiguous_id(command: str, route: str, site: Site, capsys: Capture) -> None:
+def test_command_lists_the_matches_of_an_ambiguous_id(
+    command: str, route: str, site: ClusterWithSnapshots, capsys: Capture
+) -> None:
     _, text = run_with_snapshot(capsys, site, command, route, site.ambiguous_id)
 
     assert "AmbiguousId" in text
@@ -284,7 +288,9 @@ def test_command_lists_the_matches_of_an_ambiguous_id(command: str, route: str, 
 
 
 @pytest.mark.parametrize(("command", "route"), list_snapshot_commands())
-def test_command_lists_the_snapshots_that_share_a_label(command: str, route: str, site: Site, capsys: Capture) -> None:
+def test_command_lists_the_snapshots_that_share_a_label(
+    command: str, route: str, site: ClusterWithSnapshots, capsys: Capture
+) -> None:
     code, text = run_with_snapshot(capsys, site, command, route, _SHARED_LABEL)
 
     assert code == 2
@@ -295,7 +301,7 @@ def test_command_lists_the_snapshots_that_share_a_label(command: str, route: str
 @pytest.mark.parametrize("kind", ["short id", "label"])
 @pytest.mark.parametrize(("command", "route"), list_snapshot_commands())
 def test_command_accepts_a_short_id_and_a_label(
-    command: str, route: str, kind: str, site: Site, capsys: Capture
+    command: str, route: str, kind: str, site: ClusterWithSnapshots, capsys: Capture
 ) -> None:
     full_id = site.snapshot_ids[0]
     name = _UNIQUE_LABEL if kind == "label" else full_id[-6:]
@@ -308,18 +314,18 @@ def test_command_accepts_a_short_id_and_a_label(
 
 
 @pytest.mark.parametrize("name", list_snapshot_methods())
-async def test_method_lists_the_matches_of_an_ambiguous_id(name: str, site: Site) -> None:
+async def test_method_lists_the_matches_of_an_ambiguous_id(name: str, site: ClusterWithSnapshots) -> None:
     with pytest.raises(AmbiguousId, match=site.snapshot_ids[0]):
         await send_call(site, site.cluster.coordinator_address, build_call(name, site.ambiguous_id))
 
 
 @pytest.mark.parametrize("name", list_snapshot_methods())
-async def test_method_lists_the_snapshots_that_share_a_label(name: str, site: Site) -> None:
+async def test_method_lists_the_snapshots_that_share_a_label(name: str, site: ClusterWithSnapshots) -> None:
     with pytest.raises(AmbiguousLabel, match=f"{site.snapshot_ids[2]} .*{site.snapshot_ids[1]} "):
         await send_call(site, site.cluster.coordinator_address, build_call(name, _SHARED_LABEL))
 
 
-def test_api_deletes_the_snapshot_of_a_label_but_never_the_latest_one(site: Site) -> None:
+def test_api_deletes_the_snapshot_of_a_label_but_never_the_latest_one(site: ClusterWithSnapshots) -> None:
     with site.cluster.backups() as backups, site.cluster.snapshots() as snapshots:
         full_id = backups.create(label="mistake").wait().snapshot_id
 
@@ -331,7 +337,7 @@ def test_api_deletes_the_snapshot_of_a_label_but_never_the_latest_one(site: Site
         assert [summary.id for summary in snapshots.list()] == list(site.snapshot_ids)
 
 
-def test_api_deletes_the_snapshot_of_a_short_id_and_returns_its_full_id(site: Site) -> None:
+def test_api_deletes_the_snapshot_of_a_short_id_and_returns_its_full_id(site: ClusterWithSnapshots) -> None:
     with site.cluster.backups() as backups, site.cluster.snapshots() as snapshots:
         full_id = backups.create().wait().snapshot_id
 
@@ -340,7 +346,7 @@ def test_api_deletes_the_snapshot_of_a_short_id_and_returns_its_full_id(site: Si
         assert [summary.id for summary in snapshots.list()] == list(site.snapshot_ids)
 
 
-def test_damaged_snapshot_can_be_deleted_by_its_short_id(site: Site, capsys: Capture) -> None:
+def test_damaged_snapshot_can_be_deleted_by_its_short_id(site: ClusterWithSnapshots, capsys: Capture) -> None:
     full_id = site.snapshot_ids[0]
     shutil.copytree(site.cluster.repository / "snapshots", "damaged/snapshots")
     for file in filter(Path.is_file, site.cluster.repository.iterdir()):
@@ -357,7 +363,7 @@ def test_damaged_snapshot_can_be_deleted_by_its_short_id(site: Site, capsys: Cap
 
 
 @pytest.mark.parametrize("route", ["directly", "through-coordinator"])
-def test_tab_completes_a_label(route: str, site: Site) -> None:
+def test_tab_completes_a_label(route: str, site: ClusterWithSnapshots) -> None:
     repository = ["--repository", str(site.cluster.repository)] if route == "directly" else []
     completer = ShellComplete(cli, {}, "quiesce", "_QUIESCE_COMPLETE")
 
@@ -368,7 +374,7 @@ def test_tab_completes_a_label(route: str, site: Site) -> None:
     until(lambda: complete() == [_SHARED_LABEL], 60, "the label is offered")
 
 
-def test_short_id_that_is_also_a_file_is_refused(site: Site, capsys: Capture) -> None:
+def test_short_id_that_is_also_a_file_is_refused(site: ClusterWithSnapshots, capsys: Capture) -> None:
     short_id = site.snapshot_ids[0][-6:]
     Path(short_id).touch()
 
@@ -378,7 +384,7 @@ def test_short_id_that_is_also_a_file_is_refused(site: Site, capsys: Capture) ->
 
 
 @pytest.mark.parametrize("command", ["jobs show", "jobs cancel"])
-def test_job_commands_accept_latest_and_a_short_id(command: str, site: Site, capsys: Capture) -> None:
+def test_job_commands_accept_latest_and_a_short_id(command: str, site: ClusterWithSnapshots, capsys: Capture) -> None:
     with site.cluster.backups() as backups:
         [job] = backups.list(limit=1)
 
@@ -391,7 +397,7 @@ def test_job_commands_accept_latest_and_a_short_id(command: str, site: Site, cap
 # --- commands and calls that reach the wrong daemon
 
 
-async def test_call_at_the_port_of_the_other_daemon_names_the_right_one(site: Site) -> None:
+async def test_call_at_the_port_of_the_other_daemon_names_the_right_one(site: ClusterWithSnapshots) -> None:
     with pytest.raises(ServiceNotOffered, match=r"quiesce\.v1\.Backups.*Coordinators"):
         await send_call(site, site.cluster.addresses, methods_pb2.Backups.Create())
     with pytest.raises(ServiceNotOffered, match=r"quiesce\.v1\.Databases"):

@@ -172,11 +172,7 @@ def test_each_status_page_view_responds_during_backup(status: Page, address: str
         open_view("Snapshots")
         status.get_by_role("link", name="today").click()
         status.get_by_role("row", name=re.compile("^shop 3 ")).wait_for()
-        until(lambda: backups.get(job.id).proto.backup.clients.during.writes, 30, "the backup has measured the writes")
         backups.cancel(job.id)
-        open_view("Backup cost")
-        status.get_by_text(re.compile("^Writes took .* ms")).wait_for()
-        status.locator(".chart canvas").wait_for()
         open_view("Nodes")
         status.get_by_text("All 3 nodes are serving clients").wait_for()
     open_view("Data")
@@ -251,7 +247,7 @@ def test_studio_graph_expands_neighbours_of_vertex(page: Page, studio_address: s
 def test_cross_site_command_is_refused(browser: Browser, address: str, cluster: Cluster) -> None:
     """A browser sends such a request without asking the server first, because its body is plain text."""
 
-    class Site(http.server.BaseHTTPRequestHandler):
+    class ForeignPage(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             self.send_response(200)
             self.end_headers()
@@ -260,7 +256,7 @@ def test_cross_site_command_is_refused(browser: Browser, address: str, cluster: 
         def log_message(self, *_: object) -> None:
             pass
 
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Site) as site:
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), ForeignPage) as site:
         threading.Thread(target=site.serve_forever, daemon=True).start()
         page = browser.new_page()
         page.goto(f"http://localhost:{site.server_port}")

@@ -49,7 +49,7 @@ def test_page_shows_the_history_and_cuts_nothing_off(tmp_path: Path) -> None:
         use_history(page, shop, tmp_path)
         use_time_line(page, tmp_path)
         use_restore_point(page, shop, tmp_path)
-        for view in ("Nodes", "Backup cost", "Snapshots", "Repositories"):
+        for view in ("Nodes", "Snapshots", "Repositories"):
             page.locator("nav").get_by_role("link", name=view).click()
             expect(page).to_have_title(re.compile(view))
             check_layout(page, tmp_path / view)

@@ -81,7 +81,7 @@ def paste_into_shell(page: Page, site: Production, parent: Locator, *, confirm: 
 
 def test_every_control_works_and_each_fault_appears_once(site: Production, page: Page) -> None:
     snapshot_id = site.back_up()
-    offsite_job = site.run_json("backup", "--policy", SECOND_POLICY)
+    site.run_json("backup", "--policy", SECOND_POLICY)
     submit_password(page, "wrong")
     page.get_by_role("alert").wait_for()
     log_in(page)
@@ -92,7 +92,7 @@ def test_every_control_works_and_each_fault_appears_once(site: Production, page:
     use_query_view(page)
     use_repositories_view(page, site)
     use_snapshots_view(page, snapshot_id)
-    use_restore_and_cost_views(page, site, offsite_job["id"])
+    use_restore_view(page, site)
     use_backups_view(page, site)
     use_conditions(page, site)
     page.get_by_role("button", name="Log out").click()
@@ -304,7 +304,7 @@ def use_snapshots_view(page: Page, snapshot_id: str) -> None:
     expect(page.locator(".inside code")).to_contain_text(snapshot_id)
 
 
-def use_restore_and_cost_views(page: Page, site: Production, offsite_job_id: str) -> None:
+def use_restore_view(page: Page, site: Production) -> None:
     open_view(page, "Restore")
     # The newest snapshot is only in the repository whose address has `&` and a profile.
     paste_into_shell(page, site, page.locator(".next"))
@@ -313,19 +313,6 @@ def use_restore_and_cost_views(page: Page, site: Production, offsite_job_id: str
     for calendar in (page.locator(".policy", has_text=policy) for policy in (POLICY, SECOND_POLICY)):
         calendar.get_by_role("radio").last.check()
         expect(calendar.locator("code")).to_contain_text("quiesce restore")
-    page.get_by_role("link", name="steps and cost").first.click()
-    page.get_by_role("combobox").select_option(offsite_job_id)
-    page.wait_for_url(f"**/{offsite_job_id}")
-
-    # It takes some seconds, in which only the coordinators and this page call the nodes.
-    backup = site.try_run("backup", "--full", "--rate-limit", "1k")
-    assert backup.code == 0, backup.error
-    open_view(page, "Backup cost")
-    expect(get_headline(page)).to_have_text("Nothing: clients made no calls.")
-    # A step may name the latency of this test's own calls in the ten seconds before the backup.
-    expect(page.get_by_text(re.compile("^p99"))).to_have_count(0)
-    expect(page.locator(".chart")).to_have_count(0)
-    take_screenshot(page, site, "cost")
 
 
 def use_backups_view(page: Page, site: Production) -> None:

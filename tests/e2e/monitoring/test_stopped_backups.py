@@ -44,7 +44,7 @@ _SILENCE_S = 15
 _ADJUSTABLE_CLOCK = build_wrong_clock_code("int(pathlib.Path({offset_file!r}).read_bytes())")
 _ADJUSTABLE_CLOCK += """
 from quiesce_coordinator.health import alerts
-from quiesce_coordinator.upkeep import scheduler
+from quiesce_coordinator.scheduling import scheduler
 
 scheduler.MAX_PAUSE_S = 3
 alerts.RESOLVE_MS = 1_000

@@ -17,7 +17,7 @@ from quiesce_coordinator.cluster_state.documents import DocumentStore
 from quiesce_coordinator.health.alerts import Alert
 from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
 from quiesce_coordinator.health.webhook import ALERT_LOGS, AlertLog
-from quiesce_coordinator.policies.store import POLICIES
+from quiesce_coordinator.scheduling.store import POLICIES
 from quiesce_core.server.daemon_client import DaemonClient
 from tests.support.http_receiver import running_receiver
 

@@ -347,7 +347,12 @@ async def test_client_learns_the_leader_from_a_forwarded_write(cluster: Cluster,
             # Concurrent writes share a Combine call.
             writes = [build_write() for _ in range(concurrent_writes)]
             await asyncio.gather(
-                *(connections.call_unary(address, lambda node: node.write, write, "write", 30) for write in writes)
+                *(
+                    connections.send_unary(
+                        connections.get_connection(address), lambda node: node.write, write, "write", 30
+                    )
+                    for write in writes
+                )
             )
         await async_until(lambda: hints)
 

@@ -31,9 +31,9 @@ from quiesce_coordinator.cluster_state.leadership import LEASES
 from quiesce_coordinator.health.alerts import Alert
 from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
 from quiesce_coordinator.health.webhook import ALERT_LOGS, AlertLog
-from quiesce_coordinator.policies.policies import BackupPolicy
-from quiesce_coordinator.policies.store import POLICIES
 from quiesce_coordinator.repositories.known_repositories import KnownRepository
+from quiesce_coordinator.scheduling.policies import BackupPolicy
+from quiesce_coordinator.scheduling.store import POLICIES
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryInventory
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.key_files import read_key_file

@@ -54,7 +54,7 @@ _unused_numbers = itertools.count(1_000)
 
 
 @dataclass
-class Site:
+class ClusterWithUsers:
     """A cluster with users. In each database, `people` lists the record ids by the value of `number`."""
 
     cluster: Cluster
@@ -105,7 +105,7 @@ class NodeCaller:
         expected_calls: how many calls the node should have received, by method.
     """
 
-    def __init__(self, site: Site, node: int) -> None:
+    def __init__(self, site: ClusterWithUsers, node: int) -> None:
         self.site = site
         self.daemon = site.cluster.nodes[node]
         self.address = site.cluster.members[node]
@@ -195,11 +195,11 @@ def read_number(record: records_pb2.Record) -> int:
 
 
 @pytest.fixture(scope="module", params=["completion-queue", "grpc-aio"])
-def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterWithUsers]:
     directory = tmp_path_factory.mktemp("transports")
     options = {**STABLE_LEADER, "drain-grace": "2s", "max-requests": str(MAX_REQUESTS)}
     cluster = Cluster(directory, metrics=True, node_options=options)
-    site = Site(cluster, uses_queue=request.param == "completion-queue")
+    site = ClusterWithUsers(cluster, uses_queue=request.param == "completion-queue")
     try:
         # The coordinator is not started, because its calls would be counted too.
         for node in cluster.nodes.values():
@@ -221,7 +221,7 @@ def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
 
 
 @pytest.fixture
-async def leader(site: Site) -> AsyncIterator[NodeCaller]:
+async def leader(site: ClusterWithUsers) -> AsyncIterator[NodeCaller]:
     for node in site.cluster.nodes.values():
         if not node.running:
             node.start()
@@ -237,13 +237,13 @@ async def leader(site: Site) -> AsyncIterator[NodeCaller]:
     assert "Traceback" not in caller.daemon.log.read_text()
 
 
-def test_node_reports_its_transport(site: Site) -> None:
+def test_node_reports_its_transport(site: ClusterWithUsers) -> None:
     for node, address in site.cluster.members.items():
         assert scrape(site.cluster.metrics[address])["completion_queue_used"][""] == site.uses_queue
         assert (FALLBACK_WARNING in site.cluster.nodes[node].log.read_text()) != site.uses_queue
 
 
-async def test_each_method_checks_token_right_and_database(site: Site, leader: NodeCaller) -> None:
+async def test_each_method_checks_token_right_and_database(site: ClusterWithUsers, leader: NodeCaller) -> None:
     for method, request in site.build_requests().items():
         assert await get_reason(leader.send(method, request, user="")) == "NOT_AUTHENTICATED"
         assert await get_reason(leader.send(method, request, user="made-up")) == "NOT_AUTHENTICATED"
@@ -254,7 +254,7 @@ async def test_each_method_checks_token_right_and_database(site: Site, leader: N
     assert await get_reason(leader.send("Combine", combined_write, user="eve")) == "NOT_ALLOWED"
 
 
-async def test_every_method_answers_an_empty_request(site: Site, leader: NodeCaller) -> None:
+async def test_every_method_answers_an_empty_request(site: ClusterWithUsers, leader: NodeCaller) -> None:
     """A handler fails with UNKNOWN if it uses a part of gRPC's context that the completion queue does not provide."""
     paths = await leader.list_methods()
     assert {"/grpc.health.v1.Health/List", "/quiesce.v1.Records/Scan"} <= set(paths)
@@ -267,7 +267,7 @@ async def test_every_method_answers_an_empty_request(site: Site, leader: NodeCal
     assert not [path for path, code in codes.items() if code in (grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL)]
 
 
-async def test_concurrent_calls_keep_their_own_rights_and_results(site: Site, leader: NodeCaller) -> None:
+async def test_concurrent_calls_keep_their_own_rights_and_results(site: ClusterWithUsers, leader: NodeCaller) -> None:
     calls = []
     for number, user, database in itertools.product(range(PEOPLE), [*USERS, ""], site.people):
         get = leader.send("Get", site.build_get(number, database), user)
@@ -291,7 +291,9 @@ async def test_concurrent_calls_keep_their_own_rights_and_results(site: Site, le
     assert len(written) == 2 * PEOPLE
 
 
-async def test_concurrent_writes_cannot_use_the_session_of_another_user(site: Site, leader: NodeCaller) -> None:
+async def test_concurrent_writes_cannot_use_the_session_of_another_user(
+    site: ClusterWithUsers, leader: NodeCaller
+) -> None:
     """The owner of a session is checked inside a batch, so this fails if a batch runs under the wrong identity."""
     sessions = {}
     for user in ("ada", "bob"):
@@ -323,7 +325,7 @@ async def test_oversized_requests_are_rejected(leader: NodeCaller) -> None:
     assert await leader.send("Write", bytes(MESSAGE_BYTES + 1)).code() is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
-async def test_invalid_requests_do_not_affect_concurrent_ones(site: Site, leader: NodeCaller) -> None:
+async def test_invalid_requests_do_not_affect_concurrent_ones(site: ClusterWithUsers, leader: NodeCaller) -> None:
     unknown_index = LookupRequest(database="north", index_name="missing", keys=[encode_key([1])], limit=1)
     invalid_requests = [
         ("Get", b"\xff"),
@@ -345,7 +347,7 @@ async def test_invalid_requests_do_not_affect_concurrent_ones(site: Site, leader
     assert {await get_reason(call) for call in valid_calls} == {"OK"}
 
 
-async def test_large_result_among_small_ones_is_complete(site: Site, leader: NodeCaller) -> None:
+async def test_large_result_among_small_ones_is_complete(site: ClusterWithUsers, leader: NodeCaller) -> None:
     numbers = [*range(PEOPLE), PEOPLE, *range(PEOPLE)]
     gets = [leader.send("Get", site.build_get(number)) for number in numbers]
     lookups = [leader.send("Lookup", build_lookup(number)) for number in numbers]
@@ -356,7 +358,7 @@ async def test_large_result_among_small_ones_is_complete(site: Site, leader: Nod
     assert decode_document(found_by_id[PEOPLE].body)["text"] == LARGE_TEXT
 
 
-async def test_callers_that_never_send_a_request_are_evicted(site: Site, leader: NodeCaller) -> None:
+async def test_callers_that_never_send_a_request_are_evicted(site: ClusterWithUsers, leader: NodeCaller) -> None:
     silent_calls = [leader.start_call(method) for method in METHODS * 2]
     endings = [asyncio.ensure_future(get_reason(call)) for call in silent_calls]
     await async_until(lambda: sum(ending.done() for ending in endings) >= len(endings) - LATE_REQUESTS)
@@ -368,7 +370,7 @@ async def test_callers_that_never_send_a_request_are_evicted(site: Site, leader:
     await asyncio.wait(endings)
 
 
-async def test_request_may_arrive_after_its_call(site: Site, leader: NodeCaller) -> None:
+async def test_request_may_arrive_after_its_call(site: ClusterWithUsers, leader: NodeCaller) -> None:
     call = leader.start_call("Get")
     await async_until(lambda: "late_requests" in read_pool_usage(leader.metrics))
     await call.write(site.build_get(3).SerializeToString())
@@ -376,7 +378,9 @@ async def test_request_may_arrive_after_its_call(site: Site, leader: NodeCaller)
     assert read_number((await call).records[0]) == 3
 
 
-async def test_cancelled_calls_end_without_affecting_concurrent_ones(site: Site, leader: NodeCaller) -> None:
+async def test_cancelled_calls_end_without_affecting_concurrent_ones(
+    site: ClusterWithUsers, leader: NodeCaller
+) -> None:
     earlier_cancellations = leader.count_requests("Write", "CANCELLED")
     with site.pause_followers():
         rounds = [[leader.send(*request) for request in site.build_requests().items()] for _ in range(10)]
@@ -388,7 +392,7 @@ async def test_cancelled_calls_end_without_affecting_concurrent_ones(site: Site,
     assert leader.count_requests("Write", "CANCELLED") == earlier_cancellations + 5
 
 
-async def test_deadline_ends_only_its_own_call(site: Site, leader: NodeCaller) -> None:
+async def test_deadline_ends_only_its_own_call(site: ClusterWithUsers, leader: NodeCaller) -> None:
     with site.pause_followers():
         hasty_calls = [leader.start_call("Get", timeout_s=0.5)]
         patient_calls = []
@@ -400,13 +404,15 @@ async def test_deadline_ends_only_its_own_call(site: Site, leader: NodeCaller) -
     assert {await get_reason(call) for call in patient_calls} == {"OK"}
 
 
-async def test_handler_knows_the_deadline(site: Site, leader: NodeCaller) -> None:
+async def test_handler_knows_the_deadline(site: ClusterWithUsers, leader: NodeCaller) -> None:
     """The node reports the cause shortly before the deadline. gRPC's own error would have no trailing metadata."""
     call = leader.send("Get", site.build_get(min_index=1 << 40), timeout_s=3)
     assert "grpc-status-details-bin" in dict(tuple(await call.trailing_metadata()))
 
 
-async def test_overload_by_one_user_is_refused_and_others_are_served(site: Site, leader: NodeCaller) -> None:
+async def test_overload_by_one_user_is_refused_and_others_are_served(
+    site: ClusterWithUsers, leader: NodeCaller
+) -> None:
     # This read waits for a log index that the cluster never reaches.
     endless_read = site.build_get(min_index=1 << 40)
     calls = [leader.send("Get", endless_read) for _ in range(MAX_REQUESTS)]
@@ -419,7 +425,9 @@ async def test_overload_by_one_user_is_refused_and_others_are_served(site: Site,
         call.cancel()
 
 
-async def test_follower_forwards_writes_with_the_rights_of_their_caller(site: Site, leader: NodeCaller) -> None:
+async def test_follower_forwards_writes_with_the_rights_of_their_caller(
+    site: ClusterWithUsers, leader: NodeCaller
+) -> None:
     async with NodeCaller(site, site.cluster.followers()[0]) as follower:
         allowed = [follower.send("Write", build_write()) for _ in range(10)]
         forbidden = [follower.send("Write", build_write(), user) for user in ("bob", "eve")]
@@ -432,7 +440,7 @@ async def test_follower_forwards_writes_with_the_rights_of_their_caller(site: Si
     leader.expected_calls["Write"] += len(allowed) + 1
 
 
-async def test_node_stops_cleanly_with_calls_in_flight(site: Site, leader: NodeCaller) -> None:
+async def test_node_stops_cleanly_with_calls_in_flight(site: ClusterWithUsers, leader: NodeCaller) -> None:
     endless_calls = [leader.start_call("Write"), leader.send("Get", site.build_get(min_index=1 << 40))]
     writes = {number: build_write(number=number) for number in itertools.islice(_unused_numbers, 20)}
     with site.pause_followers():

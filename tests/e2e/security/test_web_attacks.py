@@ -264,7 +264,7 @@ def odd_database(site: AttackedSite) -> str:
 
 
 def test_generated_addresses_and_fields_cause_no_script_error(site: AttackedSite, odd_database: str) -> None:
-    views = ["restore", "backups", "nodes", "cost", "snapshots", "repositories", "data", "query"]
+    views = ["restore", "backups", "nodes", "snapshots", "repositories", "data", "query"]
     sources = st.sampled_from([odd_database, f"{odd_database}@latest@default"])
     columns = st.builds(
         "SELECT {1} AS `{0}`, * FROM V".format, FIELD_NAMES, st.sampled_from(["1", "{'toString': 1}", "[]", "null"])

@@ -22,7 +22,7 @@ from quiesce_coordinator.config import parse_coordinator_config
 from quiesce_coordinator.health.heartbeats import Heartbeats
 from quiesce_coordinator.health.report import ask_coordinators
 from quiesce_coordinator.incidents import IncidentLog
-from quiesce_coordinator.policies.watch import PolicyWatch
+from quiesce_coordinator.scheduling.watch import PolicyWatch
 from quiesce_core.repository import open_repository
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.support.cluster.backups import BackupCluster

@@ -40,7 +40,7 @@ VIRTUAL_TIME = True
 every_kind = pytest.mark.parametrize("kind", ["backup", "recovery", "undo", "drill"])
 
 
-class Site:
+class GatedJobs:
     """A cluster whose jobs cannot end until `gate` is set."""
 
     def __init__(self, directory: Path) -> None:
@@ -89,7 +89,7 @@ def build_job(kind: str, **fields: Any) -> Job:
 
 @every_kind
 async def test_users_do_not_share_request_ids(tmp_path: Path, kind: str) -> None:
-    site = Site(tmp_path)
+    site = GatedJobs(tmp_path)
     site.gate.set()
     coordinator = await site.start_coordinator()
     job_ids = []
@@ -104,7 +104,7 @@ async def test_users_do_not_share_request_ids(tmp_path: Path, kind: str) -> None
 @every_kind
 @pytest.mark.parametrize("end", ["die", "stop", "goes on unaware"])
 async def test_next_coordinator_takes_over(tmp_path: Path, kind: str, end: str) -> None:
-    site = Site(tmp_path)
+    site = GatedJobs(tmp_path)
     # The lease never expires locally, so the coordinator learns of the takeover only from the cluster.
     old = await site.start_coordinator(ttl_ms=1 << 40)
     job_id = await old.jobs.start(build_job(kind))
@@ -142,7 +142,7 @@ async def test_next_coordinator_takes_over(tmp_path: Path, kind: str, end: str) 
 async def test_each_kind_has_its_rights(
     tmp_path: Path, kind: str, role: Any, databases: list[str], cancels: str
 ) -> None:
-    jobs = (await Site(tmp_path).start_coordinator()).jobs
+    jobs = (await GatedJobs(tmp_path).start_coordinator()).jobs
     service = JobsService(jobs)
     request = JobRequest(job_id=await jobs.start(build_job(kind)))
     CALLER.set(caller := Caller.from_user(User(roles=[role], databases=databases)))
@@ -163,7 +163,7 @@ async def test_each_kind_has_its_rights(
 
 @pytest.mark.parametrize("requester", ["", "other"], ids=["schedule", "other user"])
 async def test_backup_role_cannot_cancel_the_backups_of_others(tmp_path: Path, requester: str) -> None:
-    jobs = (await Site(tmp_path).start_coordinator()).jobs
+    jobs = (await GatedJobs(tmp_path).start_coordinator()).jobs
     job = build_job("backup")
     job.user = requester
     request = JobRequest(job_id=await jobs.start(job))
@@ -176,6 +176,6 @@ async def test_backup_role_cannot_cancel_the_backups_of_others(tmp_path: Path, r
 
 
 async def test_leader_loop_that_returns_ends_the_daemon(tmp_path: Path) -> None:
-    coordinator = await Site(tmp_path).start_coordinator()
+    coordinator = await GatedJobs(tmp_path).start_coordinator()
     with pytest.raises(AssertionError, match="returned unexpectedly"):
         await run_while_leading(coordinator.leadership, [AsyncMock()])

@@ -25,12 +25,11 @@ from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.v1 import policies_pb2
 from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JobState
 from quiesce_coordinator.cluster_state.job_store import MAX_ENDED_JOBS
-from quiesce_coordinator.jobs.backup import impact as impact_module
 from quiesce_coordinator.jobs.backup.steps import JobTimeouts
-from quiesce_coordinator.policies.policies import EVENT_LIMIT, BackupPolicy, PolicyEvent
-from quiesce_coordinator.upkeep import scheduler as scheduler_module
+from quiesce_coordinator.scheduling import scheduler as scheduler_module
+from quiesce_coordinator.scheduling.policies import EVENT_LIMIT, BackupPolicy, PolicyEvent
+from quiesce_coordinator.scheduling.scheduler import Scheduler
 from quiesce_coordinator.upkeep.results import UpkeepResults
-from quiesce_coordinator.upkeep.scheduler import Scheduler
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage.storage import format_manifest_name
 from tests.support.cluster.backups import BackupCluster
@@ -48,7 +47,6 @@ DEADLINES = JobTimeouts(
     lease_ms=30 * MINUTE,
     stall_ms=20 * MINUTE,
     recover_ms=MINUTE,
-    poll_ms=500,
     return_ms=MINUTE,
 )
 SPECS = [
@@ -130,7 +128,7 @@ async def simulate_week(
     leadership = leading.leadership
     jobs = leading.jobs
     policies = context.policies
-    scheduler = Scheduler(context, jobs, lambda *_: None)
+    scheduler = Scheduler(context.policies, context.repositories, jobs, context.clock, lambda *_: None)
     await cluster.async_client.create_database("shop")
     works = [asyncio.create_task(leadership.run()), asyncio.create_task(jobs.run_as_leader())]
     await jobs.ready.wait()
@@ -179,8 +177,6 @@ def quickly(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     # Polling can be rare, because policies do not change here and the scheduler still wakes when a run is due.
     monkeypatch.setattr(scheduler_module, "MAX_PAUSE_S", 1_800.0)
     monkeypatch.setattr(scheduler_module, "RETRY_PAUSE_S", 600.0)
-    # Sampling every second, as in production, would dominate the test's run time.
-    monkeypatch.setattr(impact_module, "PERIOD_S", 600.0)
     # The nodes share this process, and their lists of state changes would need more than a week to reach their limit.
     monkeypatch.setattr("quiesce_node.serving.gate.MAX_STATE_CHANGES", 8)
     logs = structlog.get_config()

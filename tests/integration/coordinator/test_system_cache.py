@@ -19,10 +19,10 @@ from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_STATE_SUCCEEDED, Job
 from quiesce_coordinator.cluster_state.documents import ConfirmedDocumentStore, DocumentStore, define_json_class
 from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.cluster_state.standbys import StandbyRosterStore
-from quiesce_coordinator.policies.store import PolicyStore
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.known_repositories import KnownRepositories
 from quiesce_coordinator.repositories.lineage import LineageChecker, LineageDecisions
+from quiesce_coordinator.scheduling.store import PolicyStore
 from quiesce_coordinator.upkeep.pruner import Pruner
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage.protection import Protection

@@ -32,7 +32,15 @@ from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.repository.storage.request_pool import RequestPool
 from tests.robustness.backup_histories.lineage_model import LineageModel
-from tests.robustness.backup_histories.world import RECORD_IDS, WINDOW_MS, Cluster, Records, Site, State, World
+from tests.robustness.backup_histories.world import (
+    RECORD_IDS,
+    WINDOW_MS,
+    BackupHistory,
+    Cluster,
+    DamageableObjects,
+    Records,
+    State,
+)
 
 _ROUTINE = {
     "write": 10,
@@ -64,7 +72,7 @@ def run_history(seed: int) -> Counter[str]:
     """Return how often each step and each answer has occurred. Raises AssertionError."""
     steps: list[str] = []
     with patch.object(archive_format, "GROUP_FILES", 3), _requests_without_threads():
-        world = World(seed)
+        world = BackupHistory(seed)
         # Swarm testing (Groce et al., 2012): without some kinds of faults, the others reach deeper.
         weights = _ROUTINE | {name: weight for name, weight in _FAULTS.items() if world.random.random() < 0.5}
         checkers = [_Checker(world, site) for site in world.sites]
@@ -107,7 +115,7 @@ def _requests_without_threads() -> AbstractContextManager[object]:
 
 
 class _Checker:
-    def __init__(self, world: World, site: Site) -> None:
+    def __init__(self, world: BackupHistory, site: DamageableObjects) -> None:
         self.world = world
         self.site = site
         self.lineages = LineageModel(world, site)

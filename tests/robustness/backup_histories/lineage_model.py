@@ -7,11 +7,11 @@ The model knows what really happened, and which objects a repository has. It rea
 from __future__ import annotations
 
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
-from tests.robustness.backup_histories.world import Cluster, Promotion, Site, World
+from tests.robustness.backup_histories.world import BackupHistory, Cluster, DamageableObjects, Promotion
 
 
 class LineageModel:
-    def __init__(self, world: World, site: Site) -> None:
+    def __init__(self, world: BackupHistory, site: DamageableObjects) -> None:
         self.world = world
         self.site = site
 

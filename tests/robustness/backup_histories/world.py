@@ -1,7 +1,7 @@
 """Clusters, clocks and two repositories. All that touches a repository is the product's code.
 
-The objects are in memory, and so are the records. The model is `Cluster.states`, `World.promotions`,
-and the notes of `Site`.
+The objects are in memory, and so are the records. The model is `Cluster.states`, `BackupHistory.promotions`,
+and the notes of `DamageableObjects`.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ RECORD_IDS = [(cluster, position) for cluster in (3, 4, 5) for position in (0, 1
 Records = dict[tuple[int, int], bytes]
 
 
-class Site(MemoryObjects):
+class DamageableObjects(MemoryObjects):
     """The objects of a repository, and which of them the history has damaged."""
 
     def __init__(self, name: str) -> None:
@@ -183,12 +183,12 @@ def _create_store() -> MemoryStore:
     return store
 
 
-class World:
+class BackupHistory:
     """Each public method without arguments is a step that a history can draw."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
-        self.sites = self.first, self.second = Site("first"), Site("second")
+        self.sites = self.first, self.second = DamageableObjects("first"), DamageableObjects("second")
         self.true_ms = START_MS
         self.node_error_ms = 0
         self.archiver_error_ms = 0
@@ -363,7 +363,7 @@ class World:
                 pruner.remove_expired_snapshot(repository, owner, constraints, decision.snapshot_id, kept_ids, now_ms)
         pruner.prune_change_files(repository, owner, now_ms)
 
-    def assess_window(self, site: Site, cluster: Cluster) -> WindowState:
+    def assess_window(self, site: DamageableObjects, cluster: Cluster) -> WindowState:
         """Assess a window as the coordinator of a cluster does. This is not a step."""
         key = site.location, cluster.timeline_id
         timeline = compute_window(site.repository).get_timeline(cluster.timeline_id)

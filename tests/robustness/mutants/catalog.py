@@ -529,7 +529,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a new index lacks the entries of a proposal that was lost",
         kill="pytest tests/integration/nodes/index_build/test_builder.py -k lost_step",
         where="quiesce_node.index_build.builder:IndexBuilder._propose_step",
-        changes={"await asyncio.sleep(ERROR_BACKOFF_S)": "return True"},
+        changes={"propose,\n": "lambda: asyncio.gather(propose(), return_exceptions=True),\n"},
     ),
     Mutant(
         "index-build-spreads-damage",
@@ -596,7 +596,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "a-dropped-copy-is-not-weaker",
         breaks="a policy file that lacks one line stops the offsite copies in silence",
         kill="pytest tests/integration/coordinator/schedule/test_weakening.py -k reaches_less",
-        where="quiesce_coordinator.policies.weakening:_compare_repositories",
+        where="quiesce_coordinator.scheduling.weakening:_compare_repositories",
         changes={"name not in new_names": "False"},
     ),
     Mutant(
@@ -949,7 +949,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "copy-ignores-slow-source",
         breaks="an interrupted copy loses six downloads on a slow link",
         kill="pytest tests/integration/core/repository/test_copying.py -k slow_link",
-        where="quiesce_core.repository.maintenance.copying:_copy_objects",
+        where="quiesce_core.repository.maintenance.copying:_ObjectCopier.__init__",
         changes={"Channel(min_window_bytes=0)": "Channel(min_window_bytes=1 << 40)"},
     ),
     Mutant(

@@ -34,7 +34,7 @@ _DAMAGE_WORDS = ("damaged", "diverged", "repair", "gap", "missing", "check-faile
 
 
 @dataclass
-class Site:
+class DurabilityRecord:
     """A cluster, with the writes, snapshots and archive position that it has reported as durable."""
 
     machine: Machine
@@ -100,7 +100,7 @@ class Site:
 
 
 @pytest.fixture
-def site(machine: Machine, tmp_path: Path) -> Iterator[Site]:
+def site(machine: Machine, tmp_path: Path) -> Iterator[DurabilityRecord]:
     # The small retention lets `write_bulk` trigger log compaction. With half the default lease, a replica returns to
     # service sooner after an interrupted backup.
     cluster = Cluster(tmp_path, node_options={"log-retention": "4MiB"}, coordinator_options={"lease": "15s"})
@@ -109,7 +109,7 @@ def site(machine: Machine, tmp_path: Path) -> Iterator[Site]:
     with cluster, cluster.client(timeout_s=5) as writer_client:
         with cluster.client() as client:
             make_database(client)
-        site = Site(machine, cluster, RecordingWriter(writer_client, first=0))
+        site = DurabilityRecord(machine, cluster, RecordingWriter(writer_client, first=0))
         site.writer.start()
         try:
             site.archived = ChangePosition.from_message(archiving.turn_on(cluster).restorable)
@@ -121,16 +121,16 @@ def site(machine: Machine, tmp_path: Path) -> Iterator[Site]:
             site.writer.join()
 
 
-def keep_writing(site: Site, held: list[Path]) -> None:
+def keep_writing(site: DurabilityRecord, held: list[Path]) -> None:
     """The application's writes cause the fsync."""
 
 
-def start_backup(site: Site, held: list[Path]) -> None:
+def start_backup(site: DurabilityRecord, held: list[Path]) -> None:
     with site.cluster.backups() as backups:
         backups.create()
 
 
-def write_bulk(site: Site, held: list[Path]) -> None:
+def write_bulk(site: DurabilityRecord, held: list[Path]) -> None:
     """Write up to 40 MB (100 records of 400 kB), enough to start new log segments and to compact the log."""
     with site.cluster.client(timeout_s=5) as client:
         client.create_database("bulk")
@@ -143,14 +143,14 @@ def write_bulk(site: Site, held: list[Path]) -> None:
                 client.database("bulk").write([create({"text": os.urandom(200_000).hex()}, class_name="Filler")])
 
 
-def start_state_transfer(site: Site, held: list[Path]) -> None:
+def start_state_transfer(site: DurabilityRecord, held: list[Path]) -> None:
     follower = site.cluster.nodes[site.cluster.followers()[0]]
     follower.kill()
     write_bulk(site, held)
     follower.start()
 
 
-def start_after_cut(site: Site, held: list[Path]) -> None:
+def start_after_cut(site: DurabilityRecord, held: list[Path]) -> None:
     site.cut_power()
     for node in site.cluster.nodes.values():
         node.start()
@@ -179,7 +179,11 @@ _CUTS = [
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("cause", "pattern", "number"), sample(_CUTS, len(_CUTS)))
 def test_cluster_loses_nothing(
-    site: Site, monitor: SyncMonitor, cause: Callable[[Site, list[Path]], None], pattern: str, number: int
+    site: DurabilityRecord,
+    monitor: SyncMonitor,
+    cause: Callable[[DurabilityRecord, list[Path]], None],
+    pattern: str,
+    number: int,
 ) -> None:
     with monitor.hold(pattern, number) as held:
         cause(site, held)

@@ -12,7 +12,7 @@ from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.text import clock_ms
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
 from quiesce.v1.records_pb2 import WriteRequest
-from quiesce_node.notifier import Notifier
+from quiesce_core.base.waiting import Notifier
 from quiesce_node.raft.node import ConsensusStatus, PeerProgress
 from quiesce_node.raft.peers import DiskState
 from quiesce_node.raft.timing import BarrierTimer

@@ -22,7 +22,7 @@ from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
 from quiesce.v1 import changes_pb2_grpc, databases_pb2_grpc, node_pb2_grpc, records_pb2_grpc
 from quiesce.v1.node_pb2 import CheckpointPosition, DiskLatency, ScrubStatus
-from quiesce_core.server.measurements import ClientLatencies
+from quiesce_core.server.measurements import ClientTraffic
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_node.api.changes import ChangesService
 from quiesce_node.api.databases import DatabasesService
@@ -93,13 +93,13 @@ class NodeServices(Services):
             max_scans=64,
         )
         clock = LogClock(consensus.peers.get_quorum_time_ms, time.monotonic)
-        latencies = ClientLatencies()
+        traffic = ClientTraffic()
         # Otherwise the clock starts at 0 if no virtual time passes before the first command.
         clock.observe(clock_ms())
         proposals = self._proposals = build_proposer(consensus, clock, lambda: state.level)
         reads = ViewProvider(consensus, state)
         scheduler = ReadScheduler(calls, _InlineExecutor())
-        records = RecordsService(calls, reads, proposals, scheduler, latencies, scan_stall_s=_STALL_S, authorizer=None)
+        records = RecordsService(calls, reads, proposals, scheduler, traffic, scan_stall_s=_STALL_S, authorizer=None)
         databases = DatabasesService(calls, reads, proposals, scheduler)
         changes = ChangesService(
             calls, consensus, state, proposals, scheduler, get_limit_bytes=lambda: CHANGE_LOG_BYTES, stall_s=_STALL_S
@@ -109,12 +109,12 @@ class NodeServices(Services):
         database_recovery_pb2_grpc.add_DatabaseRecoveryServicer_to_server(databases, self.grpc)
         changes_pb2_grpc.add_ChangesServicer_to_server(changes, self.grpc)
         change_log_pb2_grpc.add_ChangeLogServicer_to_server(changes, self.grpc)
-        node = self._build_node_service(lineage, calls, latencies)
+        node = self._build_node_service(lineage, calls, traffic)
         node_pb2_grpc.add_NodeServicer_to_server(node, self.grpc)
         checkpoints_pb2_grpc.add_CheckpointsServicer_to_server(node, self.grpc)
         node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(node, self.grpc)
 
-    def _build_node_service(self, lineage: Lineage, calls: ClientCalls, latencies: ClientLatencies) -> NodeService:
+    def _build_node_service(self, lineage: Lineage, calls: ClientCalls, traffic: ClientTraffic) -> NodeService:
         state = self._state
         data = self._data
         node_id = self._state.node_id
@@ -149,7 +149,7 @@ class NodeServices(Services):
             serving_control=self._control,
             calls=calls,
             workers=self._workers,
-            latencies=latencies,
+            traffic=traffic,
             watermark=watermark,
             compactor=Compactor(state.store, data, watermark, Ballast(data.ballast, 0), calls.scans),
             get_scrub_status=ScrubStatus,

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import msgspec
 
-from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.repositories.access import Repositories
+from quiesce_coordinator.scheduling.policies import BackupPolicy
 from quiesce_coordinator.upkeep.copier import Copier
 from quiesce_coordinator.upkeep.queue import WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor

@@ -10,7 +10,7 @@ from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, Member, NodeStatus
 from quiesce_coordinator.health.conditions import Condition
 from quiesce_coordinator.health.rules import find_conditions
 from quiesce_coordinator.health.state import HealthState
-from quiesce_coordinator.policies.policies import BackupPolicy, RunKind
+from quiesce_coordinator.scheduling.policies import BackupPolicy, RunKind
 from tests.support.coordinator.specs import make_spec
 
 NOW_MS = 20_000 * DAY_MS

@@ -8,6 +8,7 @@ import itertools
 import random
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
+from random import seed as seed_jitter
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -16,7 +17,7 @@ from quiesce import errors
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import NoCheckpoint, QuiesceError, SnapshotWorkerFailed
 from quiesce.internal.v1.change_log_pb2 import SystemState
-from quiesce.internal.v1.checkpoints_pb2 import ContentIdProgress, GetClientLatencyResponse, SnapshotProgress
+from quiesce.internal.v1.checkpoints_pb2 import ContentIdProgress, SnapshotProgress
 from quiesce.records import RID
 from quiesce.rpc.conversion import to_model
 from quiesce.v1 import node_pb2
@@ -54,7 +55,7 @@ MANIFEST = SimpleNamespace(
 )
 
 
-class World:
+class SimulatedBackup:
     """The cluster, the repository, the document of the job, and the faults of one seed."""
 
     def __init__(self, seed: int) -> None:
@@ -184,6 +185,8 @@ class World:
     def run(self) -> None:
         """Run the backup to its end, and check the invariants."""
         self.loop.set_exception_handler(lambda _, context: self.violations.append(str(context)))
+        # The jitter of retries must follow from the seed too.
+        seed_jitter(self.random.random())
         with (
             # The wall clock jumps about; nothing may depend on it.
             patch(
@@ -248,7 +251,7 @@ class Coordinator:
     expected_protection = Protection()
     cluster_id = "c1"
 
-    def __init__(self, world: World, start_delay_s: float) -> None:
+    def __init__(self, world: SimulatedBackup, start_delay_s: float) -> None:
         self.world = world
         self.admin = self.system = self.known = self
         # The leases that it was told of and has not tried to release.
@@ -358,10 +361,6 @@ class Coordinator:
     async def status(self, node_id: int, **_: object) -> Any:
         self._observe_step()
         return await self.world.call(lambda: to_model(self._build_status(node_id)))
-
-    async def get_client_latency(self, *_: object, **__: object) -> GetClientLatencyResponse:
-        # A measurement is no progress of the backup.
-        return GetClientLatencyResponse(seconds=1)
 
     async def transfer_leadership(self, _to: int) -> Any:
         def transfer() -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -20,10 +21,11 @@ from quiesce_coordinator.jobs.backup.backup_handler import BackupHandler, build_
 from quiesce_coordinator.jobs.backup.steps import JobTimeouts
 from quiesce_coordinator.jobs.manager import JobHandler, JobManager
 from quiesce_coordinator.jobs.runner import JobRunner
-from quiesce_coordinator.policies.store import PolicyStore
-from quiesce_coordinator.policies.watch import PolicyWatch
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageChecker
+from quiesce_coordinator.scheduling.scheduler import find_job_policy
+from quiesce_coordinator.scheduling.store import PolicyStore
+from quiesce_coordinator.scheduling.watch import PolicyWatch
 from quiesce_coordinator.upkeep.pruner import Pruner
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
@@ -42,7 +44,7 @@ from quiesce_core.snapshot.pages import PageTable, compute_table_content_id
 from quiesce_node.levels import LEVEL
 from tests.support.cluster import InProcessCluster
 
-POLICY = JobTimeouts(lease_ms=3_000, stall_ms=2_000, recover_ms=1_500, poll_ms=50, return_ms=500)
+POLICY = JobTimeouts(lease_ms=3_000, stall_ms=2_000, recover_ms=1_500, return_ms=500)
 
 
 NOTHING = compute_table_content_id(PageTable([], [], []))
@@ -156,7 +158,7 @@ class LeadingJobs:
             JobStore(client, JOB_KIND_BACKUP),
             self.snapshots,
             make_lineage_checker(cluster),
-            PolicyStore(client),
+            partial(find_job_policy, PolicyStore(client)),
             timeouts,
         )
         self.jobs = JobManager(

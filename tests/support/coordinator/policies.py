@@ -16,8 +16,8 @@ from quiesce.v1.jobs_pb2 import JobState
 from quiesce_coordinator.api.jobs import BackupsService, JobsService
 from quiesce_coordinator.api.policies import PoliciesService
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle
+from quiesce_coordinator.scheduling.scheduler import Scheduler
 from quiesce_coordinator.upkeep.queue import WorkQueue
-from quiesce_coordinator.upkeep.scheduler import Scheduler
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.parts import LeadingJobs, make_context
@@ -60,7 +60,13 @@ class Coordinator:
         self.policies = context.policies
         self.incidents = context.incidents
         self.published = list[str]()
-        self.scheduler = Scheduler(context, self.jobs, lambda policy_name, _: self.published.append(policy_name))
+        self.scheduler = Scheduler(
+            context.policies,
+            context.repositories,
+            self.jobs,
+            context.clock,
+            lambda policy_name, _: self.published.append(policy_name),
+        )
         self.service = PoliciesService(context, WorkQueue(context), self.scheduler, admit=nullcontext)
         self.dead = False
 

@@ -9,7 +9,7 @@ import msgspec
 
 from quiesce.client.coordinator.snapshots import AsyncSnapshots
 from quiesce.text import DAY_MS
-from quiesce_coordinator.policies.policies import BackupPolicy, CopyState
+from quiesce_coordinator.scheduling.policies import BackupPolicy, CopyState
 from quiesce_coordinator.upkeep.queue import WorkQueue
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot.manifest import ManifestPosition, decode_manifest

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from quiesce.v1.policies_pb2 import PolicySpec, Schedule
-from quiesce_coordinator.policies.spec import normalize_spec
+from quiesce_coordinator.scheduling.spec import normalize_spec
 
 
 def make_spec(name: str = "nightly", *, drill: dict[str, Any] | None = None, **fields: Any) -> PolicySpec:

@@ -30,7 +30,7 @@ from quiesce_core.snapshot.manifest import Takeover
 from quiesce_node.levels import LEVEL
 from quiesce_node.offline.restore import restore_node
 from tests.support.cluster.database import NAME
-from tests.support.core.site import ADA, BOB, CY, Site
+from tests.support.core.site import ADA, BOB, CY, BackedUpDatabase
 from tests.support.nodes import entries
 from tests.support.nodes.changes import read_changes, set_change_log
 from tests.support.nodes.entries import Replica
@@ -39,7 +39,7 @@ from tests.support.nodes.standby import promote
 START_MS = 1_700_000_000_000
 
 
-class ArchivedSite(Site):
+class ArchivedSite(BackedUpDatabase):
     """`between_writes` is called before each write but the first of a statement."""
 
     def __init__(self, directory: Path, level: int = LEVEL) -> None:

@@ -66,7 +66,7 @@ def recover_whole(
     return cluster.run_with_client(lambda client: recover_database(client, point, request, attempt))
 
 
-class Site(SqlDatabase):
+class BackedUpDatabase(SqlDatabase):
     """The database `people`, and a repository for its snapshots."""
 
     def __init__(self, directory: Path) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 from quiesce.v1 import records_pb2
 from quiesce.v1.records_pb2 import RecordId
-from quiesce_core.server.measurements import ClientLatencies
+from quiesce_core.server.measurements import ClientTraffic
 from quiesce_core.server.shares import AdmissionController
 from quiesce_node.api.records import RecordsService
 from quiesce_node.api.views import ReadScheduler
@@ -82,10 +82,10 @@ class FakeRecordsNode:
         )
         reads: Any = self
         proposals: Any = None
-        latencies = ClientLatencies()
+        traffic = ClientTraffic()
         self.scheduler = ReadScheduler(self.calls, threads)
         self.service: Any = RecordsService(
-            self.calls, reads, proposals, self.scheduler, latencies, scan_stall_s=stall_s, authorizer=None
+            self.calls, reads, proposals, self.scheduler, traffic, scan_stall_s=stall_s, authorizer=None
         )
 
     async def open_view(self, *_: object, **_options: object) -> StoreView:

@@ -8,7 +8,7 @@ from typing import Any
 from quiesce.errors import NoLeader, NotLeader, QuiesceError
 from quiesce.internal.v1.peer_pb2 import DivergedNodes
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, ReplicaLease, StateTransferStatus
-from quiesce_node.notifier import Notifier
+from quiesce_core.base.waiting import Notifier
 from quiesce_node.raft import ConsensusStatus, PeerProgress
 from quiesce_node.raft.peers import DiskState, Peers
 from quiesce_node.serving.leadership import NodeLeadership

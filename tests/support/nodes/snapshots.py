@@ -21,7 +21,11 @@ from quiesce.v1.databases_pb2 import DATABASE_STATE_ONLINE, Database, RecordClus
 from quiesce_core._native import record_hash
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, open_repository
-from quiesce_core.repository.maintenance.garbage import WriterLease, find_unreusable_objects, find_writer_start_ms
+from quiesce_core.repository.maintenance.garbage import (
+    WriterRegistration,
+    find_unreusable_objects,
+    find_writer_start_ms,
+)
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.storage import BALLAST_FILE
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
@@ -160,7 +164,7 @@ def take_snapshot(
     opened = repository if isinstance(repository, Repository) else open_repository(repository, create=True)
     at = ManifestPosition(store.term, store.index, 1_700_000_000_000, 5)
     names = databases or tuple(database.name for database in store.list_databases())
-    WriterLease(opened, writer_id or snapshot_id, clock_ms)
+    WriterRegistration(opened, writer_id or snapshot_id, clock_ms)
     known = find_reusable_content(
         opened,
         cluster_id,

@@ -25,7 +25,7 @@ from quiesce_core.repository import Repository, markers, open_repository
 from quiesce_core.repository.maintenance.garbage import (
     ABANDONED_MS,
     WRITER_TTL_MS,
-    WriterLease,
+    WriterRegistration,
     collect_garbage,
     find_unreusable_objects,
 )
@@ -93,7 +93,7 @@ def keep_policy_snapshot(repository: Repository) -> Callable[[RemovalContext], N
     )
 
 
-class World:
+class SteppedRepository:
     def __init__(self, address: str, seed: int) -> None:
         self.random = random.Random(seed)
         self.repository = open_repository(address, create=True)
@@ -162,7 +162,7 @@ class World:
         started = self.now
 
         def work(repository: Repository) -> None:
-            writing = WriterLease(repository, snapshot_id, lambda: self.now)
+            writing = WriterRegistration(repository, snapshot_id, lambda: self.now)
             log_position = ManifestPosition(store.term, store.index, self.now, 5)
             known = find_reusable_content(
                 repository, "c1", log_position, ["d"], lambda _: None, find_unreusable_objects(repository)

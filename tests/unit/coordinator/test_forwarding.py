@@ -13,7 +13,7 @@ from quiesce.rpc.credentials import Credentials
 from quiesce.text import clock_ms
 from quiesce.v1.policies_pb2 import CreatePolicyRequest, Policy
 from quiesce_coordinator.api.forwarding import LeaderForwarder
-from quiesce_coordinator.cluster_state.leadership import LEASE_NAME, LeaderLease, Leadership
+from quiesce_coordinator.cluster_state.leadership import LEASE_NAME, CoordinatorLease, Leadership
 
 LEADER = "first:7100"
 
@@ -21,13 +21,13 @@ LEADER = "first:7100"
 async def run_policy_during_takeover(successor_address: str, answer_s: float) -> Any:
     """Forward a call to a leader that answers after `answer_s`. Meanwhile, the follower learns of a new term."""
     leadership = Leadership(mock.Mock(), holder="follower", address="follower:7100", clock_ms=clock_ms)
-    leadership._leader = LeaderLease(LEASE_NAME, "old process", LEADER, 1, 0)  # noqa: SLF001
+    leadership._leader = CoordinatorLease(LEASE_NAME, "old process", LEADER, 1, 0)  # noqa: SLF001
 
     async def refuse(_request: object, _context: object) -> None:
         raise leadership.build_not_leading_error()
 
     async def answer_late(*_arguments: object) -> Policy:
-        leadership._leader = LeaderLease(LEASE_NAME, "new process", successor_address, 2, 0)  # noqa: SLF001
+        leadership._leader = CoordinatorLease(LEASE_NAME, "new process", successor_address, 2, 0)  # noqa: SLF001
         await asyncio.sleep(answer_s)
         return Policy(paused=True)
 

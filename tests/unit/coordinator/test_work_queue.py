@@ -19,7 +19,7 @@ from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_coordinator.health.conditions import ConditionKind
 from quiesce_coordinator.health.metrics import build_metrics
 from quiesce_coordinator.health.state import HealthState
-from quiesce_coordinator.policies.timetable import RunRetry
+from quiesce_coordinator.scheduling.timetable import RunRetry
 from quiesce_coordinator.upkeep.queue import (
     MAX_POSTPONED_MS,
     PLAN_INTERVAL_S,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from quiesce.internal.v1.peer_pb2 import Command, CompareReplicas
-from quiesce_node.notifier import Notifier, Subscription, subscribe
+from quiesce_core.base.waiting import Notifier, Subscription, subscribe
 from tests.support.nodes.entries import (
     Replica,
     acquire_backup_lease,

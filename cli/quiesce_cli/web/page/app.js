@@ -5,7 +5,6 @@ import {
   CopyableCommand, Message, StatusIcon, Time, fetchJson, formatDuration, getLevel, timeZone, usePolling,
 } from "./common.js";
 import { BackupsView } from "./backups.js";
-import { CostView } from "./cost.js";
 import { DatabaseView, QueryView } from "./data.js";
 import { HistoryView } from "./history.js";
 import { NodesView } from "./nodes.js";
@@ -18,7 +17,6 @@ const VIEWS = {
   backups: { title: "Backups", view: BackupsView },
   history: { title: "History", view: HistoryView },
   nodes: { title: "Nodes", view: NodesView },
-  cost: { title: "Backup cost", view: CostView },
   snapshots: { title: "Snapshots", view: SnapshotsView },
   repositories: { title: "Repositories", view: RepositoriesView },
   data: { title: "Data", view: DatabaseView },

@@ -153,10 +153,7 @@ const Schedules = ({ schedules, hidden }) => html`
   ${hidden > 0 && html`<p class="facts">${hidden} more policies: <code>quiesce policies</code></p>`}`;
 
 const JobRow = ({ job }) => html`<tr>
-  <th scope="row">${job.ended_ms
-    ? html`<a href=${`#/cost/${encodeURIComponent(job.id)}`} title="Steps and cost">
-      <${Time} unixMs=${job.started_ms} withSeconds withoutAge /></a>`
-    : html`<${Time} unixMs=${job.started_ms} withSeconds withoutAge />`}${" "}<${Origin} of=${job} />
+  <th scope="row"><${Time} unixMs=${job.started_ms} withSeconds withoutAge />${" "}<${Origin} of=${job} />
     <code class="id">${job.id}</code></th>
   <td><${JobState} state=${job.state} />${job.state === "failed" && html`<${Details} text=${job.error} />`}
     ${job.waiting_for && html`<small class="reason">waiting for ${job.waiting_for}</small>`}</td>

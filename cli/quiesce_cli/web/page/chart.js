@@ -4,7 +4,7 @@ import { html, useEffect, useLayoutEffect, useRef, useState } from "./vendor/pre
 import { formatNumber } from "./common.js";
 
 const HEIGHT = 220;
-// The margins in pixels for the y axis and for the last time label. They must match `.steps` in page.css.
+// The margins in pixels for the y axis and for the last time label.
 const Y_AXIS_WIDTH = 64;
 const RIGHT_PADDING = 26;
 // The dash and gap lengths in pixels, by CSS line style.
@@ -36,21 +36,21 @@ function shadePeriods(plot, periods) {
 
 /** Build the uPlot options. `getProperties` returns the latest TimeChart properties, which change between draws. */
 function buildOptions(getProperties, width) {
-  const { lines, unit = "", withPoints = false, withLegend = false } = getProperties();
+  const { lines } = getProperties();
   const axis = { stroke: getColour("--soft"), grid: { stroke: getColour("--line"), width: 1 }, ticks: { show: false } };
   return {
     width,
     height: HEIGHT,
     padding: [10, RIGHT_PADDING, 0, 0],
-    cursor: { show: withLegend, drag: { x: false, y: false } },
-    legend: { show: withLegend },
+    cursor: { show: false },
+    legend: { show: false },
     scales: {
       x: { range: () => [getProperties().startMs / 1000, getProperties().endMs / 1000] },
       y: { range: (_, __, top) => [0, (top || 1) * 1.15] },
     },
     axes: [
       { ...axis, size: 30, space: 80, values: "{HH}:{mm}:{ss}" },
-      { ...axis, size: Y_AXIS_WIDTH, values: (_, ticks) => ticks.map((tick) => `${formatNumber(tick)}${unit}`) },
+      { ...axis, size: Y_AXIS_WIDTH, values: (_, ticks) => ticks.map((tick) => formatNumber(tick)) },
     ],
     series: [
       { value: "{HH}:{mm}:{ss}" },
@@ -59,7 +59,7 @@ function buildOptions(getProperties, width) {
         stroke: getColour(colour),
         width: 2,
         dash: DASHES[style].map((pixels) => pixels * devicePixelRatio),
-        points: { show: withPoints, size: 5 },
+        points: { show: false },
       })),
     ],
     hooks: { drawClear: [(plot) => shadePeriods(plot, getProperties().shadedPeriods ?? [])] },

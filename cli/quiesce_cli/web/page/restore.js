@@ -31,7 +31,7 @@ function describeProtection({ protection }) {
 const BackupRun = ({ run, commands }) => html`<li>
   <p><${StatusIcon} status=${run.state} /> <${Time} unixMs=${run.at_ms} />, ${STATE_LABELS[run.state]}
     ${run.state === "running" ? html` <a href="#/backups">progress</a>`
-      : run.job_id && html` <a href=${`#/cost/${encodeURIComponent(run.job_id)}`}>steps and cost</a>`}</p>
+      : run.job_id && html` (job <code>${run.job_id}</code>)`}</p>
   <${Details} text=${run.error} />
   <${CopyableCommand} text=${commands[run.snapshot_id]} />
 </li>`;

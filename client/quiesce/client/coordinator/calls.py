@@ -17,6 +17,7 @@ from random import Random
 from typing import Any, BinaryIO, TypeVar
 
 from quiesce import clocks
+from quiesce.backoff import POLL_S
 from quiesce.client.connections import ConnectionPool, build_selector
 from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_server_lost
 from quiesce.client.watchdog import HEALTH_CHECK, Watchdog
@@ -42,7 +43,6 @@ from quiesce.text import format_duration
 ModelT = TypeVar("ModelT", bound=Model[Any])
 _log = logging.getLogger(__name__)
 
-_RETRY_PAUSE_S = 0.3
 _OUTAGE_REPORT_INTERVAL_S = 30.0
 _CHUNK_BYTES = 1 << 20
 # These errors suggest that another coordinator may now be the leader.
@@ -64,7 +64,7 @@ class _RepositoryOutage:
         if now_s - self._reported_s >= _OUTAGE_REPORT_INTERVAL_S:
             self._reported_s = now_s
             _log.warning("%s Retrying for another %s.", error.message(), format_duration(self._deadline_s - now_s))
-        await asyncio.sleep(_RETRY_PAUSE_S)
+        await asyncio.sleep(POLL_S)
         return True
 
 

@@ -9,6 +9,7 @@ import uuid
 from collections.abc import AsyncGenerator, AsyncIterator
 
 from quiesce import clocks, models
+from quiesce.backoff import POLL_S
 from quiesce.client.calls import fetch_pages
 from quiesce.client.coordinator.calls import COORDINATOR_LOST, ServiceClient
 from quiesce.client.retries import is_unanswered
@@ -18,8 +19,6 @@ from quiesce.records.arguments import Duration
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import RpcCall
 from quiesce.v1.jobs_pb2 import JOB_STATE_QUEUED, JOB_STATE_RUNNING, Job, JobEvent, JobKind, JobProgress
-
-_REWATCH_PAUSE_S = 0.5
 
 
 def is_unfinished(job: Job) -> bool:
@@ -273,7 +272,7 @@ class AsyncJobClient(ServiceClient):
             except QuiesceError as error:
                 # A job also survives a brief cluster outage, during which the coordinator cannot read its state.
                 is_transient = isinstance(error, COORDINATOR_LOST) or error.retryable or is_unanswered(error)
-                has_waited_too_long = clocks.monotonic() + _REWATCH_PAUSE_S >= deadline_s
+                has_waited_too_long = clocks.monotonic() + POLL_S >= deadline_s
                 if not running_job_id or not is_transient or has_waited_too_long:
                     # Report that the job is still running. If all coordinators are lost, keep the original error,
                     # because it shows callers where the problem is.
@@ -281,7 +280,8 @@ class AsyncJobClient(ServiceClient):
                     change = f"Job {running_job_id} was started and is still running"
                     with wrap_errors_after_change(change, has_changed=job_continues):
                         raise
-                await asyncio.sleep(_REWATCH_PAUSE_S)
+                # A fixed pause suffices, because `send` backs off while no coordinator responds.
+                await asyncio.sleep(POLL_S)
                 call = rpc.Jobs.Watch(kind=self._kind, job_id=running_job_id)
 
 

@@ -16,6 +16,7 @@ from dataclasses import replace
 from typing import Any, Self, TypeVar, cast
 
 from quiesce import clocks
+from quiesce.backoff import POLL_S, choose_pause_s
 from quiesce.client.results import WrittenRecord
 from quiesce.client.sql.statements import (
     ClientDatabase,
@@ -31,7 +32,7 @@ from quiesce.records import RID, CommandResult, Record, Row, arguments
 from quiesce.records.arguments import SqlParameters
 from quiesce.sql.execution import StatementResult, WriteStatement
 from quiesce.sql.public_results import convert_result, convert_row
-from quiesce.sql.record_writes import CONFLICTS, choose_backoff_s
+from quiesce.sql.record_writes import CONFLICTS
 from quiesce.sql.rows import SqlRow
 from quiesce.sql.scripts import ScriptSession
 from quiesce.sql.syntax import Begin, Commit, Let, Select
@@ -458,6 +459,7 @@ def run_transaction(
                     cast("Any", result).close()
                     raise arguments.build_argument_error("function", "a function without `async` or `yield`", function)
         except NotApplied as error:
+            # The retries are a loop of their own, because each attempt needs a new transaction.
             time.sleep(retries.choose_pause_s(transaction, error))
         else:
             return cast("Result", _insert_final_ids(result, transaction, set()))
@@ -477,6 +479,7 @@ async def run_async_transaction(
                     raise arguments.build_argument_error("function", "an `async def` function", function)
                 result = await pending
         except NotApplied as error:
+            # The retries are a loop of their own, because each attempt needs a new transaction.
             await asyncio.sleep(retries.choose_pause_s(transaction._transaction, error))  # noqa: SLF001  one module
         else:
             return cast("Result", _insert_final_ids(result, transaction, set()))
@@ -497,7 +500,7 @@ class _TransactionRetries:
         may_retry = error is transaction._conflict or isinstance(error, TransactionAborted)  # noqa: SLF001  one module
         if may_retry and isinstance(error, DuplicateKey):
             may_retry = self._key_conflicts.register_conflict(error)
-        pause_s = choose_backoff_s(self._retry_count)
+        pause_s = choose_pause_s(self._retry_count, POLL_S)
         if not may_retry or clocks.monotonic() + pause_s >= self._deadline_s:
             raise error
         self._retry_count += 1

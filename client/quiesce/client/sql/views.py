@@ -145,8 +145,8 @@ class NodeView:
         request: Request,
         timeout_s: float,
     ) -> Response:
-        return await self._calls.connections.call_unary(
-            self._route.address,
+        return await self._calls.connections.send_unary(
+            self._calls.connections.get_connection(self._route.address),
             self._route.pin(select_method),
             request,
             _OPERATION,

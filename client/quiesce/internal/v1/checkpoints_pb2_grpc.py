@@ -77,11 +77,6 @@ class CheckpointsStub(object):
                 request_serializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.RecordVerificationRequest.SerializeToString,
                 response_deserializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.RecordVerificationResponse.FromString,
                 _registered_method=True)
-        self.GetClientLatency = channel.unary_unary(
-                '/quiesce.internal.v1.Checkpoints/GetClientLatency',
-                request_serializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.GetClientLatencyRequest.SerializeToString,
-                response_deserializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.GetClientLatencyResponse.FromString,
-                _registered_method=True)
 
 
 class CheckpointsServicer(object):
@@ -152,13 +147,6 @@ class CheckpointsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def GetClientLatency(self, request, context):
-        """Returns the latencies of client calls on this node over the last few seconds.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_CheckpointsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -201,11 +189,6 @@ def add_CheckpointsServicer_to_server(servicer, server):
                     servicer.RecordVerification,
                     request_deserializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.RecordVerificationRequest.FromString,
                     response_serializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.RecordVerificationResponse.SerializeToString,
-            ),
-            'GetClientLatency': grpc.unary_unary_rpc_method_handler(
-                    servicer.GetClientLatency,
-                    request_deserializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.GetClientLatencyRequest.FromString,
-                    response_serializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.GetClientLatencyResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -426,33 +409,6 @@ class Checkpoints(object):
             '/quiesce.internal.v1.Checkpoints/RecordVerification',
             quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.RecordVerificationRequest.SerializeToString,
             quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.RecordVerificationResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def GetClientLatency(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quiesce.internal.v1.Checkpoints/GetClientLatency',
-            quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.GetClientLatencyRequest.SerializeToString,
-            quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.GetClientLatencyResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -65,8 +65,6 @@ class CheckpointsStub:
     """Leader only. Records which replicas differ from the majority. Rejected with CLUSTER_DEGRADED if no voter would be
     left to serve reads.
     """
-    GetClientLatency: _grpc.UnaryUnaryMultiCallable[_checkpoints_pb2.GetClientLatencyRequest, _checkpoints_pb2.GetClientLatencyResponse]
-    """Returns the latencies of client calls on this node over the last few seconds."""
 
 @_typing.type_check_only
 class CheckpointsAsyncStub(CheckpointsStub):
@@ -104,8 +102,6 @@ class CheckpointsAsyncStub(CheckpointsStub):
     """Leader only. Records which replicas differ from the majority. Rejected with CLUSTER_DEGRADED if no voter would be
     left to serve reads.
     """
-    GetClientLatency: _aio.UnaryUnaryMultiCallable[_checkpoints_pb2.GetClientLatencyRequest, _checkpoints_pb2.GetClientLatencyResponse]  # type: ignore[assignment]
-    """Returns the latencies of client calls on this node over the last few seconds."""
 
 class CheckpointsServicer(metaclass=_abc_1.ABCMeta):
     """The backup steps that run on nodes: see docs/how-backups-work.md. Offered by every node, even while it is drained.
@@ -188,13 +184,5 @@ class CheckpointsServicer(metaclass=_abc_1.ABCMeta):
         """Leader only. Records which replicas differ from the majority. Rejected with CLUSTER_DEGRADED if no voter would be
         left to serve reads.
         """
-
-    @_abc_1.abstractmethod
-    def GetClientLatency(
-        self,
-        request: _checkpoints_pb2.GetClientLatencyRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_checkpoints_pb2.GetClientLatencyResponse, _abc.Awaitable[_checkpoints_pb2.GetClientLatencyResponse]]:
-        """Returns the latencies of client calls on this node over the last few seconds."""
 
 def add_CheckpointsServicer_to_server(servicer: CheckpointsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

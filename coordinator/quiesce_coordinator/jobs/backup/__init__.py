@@ -3,7 +3,7 @@
 The path from the gRPC call to the manifest:
 
 1. `BackupsService.Create` (api/jobs.py) passes a new job to `JobManager.start` (jobs/manager.py).
-   The scheduler (upkeep/scheduler.py) passes the same kind of job.
+   The scheduler (scheduling/scheduler.py) passes the same kind of job.
 2. The manager has `BackupHandler` (backup_handler.py) validate the request (request.py), and stores the job in the
    cluster. A `JobRunner` (jobs/runner.py) then calls `BackupHandler.run`, which waits for its turn (queue.py).
 3. `run_backup` (attempt.py) calls `BackupAttempt.run`, and retries it after failures.

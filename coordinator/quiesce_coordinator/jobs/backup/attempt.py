@@ -37,6 +37,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, TypeVar
 
 from quiesce import errors
+from quiesce.backoff import POLL_S, SLOW_POLL_S
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import (
     BackupCancelled,
@@ -62,7 +63,6 @@ from quiesce.v1.node_pb2 import SERVING_STATE_BACKUPS_ONLY, CheckpointPosition, 
 from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.jobs.backup import cluster
 from quiesce_coordinator.jobs.backup.history import build_criteria
-from quiesce_coordinator.jobs.backup.impact import ImpactTracker, LatencyMonitor, build_manifest_impact, describe_impact
 from quiesce_coordinator.jobs.backup.lease import BackupLease, is_own_lease, release_own_lease
 from quiesce_coordinator.jobs.backup.replicas import (
     ClusterSurvey,
@@ -73,6 +73,7 @@ from quiesce_coordinator.jobs.backup.replicas import (
 )
 from quiesce_coordinator.jobs.backup.request import build_origin_fields
 from quiesce_coordinator.jobs.backup.steps import BackupStep, JobTimeouts
+from quiesce_coordinator.jobs.backup.summary import build_manifest_impact
 from quiesce_coordinator.jobs.backup.workers import confirm_with_replicas, upload_pages
 from quiesce_coordinator.jobs.backup.writer import JobWriter
 from quiesce_coordinator.jobs.manager import generate_id
@@ -80,6 +81,7 @@ from quiesce_coordinator.jobs.results import build_failure
 from quiesce_coordinator.jobs.runner import JobCancelled, JobRunner
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle, SnapshotOrigin
 from quiesce_coordinator.repositories.lineage import LineageChecker
+from quiesce_core.base.waiting import retry
 from quiesce_core.server.daemon_client import DaemonAdmin
 from quiesce_core.server.system_cache import RECENT_READ_S, share_validation
 
@@ -307,9 +309,9 @@ class BackupAttempt:
         if replica.is_leader and replica.needs_drain:
             await self._run_step(BackupStep.LEADERSHIP, self._transfer_leadership(), timeouts.leadership_ms)
 
-        async with self._hold_lease() as tracker:
+        async with self._hold_lease():
             position = await self._run_step(BackupStep.CHECKPOINT, self._propose_checkpoint(), timeouts.checkpoint_ms)
-            upload = self._upload_and_confirm(position, tracker)
+            upload = self._upload_and_confirm(position)
             draft = await self._run_step(BackupStep.SNAPSHOT, upload, timeouts.stall_ms)
 
             with share_validation():
@@ -501,7 +503,8 @@ class BackupAttempt:
                 survey = None
                 self._timeout_error = error
                 self._runner.add_event(f"no replica can be used yet: {error.message()}")
-                await asyncio.sleep(self._timeouts.poll_ms / 1000)
+                # There are no quick first retries, because each survey asks all nodes.
+                await asyncio.sleep(POLL_S)
 
         self._record_choice(replica, survey)
         return replica
@@ -517,7 +520,8 @@ class BackupAttempt:
                 self._runner.add_event(f"waiting for the lease of {lease.owner}")
             while await self._is_owner_running(lease):
                 self._runner.report_progress()
-                await asyncio.sleep(self._timeouts.poll_ms / 1000)
+                # The interval is fixed, because each poll also keeps the step from timing out.
+                await asyncio.sleep(SLOW_POLL_S)
                 current_lease = await cluster.fetch_backup_lease(self._nodes)
                 if current_lease is None or current_lease.epoch != lease.epoch:
                     return
@@ -580,37 +584,29 @@ class BackupAttempt:
         self._backup.drain_reason = error.message()
 
     @contextlib.asynccontextmanager
-    async def _hold_lease(self) -> AsyncIterator[ImpactTracker]:
-        """Acquire the lease, renew it while the block runs, and then release it. Yield the client latency tracker.
+    async def _hold_lease(self) -> AsyncIterator[None]:
+        """Acquire the lease, renew it while the block runs, and then release it.
 
         If the job makes no progress for a full lease TTL, the replica returns to service, but the job keeps the lease.
         """
         try:
             # Not interruptible, because we must learn whether the lease was granted in order to release it.
-            tracker = await self._run_step(
+            await self._run_step(
                 BackupStep.ACQUIRE, self._acquire_lease(), self._timeouts.acquire_ms, interruptible=False
             )
             with self._lease.keep_alive():
-                yield tracker
+                yield
         except Exception:
             # This is not a `finally` block, because an abandoned job must leave its lease for the next coordinator.
             await self._release_lease()
             raise
         await self._release_lease()
 
-    async def _acquire_lease(self) -> ImpactTracker:
-        """Measure the baseline client latency, then acquire the backup lease, which starts any planned drain."""
+    async def _acquire_lease(self) -> None:
+        """Acquire the backup lease, which starts any planned drain."""
         backup = self._backup
         # After a takeover this commit never returns, which stops a former leader before it drains a replica.
         await self._runner.commit()
-
-        monitor = LatencyMonitor(self._nodes, self._voters)
-        baseline = (await monitor.poll_latencies()).summary
-        if backup.clients.HasField("before"):
-            # Keep the first attempt's baseline, because later measurements are affected by the backup itself.
-            baseline = backup.clients.before
-        tracker = ImpactTracker(monitor, baseline)
-        backup.clients.CopyFrom(tracker.impact)
 
         try:
             await self._lease.acquire(drain=self._needs_drain)
@@ -626,7 +622,6 @@ class BackupAttempt:
         else:
             state = f"keeps serving ({backup.drain_reason})"
         self._runner.add_event(f"node {backup.node_id} {state}, epoch {backup.epoch}")
-        return tracker
 
     async def _propose_checkpoint(self) -> CheckpointPosition:
         """Append the checkpoint command to the Raft log. Its position becomes the snapshot's log position."""
@@ -634,11 +629,11 @@ class BackupAttempt:
         self._runner.add_event(f"the log position is term {position.term}, index {position.index}")
         return position
 
-    async def _upload_and_confirm(self, position: CheckpointPosition, tracker: ImpactTracker) -> _VerifiedDraft:
+    async def _upload_and_confirm(self, position: CheckpointPosition) -> _VerifiedDraft:
         """Have the replica upload its checkpoint, return it to service, and compare the result with the other replicas.
 
         The comparison keeps a corrupt replica's data from being published. Replicas that do not respond have no vote.
-        `tracker` records client latency in the job throughout. Return the draft manifest and the replicas' content ids.
+        Return the draft manifest and the replicas' content ids.
 
         Raises:
             ChecksumMismatch: the uploaded records do not match the replica's own checksums.
@@ -650,39 +645,37 @@ class BackupAttempt:
         loop = asyncio.get_running_loop()
         started_s = loop.time()
         checksum_error = None
-        async with tracker.measure(self._backup.clients.CopyFrom):
-            try:
-                draft, snapshot_digests = await upload_pages(
-                    runner,
-                    self._nodes,
-                    self._repository,
-                    self._writer.id,
-                    position.index,
-                    stall_s,
-                    self._lease.follow_drain,
-                )
-            except QuiesceError as error:
-                if not isinstance(error, ChecksumMismatch):
-                    raise
-                # This attempt will fail, but compare the replicas first: that takes the diverged ones out of service,
-                # so that the next attempt chooses a healthy replica.
-                checksum_error = error
-                draft = b""
-                snapshot_digests = ReplicaContentId(self._backup.node_id, mismatched=True)
-            runner.report_progress()
-            self._lease.return_replica_to_service("its checkpoint has been read", _CONFIRMATION_S)
-
-            divergence_error, content_ids = await confirm_with_replicas(
+        try:
+            draft, snapshot_digests = await upload_pages(
                 runner,
                 self._nodes,
-                replace(snapshot_digests, is_learner=self._is_learner),
-                self._voters,
-                voter_count=self._voter_count,
-                index=position.index,
-                stall_s=stall_s,
-                upload_s=loop.time() - started_s,
+                self._repository,
+                self._writer.id,
+                position.index,
+                stall_s,
+                self._lease.follow_drain,
             )
-        runner.add_event(describe_impact(self._backup.clients))
+        except QuiesceError as error:
+            if not isinstance(error, ChecksumMismatch):
+                raise
+            # This attempt will fail, but compare the replicas first: that takes the diverged ones out of service,
+            # so that the next attempt chooses a healthy replica.
+            checksum_error = error
+            draft = b""
+            snapshot_digests = ReplicaContentId(self._backup.node_id, mismatched=True)
+        runner.report_progress()
+        self._lease.return_replica_to_service("its checkpoint has been read", _CONFIRMATION_S)
+
+        divergence_error, content_ids = await confirm_with_replicas(
+            runner,
+            self._nodes,
+            replace(snapshot_digests, is_learner=self._is_learner),
+            self._voters,
+            voter_count=self._voter_count,
+            index=position.index,
+            stall_s=stall_s,
+            upload_s=loop.time() - started_s,
+        )
 
         if checksum_error is not None:
             raise checksum_error
@@ -753,21 +746,17 @@ class BackupAttempt:
         beyond that timeout.
         """
         job = self._job
-        while True:
-            try:
-                with self._runner.outlast_outages(self._repository.location) if may_wait else contextlib.nullcontext():
-                    is_withdrawn = await self._repository.withdraw_snapshot(
-                        job.snapshot_id, f"job {job.id} continued without it"
-                    )
-                break
-            except QuiesceError as error:
-                self._runner.add_event(f"cannot determine yet whether the snapshot was published: {error.message()}")
-                # The failed request may already have waited out a long outage, so do not start another such wait.
-                if self._runner.idle_s * 1000 >= self._timeouts.settle_ms:
-                    raise
-                await asyncio.sleep(self._timeouts.poll_ms / 1000)
 
-        if is_withdrawn:
+        async def withdraw() -> bool:
+            with self._runner.outlast_outages(self._repository.location) if may_wait else contextlib.nullcontext():
+                return await self._repository.withdraw_snapshot(job.snapshot_id, f"job {job.id} continued without it")
+
+        def report_and_check_time(error: QuiesceError) -> bool:
+            self._runner.add_event(f"cannot determine yet whether the snapshot was published: {error.message()}")
+            # The failed request may already have waited out a long outage, so do not start another such wait.
+            return self._runner.idle_s * 1000 < self._timeouts.settle_ms
+
+        if await retry(withdraw, QuiesceError, when=report_and_check_time):
             self._backup.publication = PUBLICATION_UNSPECIFIED
             self._runner.add_event(f"snapshot {job.snapshot_id} is withdrawn")
         else:

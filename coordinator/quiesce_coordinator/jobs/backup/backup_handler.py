@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import (
@@ -27,15 +27,21 @@ from quiesce_coordinator.jobs.backup.history import build_criteria
 from quiesce_coordinator.jobs.backup.lease import release_own_lease
 from quiesce_coordinator.jobs.backup.queue import BackupQueue, check_may_wait, has_begun
 from quiesce_coordinator.jobs.backup.replicas import ReplicaCandidate, rank_candidates
-from quiesce_coordinator.jobs.backup.request import apply_policy, describe_retention, get_requester, validate_request
+from quiesce_coordinator.jobs.backup.request import (
+    JobPolicy,
+    apply_policy,
+    describe_retention,
+    get_requester,
+    validate_request,
+)
 from quiesce_coordinator.jobs.backup.steps import BackupStep, JobTimeouts
 from quiesce_coordinator.jobs.manager import JobHandler, generate_id
 from quiesce_coordinator.jobs.results import build_failure
 from quiesce_coordinator.jobs.runner import JobCancelled, JobRunner
-from quiesce_coordinator.policies.store import PolicyStore
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_core.base.cluster_role import build_read_only_error
+from quiesce_core.base.waiting import retry, run_periodically
 from quiesce_core.server.access import REAUTHORIZE_INTERVAL_S, USER_CALLS, Caller
 from quiesce_core.server.daemon_client import DaemonClient
 
@@ -61,11 +67,11 @@ class BackupHandler(JobHandler):
         store: JobStore,
         repositories: Repositories,
         lineage_checker: LineageChecker,
-        policies: PolicyStore,
+        find_policy: Callable[[str], Awaitable[JobPolicy]],
         timeouts: JobTimeouts,
     ) -> None:
         self.store = store
-        self._policies = policies
+        self._find_policy = find_policy
         self._queue = BackupQueue()
         # The latest probe of each repository, by address. All jobs that arrive while it runs share it.
         self._probes: dict[str, asyncio.Task[RepositoryUnusable | None]] = {}
@@ -94,7 +100,7 @@ class BackupHandler(JobHandler):
             if survey.cluster_id != request.cluster_id:
                 raise WrongCluster(actual=survey.cluster_id, expected=request.cluster_id)
         await self._check_is_primary()
-        policy = (await self._policies.find_policy(request.policy)).value if request.policy else None
+        policy = await self._find_policy(request.policy) if request.policy else None
         if policy is not None:
             if policy.is_paused_since_restore:
                 raise PolicyNotResumed(policy=request.policy)
@@ -132,7 +138,11 @@ class BackupHandler(JobHandler):
             async with self._queue.take_turn(runner) as was_queued:
                 if was_queued:
                     timeout_s = self._context.timeouts.recover_ms / 1000
-                    await runner.run_step(BackupStep.CHECK, self._check_again(runner), timeout_s)
+                    await runner.run_step(
+                        BackupStep.CHECK,
+                        retry(lambda: self._check_again(runner), QuiesceError, when=lambda error: error.retryable),
+                        timeout_s,
+                    )
                 return await run_backup(runner, self._context)
         except JobCancelled:
             return build_failure(BackupCancelled(job_id=job.id), cancelled=True)
@@ -159,28 +169,23 @@ class BackupHandler(JobHandler):
     async def _check_again(self, runner: JobRunner) -> None:
         """Read the cluster's role and the job's user and policy again, because they may have changed since."""
         request = runner.job.backup.request
-        while True:
-            try:
-                await self._cancel_unauthorized([runner, *self._queue.list_queued()])
-                await self._check_is_primary()
-                policy = None
-                if request.policy:
-                    with contextlib.suppress(UnknownPolicy):
-                        policy = (await self._policies.find_policy(request.policy)).value
-                runner.job.backup.retention = describe_retention(request, policy)
-                return
-            except QuiesceError as error:
-                if not error.retryable:
-                    raise
-            await asyncio.sleep(self._context.timeouts.poll_ms / 1000)
+        await self._cancel_unauthorized([runner, *self._queue.list_queued()])
+        await self._check_is_primary()
+        policy = None
+        if request.policy:
+            with contextlib.suppress(UnknownPolicy):
+                policy = await self._find_policy(request.policy)
+        runner.job.backup.retention = describe_retention(request, policy)
 
     async def sweep_queue(self) -> None:
         """Periodically cancel the queued backups of users who have lost access. Runs until cancelled."""
-        while True:
-            await asyncio.sleep(REAUTHORIZE_INTERVAL_S)
+
+        async def cancel_unauthorized() -> None:
             # If the cluster is unavailable, each job is still checked when its turn comes.
             with contextlib.suppress(QuiesceError):
                 await self._cancel_unauthorized(self._queue.list_queued())
+
+        await run_periodically(cancel_unauthorized, REAUTHORIZE_INTERVAL_S)
 
     async def _cancel_unauthorized(self, runners: Sequence[JobRunner]) -> None:
         """Cancel the jobs whose users were deleted or locked, or may no longer take backups.

@@ -15,6 +15,7 @@ from statistics import median_low
 
 import structlog
 
+from quiesce.backoff import POLL_S
 from quiesce.client.admin import to_status_protos
 from quiesce.errors import (
     ChecksumMismatch,
@@ -41,14 +42,12 @@ from quiesce.v1.node_pb2 import (
 )
 from quiesce_coordinator.jobs.backup.replicas import ClusterSurvey, ReplicaContentId, ReplicaStatus
 from quiesce_core.base.leases import find_drain_lease, is_in_service
+from quiesce_core.base.waiting import poll_for, retry
 from quiesce_core.server.daemon_client import DaemonAdmin
 from quiesce_core.snapshot.witnesses import count_witnesses
 
 log = structlog.get_logger()
 
-POLL_S = 0.1
-# A node usually reaches the awaited state within milliseconds, so polling starts fast and backs off to `POLL_S`.
-_FIRST_POLL_S = 0.005
 # A node may be unreachable for a moment, for example while it restarts.
 UNREACHABLE_GRACE_S = 3.0
 
@@ -254,27 +253,20 @@ async def await_serving(nodes: DaemonAdmin, node_id: int) -> NodeStatus:
     Transient errors are tolerated for `UNREACHABLE_GRACE_S`. There is no other deadline, because the caller cancels
     the wait when the step times out or the lease is lost.
     """
-    loop = asyncio.get_running_loop()
-    responded_at = loop.time()
-    pause_s = _FIRST_POLL_S
-    while True:
-        try:
-            status = (await nodes.status(node_id, timeout=UNREACHABLE_GRACE_S)).proto
-        except QuiesceError as error:
-            is_transient = error.retryable or error.scope is Scope.CLUSTER
-            if not is_transient or loop.time() - responded_at >= UNREACHABLE_GRACE_S:
-                raise
-        else:
-            responded_at = loop.time()
-            if has_returned(status):
-                return status
-        await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, POLL_S)
+
+    async def fetch_status_if_returned() -> NodeStatus | None:
+        status = await retry(
+            lambda: nodes.status(node_id, timeout=UNREACHABLE_GRACE_S),
+            QuiesceError,
+            when=lambda error: error.retryable or error.scope is Scope.CLUSTER,
+            max_pause_s=POLL_S,
+            timeout_s=UNREACHABLE_GRACE_S,
+        )
+        return status.proto if has_returned(status.proto) else None
+
+    return await poll_for(fetch_status_if_returned, POLL_S)
 
 
-PROGRESS_POLL_S = 0.5
-# The delay between retries. Retrying is worthwhile, because a node keeps its checkpoint across a restart.
-RETRY_PAUSE_S = 0.5
 # Once a majority has confirmed a snapshot, the other nodes have this long to begin their response. A healthy node needs
 # milliseconds, and the health check reports a node as down after the same time.
 STRAGGLER_GRACE_S = 5.0
@@ -344,7 +336,7 @@ class ReplicaVerification:
         grace_deadline = math.inf
         try:
             while pending and (remaining_s := deadline - loop.time()) > 0:
-                _, pending = await asyncio.wait(pending, timeout=min(PROGRESS_POLL_S, remaining_s))
+                _, pending = await asyncio.wait(pending, timeout=min(POLL_S, remaining_s))
                 if self._progress != last_progress:
                     last_progress = dict(self._progress)
                     self._on_progress()
@@ -398,24 +390,24 @@ class ReplicaVerification:
 
     async def _request_content_id(self, node_id: int) -> ReplicaContentId:
         """Query one node, retrying transient errors. A failure is described in the result, and never raised."""
-        loop = asyncio.get_running_loop()
-        retry_window_s = self._stall_s / 2
-        deadline = loop.time() + retry_window_s
-        while True:
-            try:
-                return await self._read_content_id_stream(node_id)
-            except DamagedStore as error:
-                return ReplicaContentId(node_id, reason=error.message(), damaged=True)
-            except QuiesceError as error:
-                if isinstance(error, ChecksumMismatch):
-                    return ReplicaContentId(node_id, reason=error.message(), mismatched=True)
-                if not error.retryable or loop.time() >= deadline:
-                    log.warning("verification of a replica failed", node=node_id, error=error.message())
-                    return ReplicaContentId(node_id, reason=error.message())
-            except Exception as error:  # any error: a backup must not fail because of verification
-                log.exception("verification of a replica failed", node=node_id)
-                return ReplicaContentId(node_id, reason=f"{type(error).__name__}: {error}")
-            await asyncio.sleep(RETRY_PAUSE_S)
+        try:
+            return await retry(
+                lambda: self._read_content_id_stream(node_id),
+                QuiesceError,
+                # A node keeps its checkpoint across a restart.
+                when=lambda error: error.retryable and not isinstance(error, DamagedStore | ChecksumMismatch),
+                timeout_s=self._stall_s / 2,
+            )
+        except DamagedStore as error:
+            return ReplicaContentId(node_id, reason=error.message(), damaged=True)
+        except QuiesceError as error:
+            if isinstance(error, ChecksumMismatch):
+                return ReplicaContentId(node_id, reason=error.message(), mismatched=True)
+            log.warning("verification of a replica failed", node=node_id, error=error.message())
+            return ReplicaContentId(node_id, reason=error.message())
+        except Exception as error:  # any error: a backup must not fail because of verification
+            log.exception("verification of a replica failed", node=node_id)
+            return ReplicaContentId(node_id, reason=f"{type(error).__name__}: {error}")
 
     async def _read_content_id_stream(self, node_id: int) -> ReplicaContentId:
         responses = self._nodes.compute_content_id(node_id, self._request, idle_s=self._stall_s)

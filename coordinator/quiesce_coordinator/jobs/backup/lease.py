@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 from collections.abc import Iterator
 
+from quiesce.backoff import POLL_S, SLOW_POLL_S
 from quiesce.errors import DeadlineExceeded, LeaseInUse, LeaseLost, OutcomeUnknown, QuiesceError
 from quiesce.internal.v1.checkpoints_pb2 import SnapshotProgress
 from quiesce.text import format_duration
@@ -21,12 +22,8 @@ from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce_coordinator.jobs.backup.cluster import fetch_backup_lease
 from quiesce_coordinator.jobs.backup.replicas import describe_maintenance, explain_skipped_drain
 from quiesce_coordinator.jobs.runner import JobRunner
+from quiesce_core.base.waiting import retry
 from quiesce_core.server.daemon_client import DaemonAdmin
-
-# The delay before retrying a release, which can fail while the cluster is electing a leader.
-_RELEASE_PAUSE_S = 0.2
-# Retry a failed renewal soon even if the lease is long, because a renewal is also how a replica returns to service.
-_MAX_RENEWAL_PAUSE_S = 2.0
 
 
 def build_lease_owner(job_id: str, attempt: int = 1) -> str:
@@ -45,19 +42,14 @@ async def release_own_lease(nodes: DaemonAdmin, job: Job, epoch: int = 0) -> Non
     `epoch` identifies the lease. Pass 0 if it is unknown, and the lease is looked up first. Transient errors are
     retried forever, so the caller must set a timeout.
     """
-    while True:
-        try:
-            if not epoch:
-                lease = await fetch_backup_lease(nodes)
-                if lease is None or not is_own_lease(lease, job):
-                    return
-                epoch = lease.epoch
+
+    async def release() -> None:
+        if epoch:
             await nodes.release_backup_lease(epoch)
-            return
-        except QuiesceError as error:
-            if not error.retryable:
-                raise
-            await asyncio.sleep(_RELEASE_PAUSE_S)
+        elif (lease := await fetch_backup_lease(nodes)) is not None and is_own_lease(lease, job):
+            await nodes.release_backup_lease(lease.epoch)
+
+    await retry(release, QuiesceError, when=lambda error: error.retryable, max_pause_s=POLL_S)
 
 
 class BackupLease:
@@ -175,26 +167,31 @@ class BackupLease:
         """
         if self._delayed_renewal is not None:
             self._delayed_renewal.cancel()
-        while True:
-            requested_s = self._loop.time()
-            expires_s = self._renewed_s + self._ttl_s
-            if requested_s >= expires_s:
-                raise LeaseLost(epoch=self.epoch)
+        # Retry soon even if the lease is long, because a renewal is also how a replica returns to service.
+        await retry(
+            self._request_renewal,
+            (QuiesceError, TimeoutError),
+            when=lambda error: not isinstance(error, LeaseLost),
+            max_pause_s=min(self._ttl_s / 15, SLOW_POLL_S),
+        )
 
-            try:
-                # Limit each request to a third of the TTL, so that one that hangs leaves time for a retry.
-                async with asyncio.timeout_at(min(requested_s + self._ttl_s / 3, expires_s)):
-                    await self._nodes.renew_backup_lease(self.epoch, self._ttl_s, keep_serving=self.keeps_serving)
-            except LeaseLost:
-                raise
-            except (QuiesceError, TimeoutError) as error:
+    async def _request_renewal(self) -> None:
+        requested_s = self._loop.time()
+        expires_s = self._renewed_s + self._ttl_s
+        if requested_s >= expires_s:
+            raise LeaseLost(epoch=self.epoch)
+
+        try:
+            # Limit each request to a third of the TTL, so that one that hangs leaves time for a retry.
+            async with asyncio.timeout_at(min(requested_s + self._ttl_s / 3, expires_s)):
+                await self._nodes.renew_backup_lease(self.epoch, self._ttl_s, keep_serving=self.keeps_serving)
+        except (QuiesceError, TimeoutError) as error:
+            if not isinstance(error, LeaseLost):
                 cause = str(error) or "the cluster is not responding"
                 self._runner.add_event(f"could not renew the lease yet: {cause}")
-                await asyncio.sleep(min(self._ttl_s / 15, _MAX_RENEWAL_PAUSE_S))
-            else:
-                # Two renewals can overlap, and a late response to the older one must not shorten the lease.
-                self._renewed_s = max(self._renewed_s, requested_s)
-                return
+            raise
+        # Two renewals can overlap, and a late response to the older one must not shorten the lease.
+        self._renewed_s = max(self._renewed_s, requested_s)
 
     async def _renew_until_lost(self) -> None:
         """Renew the lease after each third of its TTL, or sooner if `_renew_now` is set."""
@@ -209,7 +206,8 @@ class BackupLease:
             self.lost.set_result(error)
 
     async def _end_stalled_drain(self) -> None:
-        while (remaining_s := round(self._ttl_s - self._runner.idle_s, 3)) > 0:  # noqa: ASYNC110 - the deadline moves
+        while (remaining_s := round(self._ttl_s - self._runner.idle_s, 3)) > 0:  # noqa: ASYNC110
+            # This is a loop, because any progress postpones the end of the drain.
             await asyncio.sleep(remaining_s)
         cause = "waited for the repository" if self._runner.is_waiting_for_repository else "made no progress"
         self.return_replica_to_service(f"the backup has {cause} for {format_duration(self._ttl_s)}")

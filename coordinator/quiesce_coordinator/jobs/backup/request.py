@@ -6,6 +6,8 @@ by building the request that it would send, so a policy that can be saved can al
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from quiesce.errors import InvalidRequest
@@ -14,7 +16,6 @@ from quiesce.v1.backup_job_pb2 import TRIGGER_COORDINATOR, TRIGGER_SCHEDULE, Cre
 from quiesce.v1.jobs_pb2 import Job
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.jobs.backup.steps import MAX_LEASE_MS, MIN_LEASE_MS
-from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_core.repository.snapshots.names import check_name
 from quiesce_core.server.daemon_client import DaemonClient
@@ -25,6 +26,14 @@ POLICY_OPTIONS = tuple(
     name for name in CreateBackupRequest.DESCRIPTOR.fields_by_name if name in PolicySpec.DESCRIPTOR.fields_by_name
 )
 _REQUESTER_BY_TRIGGER = {TRIGGER_SCHEDULE: SCHEDULE_REQUESTER, TRIGGER_COORDINATOR: "(coordinator)"}
+
+
+class JobPolicy(NamedTuple):
+    """The settings and the state of the policy that a request names."""
+
+    spec: PolicySpec
+    paused: bool
+    is_paused_since_restore: bool
 
 
 def build_policy_request(spec: PolicySpec) -> CreateBackupRequest:
@@ -78,7 +87,7 @@ async def validate_request(request: CreateBackupRequest, client: DaemonClient, r
         await client.raw.get_definition(name)
 
 
-def describe_retention(request: CreateBackupRequest, policy: BackupPolicy | None) -> str:
+def describe_retention(request: CreateBackupRequest, policy: JobPolicy | None) -> str:
     """Return how long the snapshot of a request will be kept, and where it will be copied to."""
     if policy is None:
         cause = f"policy {request.policy} no longer exists" if request.policy else "the request names no policy"

@@ -61,8 +61,6 @@ class JobTimeouts(msgspec.Struct, frozen=True):
     settle_ms: int = 30_000
     release_ms: int = 10_000
     return_ms: int = 10_000
-    # The delay between retries of a request to the cluster or the repository.
-    poll_ms: int = 1_000
     # The job fails after this many failed attempts.
     attempts: int = 3
     # Limits interruptions, so that a job terminates even if its coordinators keep crashing.

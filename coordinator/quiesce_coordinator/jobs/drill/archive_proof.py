@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from quiesce.backoff import SLOW_POLL_S
 from quiesce.errors import ChangesDoNotFit, QuiesceError
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import RepositoryWait
@@ -31,7 +32,6 @@ from quiesce_core.snapshot.manifest import Manifest
 
 # A drill may begin before the archive has reached its snapshot. It waits this long for the missing changes.
 ARCHIVE_WAIT_S = 90.0
-_POLL_S = 1.0
 # If the archive ends more than this long before the snapshot, archiving has stopped and waiting is pointless.
 _MAX_IDLE_MS = 600_000
 
@@ -113,7 +113,8 @@ def _wait_for_later_end(
         if end is not None and end.position > position:
             return end.position
         on_progress()
-        time.sleep(_POLL_S)
+        # This cannot use `poll_until`, because it runs in a thread.
+        time.sleep(SLOW_POLL_S)
     return None
 
 

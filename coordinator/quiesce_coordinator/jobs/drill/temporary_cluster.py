@@ -10,12 +10,14 @@ import contextlib
 import signal
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
 
 from quiesce.addresses import join_address
+from quiesce.backoff import FAST_POLL_S, POLL_S
 from quiesce.errors import AddressInUse, DeadlineExceeded, NoSpaceForDrill, Unavailable, build_disk_error
 from quiesce.limits import ASSERTION_S
 from quiesce.text import format_size
@@ -28,6 +30,7 @@ from quiesce_coordinator.jobs.restore import restore_waiting_nodes, survey_new_m
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_core.base.cgroups import count_usable_cores
 from quiesce_core.base.paths import read_free_bytes
+from quiesce_core.base.waiting import retry
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
 from quiesce_core.daemon.ports import find_free_port, find_loopback_host
 from quiesce_core.schema.system import SYSTEM
@@ -44,7 +47,6 @@ _STORE_SIZE_FACTOR = 2
 # Fewer than a node uses by default, because the workers of a drill share the memory of the coordinator.
 _MAX_RESTORE_WORKERS = 4
 _NODE_ID = 1
-_POLL_S = 0.1
 _MAX_PORT_ATTEMPTS = 3
 _EXIT_GRACE_S = 1.0
 # A child's idle timeout is longer than the step's timeout, because the step's error is more informative.
@@ -147,18 +149,10 @@ class TemporaryCluster:
                         on_progress(progress)
             return progress
 
-        async def load_once_connected() -> RestoreProgress:
-            while True:
-                try:
-                    return await load_snapshot()
-                except Unavailable as error:
-                    # gRPC can report a stale connection error from before the node was listening, so retry calls that
-                    # were never sent. The step's timeout bounds this loop.
-                    if not error.never_sent:
-                        raise
-                await asyncio.sleep(_POLL_S)
-
-        return await self._run_while_node_alive(load_once_connected())
+        # gRPC can report a stale connection error from before the node was listening, so retry calls that were never
+        # sent. The step's timeout bounds the retries.
+        load = retry(load_snapshot, Unavailable, when=lambda error: error.never_sent, max_pause_s=POLL_S)
+        return await self._run_while_node_alive(load)
 
     async def count(self) -> dict[str, int]:
         """Wait until the node is serving, and return the record count of each database except `system`."""
@@ -248,12 +242,10 @@ class TemporaryCluster:
         await self._run_while_node_alive(self._wait_until_awaiting_restore())
 
     async def _wait_until_awaiting_restore(self) -> None:
+        members = [Member(node_id=_NODE_ID, address=self._address)]
         async with DaemonClient([self._address]) as client:
-            while True:
-                with contextlib.suppress(Unavailable, DeadlineExceeded):
-                    await survey_new_members(client.admin, [Member(node_id=_NODE_ID, address=self._address)])
-                    return
-                await asyncio.sleep(_POLL_S)
+            survey = partial(survey_new_members, client.admin, members)
+            await retry(survey, (Unavailable, DeadlineExceeded), max_pause_s=FAST_POLL_S)
 
     async def _run_while_node_alive(self, work: Coroutine[Any, Any, Result]) -> Result:
         """Return the result of `work`. If the node exits first, raise the node's error or ChildFailed."""

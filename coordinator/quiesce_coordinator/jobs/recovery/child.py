@@ -10,6 +10,7 @@ import asyncio
 from itertools import chain
 from pathlib import Path
 
+from quiesce.backoff import FAST_POLL_S
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import (
     InvalidDocument,
@@ -32,6 +33,7 @@ from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from quiesce_coordinator.jobs.results import build_failure
 from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.base.store_timeouts import RetryLimit
+from quiesce_core.base.waiting import poll_until
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.database import recover_database
@@ -47,7 +49,6 @@ from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.manifest import LATEST
 
-_POLL_S = 0.05
 # Long enough that a leader election does not fail the attempt.
 _CALL_TIMEOUT_S = 60.0
 
@@ -79,10 +80,13 @@ class _SupervisedAttempt(RecoveryAttempt):
         self._parent.report(
             JobProgress(job=Job(recovery=Recovery(version_floor=version_floor, start_index=start_index)))
         )
+
         # Only the coordinator writes the job, so wait until it has stored the values. The wait is bounded by the
         # coordinator's stall timeout, and a takeover aborts it.
-        while (await self._read_own_job()).version_floor != version_floor:  # noqa: ASYNC110 - polls the cluster
-            await asyncio.sleep(_POLL_S)
+        async def is_stored() -> bool:
+            return (await self._read_own_job()).version_floor == version_floor
+
+        await poll_until(is_stored, FAST_POLL_S)
         await super().save_start(version_floor, start_index)
 
     async def check_ownership(self) -> None:

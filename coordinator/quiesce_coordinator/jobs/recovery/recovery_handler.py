@@ -10,7 +10,6 @@ docs/decisions/0170.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 
@@ -48,6 +47,7 @@ from quiesce_coordinator.jobs.recovery.process import RecoveryProcesses
 from quiesce_coordinator.jobs.results import build_failure, build_job_error
 from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.base.waiting import retry, run_periodically
 from quiesce_core.recovery.hidden import (
     drop_hidden_databases,
     format_hidden_name,
@@ -64,7 +64,6 @@ log = structlog.get_logger("recovery")
 
 # A job that crashes every coordinator or cluster that runs it must not be retried forever.
 MAX_ATTEMPTS = 5
-_RETRY_PAUSE_S = 1.0
 # Unused hidden databases are dropped periodically, because a fenced attempt can still create one, and a restored
 # cluster can inherit one from its snapshot.
 _SWEEP_INTERVAL_S = 30.0
@@ -128,18 +127,15 @@ class RecoveryHandler(JobHandler):
 
     async def sweep_hidden_databases(self) -> None:
         """Periodically drop the hidden databases that no running attempt uses. Runs until cancelled."""
-        while True:
-            try:
-                # List the databases before the jobs. An attempt is stored before it creates its database, so this order
-                # never makes a new database look unused.
-                if hidden_names := await list_hidden_names(self._client):
-                    jobs = [entry.value for entry in await self.store.list_newest_first()]
-                    used_names = {format_hidden_name(job.id, job.attempts) for job in jobs if is_unfinished(job)}
-                    await drop_hidden_databases(self._client, hidden_names - used_names)
-            except QuiesceError:
-                await asyncio.sleep(_RETRY_PAUSE_S)
-            else:
-                await asyncio.sleep(_SWEEP_INTERVAL_S)
+        await run_periodically(self._drop_unused_databases, _SWEEP_INTERVAL_S, errors=QuiesceError)
+
+    async def _drop_unused_databases(self) -> None:
+        # List the databases before the jobs. An attempt is stored before it creates its database, so this order never
+        # makes a new database look unused.
+        if hidden_names := await list_hidden_names(self._client):
+            jobs = [entry.value for entry in await self.store.list_newest_first()]
+            used_names = {format_hidden_name(job.id, job.attempts) for job in jobs if is_unfinished(job)}
+            await drop_hidden_databases(self._client, hidden_names - used_names)
 
     async def run(self, runner: JobRunner) -> Job:
         """Run the job. Cancelling it kills the process, but the job still succeeds if the work was already done."""
@@ -212,13 +208,13 @@ class RecoveryHandler(JobHandler):
             return None
         job.recovery.progress.CopyFrom(RecoveryProgress(step="clean"))
         runner.publish_progress(None)
-        while True:
-            try:
-                return await settle_attempts(self._client, job.recovery.request, job.id, last_number)
-            except QuiesceError as error:
-                # The outcome can only be read from the cluster, so keep retrying until the cluster is available.
-                log.warning("the outcome of a recovery is not known yet", job=job.id, error=error.message())
-                await asyncio.sleep(_RETRY_PAUSE_S)
+        # The outcome can only be read from the cluster, so keep retrying until the cluster is available.
+        return await retry(
+            lambda: settle_attempts(self._client, job.recovery.request, job.id, last_number),
+            QuiesceError,
+            warning="the outcome of a recovery is not known yet",
+            log_fields={"job": job.id},
+        )
 
 
 def _apply_child_progress(runner: JobRunner, update: Job) -> None:

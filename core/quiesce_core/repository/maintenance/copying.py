@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from quiesce.backoff import SLOW_POLL_S
 from quiesce.errors import (
     CopyLessProtected,
     DamagedObject,
@@ -34,7 +35,7 @@ from quiesce_core.repository import markers
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import RecoveryWindow
 from quiesce_core.repository.maintenance.archive_upkeep import fill_holes
-from quiesce_core.repository.maintenance.garbage import WriterLease, unlist_objects
+from quiesce_core.repository.maintenance.garbage import WriterRegistration, unlist_objects
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.repository import Repository, list_snapshot_objects, list_snapshot_tables, open_repository
 from quiesce_core.repository.snapshots.check import Depth, check_repository
@@ -46,7 +47,6 @@ from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 
 # Garbage collection in the target may delete an object that the copy has just found there. The copy then retries.
 _ATTEMPTS = 5
-_PAUSE_S = 1.0
 # Errors from `copy_snapshot` that affect only one snapshot, so the caller can continue with the others.
 SNAPSHOT_ERRORS = (DamagedObject, SnapshotExists, ObjectNotCopied)
 
@@ -135,32 +135,32 @@ def copy_snapshot(
     except DamagedObject:
         manifest_damaged = True
 
-    def copy_objects(lease: WriterLease) -> None:
+    def copy_objects(registration: WriterRegistration) -> None:
         _copy_objects(
-            source, target, manifest, lease, progress, throttle or Throttle(0), is_repair=is_already_published
+            source, target, manifest, registration, progress, throttle or Throttle(0), is_repair=is_already_published
         )
 
     # A copy that was killed leaves temporary files behind.
     with event_log.warn_on_error("could not remove temporary files", RepositoryUnusable, DamagedObject):
         target.objects.remove_stale_temp_files(time.time())
     with pin_while_reading(source, snapshot_id, "it is being copied", on_pin_failure=_log_missing_pin):
-        # The lease is a marker in the target that keeps garbage collection away from the uploads. Publishing the
+        # The registration is a marker in the target that keeps garbage collection away from the uploads. Publishing the
         # snapshot releases it.
-        writer_lease = WriterLease(target, snapshot_id, clock_ms)
+        registration = WriterRegistration(target, snapshot_id, clock_ms)
         try:
             # The uploads of an interrupted copy may be on the garbage list, and could be deleted during this copy.
             unlist_objects(target.objects, set(list_snapshot_objects(manifest)), clock_ms())
-            copy_objects(writer_lease)
+            copy_objects(registration)
             if is_already_published:
                 # Publishing again could fail, because an older version may have encoded the manifest differently.
-                writer_lease.release()
+                registration.release()
             else:
                 if manifest_damaged:
                     target.objects.delete(storage.format_manifest_name(snapshot_id))
-                _publish_copy(target, manifest, copy_again=lambda: copy_objects(writer_lease))
+                _publish_copy(target, manifest, copy_again=lambda: copy_objects(registration))
         except BaseException:
             with event_log.warn_on_error("could not remove the marker of a failed copy", QuiesceError):
-                writer_lease.abandon()
+                registration.abandon()
             raise
         _copy_drills(source, target, snapshot_id)
     return True
@@ -175,7 +175,8 @@ def _publish_copy(target: Repository, manifest: Manifest, copy_again: Callable[[
         except QuiesceError as error:
             if not isinstance(error, SnapshotObjectGone) or attempt == _ATTEMPTS:
                 raise
-        time.sleep(_PAUSE_S)
+        # This cannot use `retry`, because a copy runs in a thread.
+        time.sleep(SLOW_POLL_S)
         copy_again()
 
 
@@ -222,7 +223,7 @@ def _copy_objects(
     source: Repository,
     target: Repository,
     manifest: Manifest,
-    writer_lease: WriterLease,
+    registration: WriterRegistration,
     progress: Callable[[int, int], None],
     throttle: Throttle,
     *,
@@ -232,39 +233,13 @@ def _copy_objects(
 
     1. Select the packs that are missing, damaged or in an archive storage class in the target, and all tables.
     2. Download, verify and upload each on a thread pool. Only a few are in flight, because each is held in memory.
-       Meanwhile, renew `writer_lease`, which protects the uploads from garbage collection.
+       Meanwhile, renew `registration`, which protects the uploads from garbage collection.
     3. Remove the snapshot's objects from the target's damage markers.
 
-    `is_repair` means that the target already has the manifest. A "link" is the connection to a repository.
+    `is_repair` means that the target already has the manifest.
     """
     missing_names = check_repository(target, Depth.LISTING, [manifest]).missing_names
     archived_names = target.list_archived_objects()
-    source_link = get_link(source.location)
-    target_link = get_link(target.location)
-    max_parallel = max(source_link.max_parallel_uploads, target_link.max_parallel_uploads)
-    # Write to a directory one object at a time, even if several are downloaded from a bucket in parallel.
-    upload_slots = threading.Semaphore(target_link.max_parallel_uploads)
-    # Limit the bytes being downloaded at one time. The bucket store cannot do that for whole objects, because it
-    # does not know their sizes in advance, but the manifest lists them.
-    downloads = Channel(min_window_bytes=0)
-
-    def copy_object(stored: _StoredObject) -> None:
-        # Overwrite an archived object even if it is readable now, because it stays thawed for only a few days.
-        # Replacing also applies the object lock, which a repair needs because it does not publish afterwards.
-        must_replace = is_repair or stored.name in archived_names
-        upload = target.replace_content_addressed if must_replace else target.put_content_addressed
-        with _blame_errors_on_object(stored.name):
-            with downloads.join_queue(stored.size) as ticket, downloads.admit_transfer(ticket, stored.size):
-                data = source.get_verified(stored.name, stored.digest, stored.size)
-            with upload_slots:
-                upload(stored.name, data)
-
-    def choose_parallel_count(size: int) -> int:
-        """Return how many objects may be in memory: as many as the link can upload in parallel, plus one waiting."""
-        if not target_link.is_bucket:
-            return max_parallel
-        return min(target_link.uploads.count_admitted(size, max_parallel) + 1, max_parallel)
-
     packs = [_StoredObject(storage.format_pack_name(pack.digest), pack.digest, pack.size) for pack in manifest.packs]
     wanted_packs = [pack for pack in packs if pack.name in missing_names or pack.name in archived_names]
     tables = [_StoredObject(name, table.digest, table.size) for name, table in list_snapshot_tables(manifest).items()]
@@ -277,31 +252,83 @@ def _copy_objects(
     )
 
     total = len(packs) + len(tables)
-    done = len(packs) - len(wanted_packs)
-    pool = RequestPool(copy_object, max_parallel, "copy")
-    pending: set[Future[None]] = set()
 
-    def wait_for_copies(max_pending: int) -> None:
-        nonlocal done
-        while len(pending) > max_pending:
-            for future in pool.wait_for_any(pending, source.location, target.location):
-                pending.remove(future)
-                future.result()
-                done += 1
-            writer_lease.renew_if_due()
-            progress(done, total)
+    def report_progress(copied_count: int) -> None:
+        registration.renew_if_due()
+        progress(len(packs) - len(wanted_packs) + copied_count, total)
 
-    with contextlib.closing(pool):
+    # Overwrite an archived object even if it is readable now, because it stays thawed for only a few days.
+    # Replacing also applies the object lock, which a repair needs because it does not publish afterwards.
+    replaced_names = list_snapshot_objects(manifest) if is_repair else archived_names
+    with contextlib.closing(_ObjectCopier(source, target, frozenset(replaced_names), report_progress)) as copier:
+        for pack in wanted_packs:
+            copier.wait_for_memory(pack.size)
+            throttle.consume(pack.size)
+            copier.start_copy(pack)
         # Tables come last, because every attempt resends them to compare them with the target's copies.
-        for stored in (*wanted_packs, *tables):
-            wait_for_copies(max_pending=choose_parallel_count(stored.size) - 1)
-            if stored not in tables:
-                throttle.consume(stored.size)
-            pending.add(pool.submit(stored))
-        wait_for_copies(max_pending=0)
+        for table in tables:
+            copier.wait_for_memory(table.size)
+            copier.start_copy(table)
+        copier.wait_for_copies(max_pending=0)
     markers.update_damaged_objects(
         target.objects, damaged_names=(), intact_names=list_snapshot_objects(manifest), now_ms=clock_ms()
     )
+
+
+class _ObjectCopier:
+    """Downloads, verifies and uploads objects on a thread pool, within the limits of the links to both repositories.
+
+    Objects in `replaced_names` overwrite those in the target. `on_progress` gets the number of finished copies.
+    """
+
+    def __init__(
+        self, source: Repository, target: Repository, replaced_names: frozenset[str], on_progress: Callable[[int], None]
+    ) -> None:
+        self._source = source
+        self._target = target
+        self._replaced_names = replaced_names
+        self._on_progress = on_progress
+        self._target_link = get_link(target.location)
+        self._max_parallel = max(get_link(source.location).max_parallel_uploads, self._target_link.max_parallel_uploads)
+        # Write to a directory one object at a time, even if several are downloaded from a bucket in parallel.
+        self._upload_slots = threading.Semaphore(self._target_link.max_parallel_uploads)
+        # Limit the bytes being downloaded at one time. The bucket store cannot do that for whole objects, because it
+        # does not know their sizes in advance, but the manifest lists them.
+        self._downloads = Channel(min_window_bytes=0)
+        self._pool = RequestPool(self._copy_object, self._max_parallel, "copy")
+        self._pending: set[Future[None]] = set()
+        self._copied_count = 0
+
+    def wait_for_memory(self, size: int) -> None:
+        """Wait until another object may be held in memory: as many as the link uploads in parallel, plus one."""
+        max_objects = self._max_parallel
+        if self._target_link.is_bucket:
+            max_objects = min(self._target_link.uploads.count_admitted(size, max_objects) + 1, max_objects)
+        self.wait_for_copies(max_pending=max_objects - 1)
+
+    def start_copy(self, stored: _StoredObject) -> None:
+        self._pending.add(self._pool.submit(stored))
+
+    def wait_for_copies(self, max_pending: int) -> None:
+        while len(self._pending) > max_pending:
+            for future in self._pool.wait_for_any(self._pending, self._source.location, self._target.location):
+                self._pending.remove(future)
+                future.result()
+                self._copied_count += 1
+            self._on_progress(self._copied_count)
+
+    def close(self) -> None:
+        self._pool.close()
+
+    def _copy_object(self, stored: _StoredObject) -> None:
+        with _blame_errors_on_object(stored.name):
+            with self._downloads.join_queue(stored.size) as ticket, self._downloads.admit_transfer(ticket, stored.size):
+                data = self._source.get_verified(stored.name, stored.digest, stored.size)
+            with self._upload_slots:
+                if stored.name in self._replaced_names:
+                    self._target.replace_content_addressed(stored.name, data)
+                else:
+                    self._target.put_content_addressed(stored.name, data)
 
 
 @contextlib.contextmanager

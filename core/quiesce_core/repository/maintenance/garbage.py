@@ -5,8 +5,8 @@ manifest last. These mechanisms protect its objects:
 
 * An unreferenced object is first put on the numbered garbage list, and deleted only after a grace period.
 * Writers do not reuse objects that are on the list.
-* Each writer holds a `WriterLease`, which records the list that it has seen. Objects that are listed later are
-  kept until the lease is released or expires.
+* Each writer holds a `WriterRegistration`, which records the list that it has seen. Objects that are listed later are
+  kept until the registration is released or expires.
 * Objects that an active writer may have uploaded are not added to the list.
 * A collector writes a sweep marker before it deletes, and a writer writes a claim marker before it publishes. Each
   then reads the other kind of marker, so at least one of them notices a conflict.
@@ -352,12 +352,12 @@ DELETE_INTENT_TTL_MS = 24 * 3_600_000
 WRITER_TTL_MS = 24 * 3_600_000
 
 
-class WriterLease:
+class WriterRegistration:
     """Announces a running backup or copy, so that garbage collection keeps the objects that it uploads or reuses.
 
-    Acquire the lease before listing any packs, and hold it until the snapshot is published. `writer_id` is the id
-    of the backup job, or of the snapshot being copied. Leases that share an id are treated as one writer, which
-    started with the earliest lease. `clock` returns Unix milliseconds.
+    Register before listing any packs, and stay registered until the snapshot is published. `writer_id` is the id
+    of the backup job, or of the snapshot being copied. Registrations that share an id are treated as one writer, which
+    started with the earliest registration. `clock` returns Unix milliseconds.
     """
 
     def __init__(self, repository: Repository, writer_id: str, clock: Callable[[], int]) -> None:
@@ -369,17 +369,17 @@ class WriterLease:
         self._renew_at_ms = self._write_marker()
 
     def renew_if_due(self) -> None:
-        """Renew the lease if it is due. Call this at least every few hours."""
+        """Renew the registration if it is due. Call this at least every few hours."""
         if self._clock() >= self._renew_at_ms:
             # Keep the earlier markers. Otherwise a collector could list only the old marker, and then find it gone.
             self._renew_at_ms = self._write_marker()
 
     def release(self) -> None:
-        """Release all leases with this writer id. Publishing a snapshot does the same for the snapshot's id."""
+        """Release all registrations with this writer id. Publishing a snapshot does the same for the snapshot's id."""
         self._markers.remove_all(self._writer_id)
 
     def abandon(self) -> None:
-        """Release only this lease, after a failure. Another process with the same id may still be writing."""
+        """Release only this registration, after a failure. Another process with the same id may still be writing."""
         for name in self._marker_names:
             self._markers.remove(name)
 
@@ -400,13 +400,13 @@ class WriterLease:
 def unlist_recent_garbage(objects: ObjectStore, since_ms: int, now_ms: int) -> None:
     """Take the objects listed since `since_ms` off the garbage list, so that a writer can reuse them.
 
-    A writer that resumes after an interruption calls this once it holds a new lease, because its previous lease may
+    A writer that resumes after an interruption calls this once it has registered again, because its registration may
     have expired. The next collection lists the actual garbage again.
 
     Raises:
         DamagedObject: the list cannot be read.
     """
-    # Write the list even if it is unchanged, to stop a collector that read the markers before the new lease existed.
+    # Write the list even if it is unchanged, to stop a collector that read the markers before the writer registered.
     _unlist_selected(objects, lambda _, entry: entry.since_ms >= since_ms, now_ms, write_unchanged=True)
 
 
@@ -422,7 +422,7 @@ def find_unreusable_objects(repository: Repository) -> frozenset[str]:
 
 
 def unlist_objects(objects: ObjectStore, names: Collection[str], now_ms: int) -> None:
-    """Take objects off the garbage list, so that no collector deletes them while the caller holds its `WriterLease`.
+    """Take objects off the garbage list, so that no collector deletes them while the caller is a registered writer.
 
     Raises:
         DamagedObject: the list cannot be read.

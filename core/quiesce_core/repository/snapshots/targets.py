@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Any, NamedTuple
 
+from quiesce.backoff import SLOW_POLL_S
 from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
@@ -455,7 +456,8 @@ def _wait_for_time(timeline: Timeline, time_ms: int, on_wait: Callable[[str], No
         next_number = coverage.numbers.stop
         was_extended = archive.has_file(next_number) and timeline.add_file(archive.read_file_header(next_number))
         if not was_extended:
-            time.sleep(1)
+            # This cannot use `poll_until`, because it runs without an event loop.
+            time.sleep(SLOW_POLL_S)
 
 
 def _resolve_in_timeline(timeline: Timeline, target: RecoveryTarget, database: str) -> ResolvedTarget | None:

@@ -160,6 +160,7 @@ class Link:
         import asyncio
 
         while True:
+            # This is not `run_periodically`, because that module would import asyncio into the workers.
             await asyncio.sleep(_WAIT_REPORT_INTERVAL_S)
             wait = self.find_wait()
             on_wait(wait.to_message() if wait else None)

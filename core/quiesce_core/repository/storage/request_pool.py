@@ -11,13 +11,13 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Generic, TypeVar
 
+from quiesce.backoff import SLOW_POLL_S
 from quiesce_core.repository.storage.abandonment import pass_read_guard
 from quiesce_core.repository.storage.link import HangDetector
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")
 
-_HANG_POLL_S = 1.0
 # With this many parallel requests, a thousand small objects take less than a second.
 PARALLEL_SMALL_REQUESTS = 48
 # Read-ahead starts small and grows, so that a search that stops early does not occupy a slow link for minutes.
@@ -64,7 +64,7 @@ class RequestPool(Generic[Request, Result]):
         """Wait until a future is done, and return all that are. Raises the same errors as `wait_for_result`."""
         detector = HangDetector(locations, self._created_s)
         while True:
-            done = wait(futures, _HANG_POLL_S, FIRST_COMPLETED).done
+            done = wait(futures, SLOW_POLL_S, FIRST_COMPLETED).done
             if done:
                 return done
             if (hang := detector.find_hang()) is not None:

@@ -538,6 +538,7 @@ class _ObjectFile(AtomicFile):
             if remaining:
                 os.fsync(self.file.fileno())
                 if has_waiting_clients():
+                    # Pause, because the syncs of the Raft log would otherwise queue behind ours.
                     time.sleep(min((time.perf_counter() - started_s) * _PAUSE_FACTOR, _MAX_PAUSE_S))
 
     def _rename(self) -> None:

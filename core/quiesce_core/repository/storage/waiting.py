@@ -19,11 +19,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import TypeVar
 
+from quiesce.backoff import SLOW_POLL_S
 from quiesce.errors import RepositoryStalled
 from quiesce_core.repository.storage.link import HangDetector, get_link
 
 Result = TypeVar("Result")
-_POLL_S = 1.0
 # Shorter outages are not reported as a condition.
 MIN_REPORTED_OUTAGE_S = 15.0
 
@@ -88,7 +88,7 @@ async def wait_for_repositories(
     task = asyncio.ensure_future(call)
     try:
         while True:
-            done, _ = await asyncio.wait([task], timeout=min(_POLL_S, hang_s))
+            done, _ = await asyncio.wait([task], timeout=min(SLOW_POLL_S, hang_s))
             if done:
                 return task.result()
             if (hang := detector.find_hang()) is not None:

@@ -24,6 +24,7 @@ from quiesce.internal.v1.audit_log_pb2 import AppendAuditEntriesRequest
 from quiesce.limits import AUDIT_PENDING_ENTRIES, AUDIT_REPEAT_S, AUDIT_SOURCES
 from quiesce.text import clock_ms
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AuditEntry
+from quiesce_core.base.waiting import Notifier, retry, run_periodically
 
 # Result codes for summary entries, which count calls without giving their details.
 NOT_RECORDED = "NOT_RECORDED"
@@ -31,7 +32,6 @@ REFUSED = "REFUSED"
 _REQUEST_BYTES = 64 << 10
 _MINUTE_MS = 60_000
 _POLL_S = 5.0
-_PAUSE_S = 1.0
 # How long to keep trying to send the remaining entries at shutdown.
 _SHUTDOWN_FLUSH_S = 1.0
 # Drop a request that the cluster keeps rejecting for this long, because it blocks all later entries. A leader that
@@ -75,12 +75,12 @@ class AuditTrail:
         self._recorded_ms: dict[tuple[object, ...], int] = {}
         # The request in flight.
         self._request: AppendAuditEntriesRequest | None = None
-        self._added = asyncio.Event()
+        self._added = Notifier()
 
     def add(self, entry: AuditEntry) -> None:
         """Queue an entry. On overflow, drop the busiest user's newest entry, and count it as NOT_RECORDED."""
         self._enqueue((entry,))
-        self._added.set()
+        self._added.notify()
         if len(self._entries) > AUDIT_PENDING_ENTRIES:
             [(user, _)] = self._entry_counts.most_common(1)
             offset = next(offset for offset, waiting in enumerate(reversed(self._entries), 1) if waiting.user == user)
@@ -117,7 +117,7 @@ class AuditTrail:
         if refusals is None:
             refusals = self._refusals[key] = _Refusals()
             self._refusal_kinds[entry.user] += 1
-            self._added.set()
+            self._added.notify()
         if refusals.pending_entry is None:
             entry.chain = AUDIT_CHAIN_ACCESS
             entry.time_ms = self._now_ms()
@@ -153,12 +153,7 @@ class AuditTrail:
     async def run(self, send: Callable[[AppendAuditEntriesRequest], Awaitable[object]]) -> None:
         """Send the entries in order until cancelled, then make a brief attempt to flush the rest."""
         try:
-            while True:
-                self._added.clear()
-                await self._flush_entries(send)
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_POLL_S):
-                        await self._added.wait()
+            await run_periodically(lambda: self._flush_entries(send), _POLL_S, wake_on=[self._added])
         finally:
             # No group was sent in minute -1, so this flushes all pending refusals.
             self._enqueue(self._pop_due_refusals(minute=-1))
@@ -185,19 +180,16 @@ class AuditTrail:
         summary entry with the number of calls that were not recorded.
         """
         started_s = time.monotonic()
-        has_warned = False
-        while True:
-            try:
-                await send(request)
-                return
-            except Exception as error:  # noqa: BLE001 — an audit failure must never stop the daemon
-                is_transient = isinstance(error, _TRANSIENT_ERRORS) or getattr(error, "retryable", False)
-                if not is_transient and time.monotonic() - started_s >= _MAX_REFUSED_S:
-                    self._log.exception("entries not recorded", entries=len(request.entries))
-                    lost_calls = sum(entry.count for entry in request.entries)
-                    self.count_refusal(AuditEntry(result=NOT_RECORDED, count=lost_calls))
-                    return
-                if not has_warned:
-                    self._log.warning("entries not recorded yet", entries=len(request.entries), error=str(error))
-                has_warned = True
-            await asyncio.sleep(_PAUSE_S)
+
+        def is_worth_retrying(error: Exception) -> bool:
+            is_transient = isinstance(error, _TRANSIENT_ERRORS) or getattr(error, "retryable", False)
+            return is_transient or time.monotonic() - started_s < _MAX_REFUSED_S
+
+        try:
+            await retry(
+                lambda: send(request), Exception, when=is_worth_retrying, warning="audit entries not recorded yet"
+            )
+        except Exception:  # noqa: BLE001 — an audit failure must never stop the daemon
+            self._log.exception("entries not recorded", entries=len(request.entries))
+            lost_calls = sum(entry.count for entry in request.entries)
+            self.count_refusal(AuditEntry(result=NOT_RECORDED, count=lost_calls))

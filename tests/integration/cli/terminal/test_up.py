@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -105,8 +106,10 @@ async def test_backoff_grows_and_resets_after_healthy_run(monkeypatch: pytest.Mo
         await host.end_child("node", 1, after_s=after_s)
     await asyncio.sleep(1)
     starts_s = [float(event.split()[0]) for event in host.events[2:]]
-    assert [start_s % 40 for start_s in starts_s[:8]] == [0.5, 1, 2, 4, 8, 16, 30, 30]
-    assert starts_s[8] == 420.5
+    # Jitter shortens each pause by at most half.
+    for start_s, longest_s in zip(starts_s[:8], [0.5, 1, 2, 4, 8, 16, 30, 30], strict=True):
+        assert 0.45 * longest_s <= start_s % 40 <= longest_s
+    assert 420 < starts_s[8] <= 420.5
 
 
 @in_virtual_time
@@ -337,7 +340,7 @@ async def test_children_are_restarted_and_stopped(tmp_path: Path) -> None:
     again = processes.pids["sleeps"]
     processes.stop()
     await asyncio.wait_for(running, 20)
-    assert said[0].startswith("ends exited with code 0; restarting in 500 ms. Last log line: my last words")
+    assert re.match(r"ends exited with code 0; restarting in \d+ ms. Last log line: my last words", said[0])
     assert any("sleeps was killed by SIGKILL" in line for line in said)
     assert has_exited(again)
 

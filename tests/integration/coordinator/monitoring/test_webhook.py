@@ -21,7 +21,7 @@ from quiesce_coordinator.health.conditions import Condition, ConditionKind, Seve
 from quiesce_coordinator.health.state import HealthState
 from quiesce_coordinator.health.webhook import ALERT_LOGS, FOLLOWER_DELAY_MS, AlertLog, Webhook
 from quiesce_coordinator.incidents import MAX_INCIDENTS, SHOWN_MS, Incident, IncidentLog
-from quiesce_coordinator.policies.policies import BackupPolicy
+from quiesce_coordinator.scheduling.policies import BackupPolicy
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryInventory
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.faults import hang
@@ -36,7 +36,7 @@ DISK_LOW = Condition(ConditionKind.DISK_LOW, "2", Severity.WARNING, "The disk is
 UNREACHABLE = Condition(ConditionKind.CLUSTER_UNREACHABLE, "", Severity.ERROR, "No node answers.", "Start them.")
 
 
-class Site:
+class CoordinatorPair:
     """The coordinators `a` and `b`. The first one that runs is the leader."""
 
     def __init__(self, receiver: HttpReceiver) -> None:
@@ -74,15 +74,15 @@ class Site:
 
 
 @pytest.fixture
-async def site() -> AsyncIterator[Site]:
+async def site() -> AsyncIterator[CoordinatorPair]:
     with running_receiver() as receiver:
-        site = Site(receiver)
+        site = CoordinatorPair(receiver)
         # The client learns the id of the cluster.
         await site.cluster.async_client.admin.members()
         yield site
 
 
-async def test_condition_is_reported_once_and_then_its_end(site: Site) -> None:
+async def test_condition_is_reported_once_and_then_its_end(site: CoordinatorPair) -> None:
     assert await site.run(a=[], b=[]) == []
     assert await site.run(STEP_MS, a=[TOO_OLD], b=[TOO_OLD]) == ["a firing snapshot-too-old"]
     assert await site.run(a=[replace(TOO_OLD, summary="It is older.")], b=[TOO_OLD]) == []
@@ -95,7 +95,7 @@ async def test_condition_is_reported_once_and_then_its_end(site: Site) -> None:
     assert first["alerts"][0]["labels"]["alertname"] == "QuiesceSnapshotTooOld"
 
 
-async def test_alert_that_is_sent_during_a_stop_ends_after_the_restart(site: Site) -> None:
+async def test_alert_that_is_sent_during_a_stop_ends_after_the_restart(site: CoordinatorPair) -> None:
     def stop_coordinator() -> bool:
         asyncio.get_running_loop().call_soon(task.cancel)
         return True
@@ -110,7 +110,7 @@ async def test_alert_that_is_sent_during_a_stop_ends_after_the_restart(site: Sit
     assert [report["status"] for report in site.receiver.reports] == ["firing", "resolved"]
 
 
-async def test_loss_of_records_is_not_resolved_before_a_new_repository_is_checked(site: Site) -> None:
+async def test_loss_of_records_is_not_resolved_before_a_new_repository_is_checked(site: CoordinatorPair) -> None:
     loss = Condition(ConditionKind.RECORDS_LOST, "nightly/shop", Severity.ERROR, "It has shrunk.", "Recover it.")
     assert await site.run(a=[loss]) == ["a firing records-lost"]
     site.restart("a")
@@ -124,14 +124,14 @@ async def test_loss_of_records_is_not_resolved_before_a_new_repository_is_checke
         assert site.receiver.reports[-1]["status"] == status
 
 
-async def test_lasting_condition_is_repeated_daily(site: Site) -> None:
+async def test_lasting_condition_is_repeated_daily(site: CoordinatorPair) -> None:
     for _ in range(2):
         assert await site.run(a=[TOO_OLD], b=[]) == ["a firing snapshot-too-old"]
         site.time_ms += REPEAT_MS
 
 
 @pytest.mark.parametrize("is_rewritten", [True, False], ids=["live log", "orphaned log"])
-async def test_forged_alert_log_only_delays_an_alert(site: Site, is_rewritten: bool) -> None:
+async def test_forged_alert_log_only_delays_an_alert(site: CoordinatorPair, is_rewritten: bool) -> None:
     store = DocumentStore(site.cluster.async_client, ALERT_LOGS)
     await store.ensure_class()
     forged_log = AlertLog("intruder", (Alert(TOO_OLD, {}, started_ms=site.time_ms, sent_ms=site.time_ms),))
@@ -150,7 +150,7 @@ async def test_forged_alert_log_only_delays_an_alert(site: Site, is_rewritten: b
     assert await run_for_a_minute() == ["a firing snapshot-too-old"]
 
 
-async def test_short_condition_is_not_reported_and_flapping_one_once(site: Site) -> None:
+async def test_short_condition_is_not_reported_and_flapping_one_once(site: CoordinatorPair) -> None:
     assert await site.run(HOLD_MS, a=[DISK_LOW]) + await site.run(a=[]) == []
     reports = []
     for conditions in [[DISK_LOW], []] * 20:
@@ -158,7 +158,7 @@ async def test_short_condition_is_not_reported_and_flapping_one_once(site: Site)
     assert reports == ["a firing disk-low"]
 
 
-async def test_change_of_severity_is_reported_without_flapping(site: Site) -> None:
+async def test_change_of_severity_is_reported_without_flapping(site: CoordinatorPair) -> None:
     disk_full = replace(DISK_LOW, severity=Severity.ERROR)
     await site.run(a=[DISK_LOW], b=[DISK_LOW])
     for condition in [disk_full, DISK_LOW] * 20:
@@ -169,7 +169,7 @@ async def test_change_of_severity_is_reported_without_flapping(site: Site) -> No
     assert len({alert["fingerprint"] for alert in alerts}) == 1
 
 
-async def test_follower_reports_what_the_leader_does_not(site: Site) -> None:
+async def test_follower_reports_what_the_leader_does_not(site: CoordinatorPair) -> None:
     assert await site.run(FOLLOWER_DELAY_MS, a=[], b=[TOO_OLD]) == []
     assert await site.run(a=[], b=[TOO_OLD]) == ["b firing snapshot-too-old"]
     assert await site.run(a=[TOO_OLD], b=[TOO_OLD]) == []
@@ -180,14 +180,16 @@ async def test_follower_reports_what_the_leader_does_not(site: Site) -> None:
 
 
 @pytest.mark.parametrize("successor", ["a", "b"])
-async def test_successor_repeats_nothing_and_reports_the_end(site: Site, successor: str) -> None:
+async def test_successor_repeats_nothing_and_reports_the_end(site: CoordinatorPair, successor: str) -> None:
     await site.run(a=[TOO_OLD, DISK_LOW], b=[TOO_OLD, DISK_LOW])
     site.restart("a")
     assert await site.run(120_000, **{successor: [TOO_OLD]}) == [f"{successor} resolved disk-low"]
     assert await site.run(a=[], b=[]) == [f"{successor} resolved snapshot-too-old"]
 
 
-async def test_death_after_reporting_an_end_hides_no_later_alert(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_death_after_reporting_an_end_hides_no_later_alert(
+    site: CoordinatorPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def die(*_: object) -> None:
         raise SystemError
 
@@ -201,12 +203,12 @@ async def test_death_after_reporting_an_end_hides_no_later_alert(site: Site, mon
     assert await site.run(a=[TOO_OLD]) == ["a firing snapshot-too-old"]
 
 
-async def test_unknown_condition_is_not_resolved(site: Site) -> None:
+async def test_unknown_condition_is_not_resolved(site: CoordinatorPair) -> None:
     await site.run(a=[DISK_LOW])
     assert await site.run(a=[replace(UNREACHABLE, kind=ConditionKind.STATE_UNKNOWN)]) == ["a firing state-unknown"]
 
 
-async def test_condition_of_a_node_stays_while_it_is_down(site: Site) -> None:
+async def test_condition_of_a_node_stays_while_it_is_down(site: CoordinatorPair) -> None:
     await site.run(a=[DISK_LOW])
     assert await site.run(a=[replace(DISK_LOW, kind=ConditionKind.NODE_DOWN)]) == ["a firing node-down"]
     assert await site.run(a=[]) == ["a resolved disk-low", "a resolved node-down"]
@@ -214,7 +216,7 @@ async def test_condition_of_a_node_stays_while_it_is_down(site: Site) -> None:
 
 @pytest.mark.parametrize("fault", ["write", "scan_packed", "hang"])
 async def test_each_coordinator_reports_once_without_the_cluster(
-    site: Site, monkeypatch: pytest.MonkeyPatch, fault: str
+    site: CoordinatorPair, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     def refuse(*_: object, **__: object) -> None:
         raise NoLeader
@@ -233,7 +235,7 @@ async def test_each_coordinator_reports_once_without_the_cluster(
 
 @pytest.mark.parametrize("status", [500, 302, 0])
 async def test_a_report_is_repeated_until_it_is_accepted(
-    site: Site, monkeypatch: pytest.MonkeyPatch, status: int
+    site: CoordinatorPair, monkeypatch: pytest.MonkeyPatch, status: int
 ) -> None:
     site.receiver.status = status
     with monkeypatch.context() as patch, capture_logs() as logs:
@@ -246,7 +248,7 @@ async def test_a_report_is_repeated_until_it_is_accepted(
     assert await site.run(a=[TOO_OLD]) == ["a firing snapshot-too-old"]
 
 
-async def test_stop_ends_only_the_alerts_about_another_cluster(site: Site) -> None:
+async def test_stop_ends_only_the_alerts_about_another_cluster(site: CoordinatorPair) -> None:
     wrong_cluster = replace(UNREACHABLE, kind=ConditionKind.WRONG_CLUSTER)
     node_down = replace(UNREACHABLE, kind=ConditionKind.NODE_DOWN, subject="2")
     no_coordinator = replace(UNREACHABLE, kind=ConditionKind.NO_COORDINATOR)
@@ -266,7 +268,7 @@ def make_incident(summary: str = "It was weakened.") -> Incident:
     return Incident("policy/nightly", summary, "Check it.")
 
 
-async def test_each_incident_is_sent_at_once_and_ends_after_a_day(site: Site) -> None:
+async def test_each_incident_is_sent_at_once_and_ends_after_a_day(site: CoordinatorPair) -> None:
     for _ in range(2):
         site.incidents["b"].report(make_incident())
         shown = [Condition.from_incident(make_incident())]
@@ -281,7 +283,7 @@ async def test_each_incident_is_sent_at_once_and_ends_after_a_day(site: Site) ->
 
 
 @pytest.mark.parametrize("owner", ["a", "b"])
-async def test_forged_alert_log_neither_suppresses_nor_resolves_an_incident(site: Site, owner: str) -> None:
+async def test_forged_alert_log_neither_suppresses_nor_resolves_an_incident(site: CoordinatorPair, owner: str) -> None:
     incident = make_incident()
     alert = AlertTracker("a").build_incident_alert(incident, site.time_ms, is_resolved=False)
     disguised = Alert(DISK_LOW, alert.labels, site.time_ms, site.time_ms)
@@ -292,7 +294,7 @@ async def test_forged_alert_log_neither_suppresses_nor_resolves_an_incident(site
     assert await site.run(a=[alert.condition]) == ["a firing protection-weakened"]
 
 
-async def test_incident_outlasts_an_outage_of_the_receiver_and_a_flood(site: Site) -> None:
+async def test_incident_outlasts_an_outage_of_the_receiver_and_a_flood(site: CoordinatorPair) -> None:
     site.receiver.status = 500
     site.incidents["a"].report(make_incident("The first."))
     for _ in range(2 * MAX_INCIDENTS):
@@ -308,7 +310,7 @@ async def test_incident_outlasts_an_outage_of_the_receiver_and_a_flood(site: Sit
     assert "more often" in alerts[-1]["annotations"]["summary"]
 
 
-async def test_stop_sends_new_incidents_and_ends_the_others(site: Site) -> None:
+async def test_stop_sends_new_incidents_and_ends_the_others(site: CoordinatorPair) -> None:
     site.incidents["a"].report(make_incident("The first."))
     await site.run(STEP_MS, a=[])
     site.incidents["a"].report(make_incident("The second."))

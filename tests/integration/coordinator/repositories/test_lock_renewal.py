@@ -19,8 +19,8 @@ from quiesce.v1.policies_pb2 import RetentionRules
 from quiesce_cli.terminal.main import run
 from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
 from quiesce_coordinator.health.hidden_faults import HiddenFaultWatch
-from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.repositories.access import Repositories
+from quiesce_coordinator.scheduling.policies import BackupPolicy
 from quiesce_coordinator.upkeep.lock_renewer import LockRenewer
 from quiesce_coordinator.upkeep.queue import WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor

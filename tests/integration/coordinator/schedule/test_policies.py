@@ -21,11 +21,11 @@ from quiesce.records import create, decode_document, encode_document
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_datetime, to_protos
 from quiesce.v1 import jobs_pb2, policies_pb2
-from quiesce_coordinator.policies.policies import BackupPolicy, PolicyRuns
-from quiesce_coordinator.policies.spec import normalize_spec
-from quiesce_coordinator.policies.store import POLICIES, PolicyStore
-from quiesce_coordinator.policies.timetable import Timetable
-from quiesce_coordinator.policies.timing import Cron
+from quiesce_coordinator.scheduling.policies import BackupPolicy, PolicyRuns
+from quiesce_coordinator.scheduling.spec import normalize_spec
+from quiesce_coordinator.scheduling.store import POLICIES, PolicyStore
+from quiesce_coordinator.scheduling.timetable import Timetable
+from quiesce_coordinator.scheduling.timing import Cron
 from quiesce_core.snapshot.manifest import PolicyDocument
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import AnyRepositories, make_draft, new_repository

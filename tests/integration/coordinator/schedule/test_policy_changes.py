@@ -14,7 +14,7 @@ from quiesce import errors
 from quiesce.client import AsyncCoordinator
 from quiesce.rpc.conversion import to_model
 from quiesce.v1.node_pb2 import ClusterAncestor
-from quiesce_coordinator.policies.policies import BackupPolicy
+from quiesce_coordinator.scheduling.policies import BackupPolicy
 from quiesce_core.repository import open_repository
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import new_repository

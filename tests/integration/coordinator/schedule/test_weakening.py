@@ -19,12 +19,12 @@ from quiesce.text import DAY_MS
 from quiesce.v1.policies_pb2 import PolicySpec, Schedule
 from quiesce_coordinator.cluster_state.documents import DocumentStore
 from quiesce_coordinator.incidents import IncidentLog
-from quiesce_coordinator.policies.policies import BackupPolicy
-from quiesce_coordinator.policies.retention import RetentionCandidate, keeps_all, plan_retention
-from quiesce_coordinator.policies.spec import build_schedule, normalize_spec
-from quiesce_coordinator.policies.store import POLICIES
-from quiesce_coordinator.policies.watch import PolicyWatch
-from quiesce_coordinator.policies.weakening import COMPARED_FIELDS, HARMLESS_FIELDS, describe_weakening
+from quiesce_coordinator.scheduling.policies import BackupPolicy
+from quiesce_coordinator.scheduling.retention import RetentionCandidate, keeps_all, plan_retention
+from quiesce_coordinator.scheduling.spec import build_schedule, normalize_spec
+from quiesce_coordinator.scheduling.store import POLICIES
+from quiesce_coordinator.scheduling.watch import PolicyWatch
+from quiesce_coordinator.scheduling.weakening import COMPARED_FIELDS, HARMLESS_FIELDS, describe_weakening
 from quiesce_core.schema.system import POLICY, POLICY_KEY, SYSTEM
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import new_repository
@@ -44,7 +44,7 @@ _MEASURED_MS = 14 * DAY_MS
 Reach = dict[str, float]
 
 
-class Site:
+class WatchedPolicies:
     """A coordinator, its client, and an intruder who writes policies directly into the cluster."""
 
     def __init__(self, coordinator: Coordinator, client: AsyncCoordinator) -> None:
@@ -67,14 +67,14 @@ class Site:
 
 
 @pytest.fixture
-async def site(tmp_path: Path) -> AsyncIterator[Site]:
+async def site(tmp_path: Path) -> AsyncIterator[WatchedPolicies]:
     cluster = BackupCluster(tmp_path)
     for name in _DATABASES:
         await cluster.async_client.create_database(name, exist_ok=True)
     coordinator = Coordinator(cluster, new_repository(tmp_path))
     async with serving(coordinator) as client:
         await client.policies.create(_NAME, cron="30 2 * * *", keep_last=7, copy_to=["offsite"])
-        site = Site(coordinator, client)
+        site = WatchedPolicies(coordinator, client)
         assert await site.read_new_reports() == []
         yield site
 
@@ -117,7 +117,7 @@ def test_rule_that_outlasts_the_simulation_is_compared(rule: str) -> None:
     ]
 
 
-async def test_new_time_zone_is_reported_if_a_rule_counts_days(site: Site) -> None:
+async def test_new_time_zone_is_reported_if_a_rule_counts_days(site: WatchedPolicies) -> None:
     spec = make_spec(cron="30 2 * * *", retention={"keep_last": 7, "daily": 7}, copy_to=["offsite"])
     await site.forge(spec=spec)
     assert await site.read_new_reports() == []
@@ -127,7 +127,7 @@ async def test_new_time_zone_is_reported_if_a_rule_counts_days(site: Site) -> No
     assert "changes from UTC to Asia/Tokyo" in report
 
 
-async def test_weakening_is_reported_even_if_it_was_undone(site: Site) -> None:
+async def test_weakening_is_reported_even_if_it_was_undone(site: WatchedPolicies) -> None:
     [original] = await site.coordinator.policies.load_policies()
     await site.forge(spec=make_spec(cron="30 2 * * *", retention={"keep_last": 7}))
     await site.coordinator.policies.find_policy(_NAME)
@@ -135,12 +135,12 @@ async def test_weakening_is_reported_even_if_it_was_undone(site: Site) -> None:
     assert await site.read_new_reports() == ["Repository `offsite` gets no more backups of policy `nightly`."]
 
 
-async def test_unreadable_policy_is_reported(site: Site) -> None:
+async def test_unreadable_policy_is_reported(site: WatchedPolicies) -> None:
     await site.forge(spec=PolicySpec(name=_NAME, schedule={"cron": "never"}))
     assert await site.read_new_reports() == ["Policy `nightly` was deleted, or can no longer be read."]
 
 
-async def test_second_document_with_the_same_name_is_reported(site: Site) -> None:
+async def test_second_document_with_the_same_name_is_reported(site: WatchedPolicies) -> None:
     weaker = BackupPolicy.from_spec(make_spec(cron="30 2 * * *", retention={"keep_last": 1}), START)
     document = POLICIES.encode(weaker) | {"@class": POLICY, POLICY_KEY: "another-key"}
     await site.coordinator.cluster.async_client.database(SYSTEM).write([records.create(document, class_name=POLICY)])
@@ -148,7 +148,7 @@ async def test_second_document_with_the_same_name_is_reported(site: Site) -> Non
     assert "more than once" in report
 
 
-async def test_moving_the_backup_again_and_again_is_reported(site: Site) -> None:
+async def test_moving_the_backup_again_and_again_is_reported(site: WatchedPolicies) -> None:
     reports = []
     for _ in range(3):
         due_ms = (await site.client.policies.get(_NAME)).proto.next_ms
@@ -279,7 +279,7 @@ def change_settings(old: PolicySpec, generator: random.Random) -> PolicySpec:
     return normalize_spec(spec)
 
 
-async def request_settings(site: Site, spec: PolicySpec) -> bool:
+async def request_settings(site: WatchedPolicies, spec: PolicySpec) -> bool:
     """Apply the settings as an operator does, and return whether a confirmation was needed."""
     try:
         await site.client.policies.apply([spec])
@@ -291,7 +291,7 @@ async def request_settings(site: Site, spec: PolicySpec) -> bool:
 
 @pytest.mark.promise("P30", fault="random changes of a policy, requested or written directly")
 @pytest.mark.parametrize("seed", choose_seeds(2))
-async def test_change_that_reaches_less_is_confirmed_and_reported(site: Site, seed: int) -> None:
+async def test_change_that_reaches_less_is_confirmed_and_reported(site: WatchedPolicies, seed: int) -> None:
     generator = random.Random(seed)
     spec = (await site.client.policies.get(_NAME)).proto.spec
     outcomes = Counter[str]()

@@ -69,7 +69,7 @@ NO_CONTEXT: Any = None
 
 
 @dataclass
-class Site:
+class ServedRepositories:
     """A service over two repositories. The default one has snapshot `s1` of this cluster, `c1`."""
 
     store: MemoryStore
@@ -100,7 +100,7 @@ class Site:
 
 
 @pytest.fixture
-async def site(tmp_path: Path) -> AsyncIterator[Site]:
+async def site(tmp_path: Path) -> AsyncIterator[ServedRepositories]:
     repository, other = (open_repository(tmp_path / name, create=True) for name in ("default", "other"))
     store = build_sample_store()
     members = MemberList(cluster_id="c1", cluster_name="c1")
@@ -119,7 +119,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
     )
     server = RpcServer("127.0.0.1:0", lambda: None, lambda: None)
     add_SnapshotRecordsServicer_to_server(service, server.grpc)
-    yield Site(store, repository, other, members, service, f"127.0.0.1:{await server.start([])}")
+    yield ServedRepositories(store, repository, other, members, service, f"127.0.0.1:{await server.start([])}")
     await server.stop(0)
 
 
@@ -129,7 +129,7 @@ def log_in(*roles: Any, databases: tuple[str, ...] = ()) -> None:
 
 @pytest.mark.parametrize("answer_bytes", [700, 4 << 20])
 async def test_served_database_equals_that_in_the_repository(
-    site: Site, monkeypatch: pytest.MonkeyPatch, answer_bytes: int
+    site: ServedRepositories, monkeypatch: pytest.MonkeyPatch, answer_bytes: int
 ) -> None:
     """Small answers end inside pages and segments."""
     monkeypatch.setattr(records, "SNAPSHOT_READ_BYTES", answer_bytes)
@@ -161,7 +161,7 @@ async def test_served_database_equals_that_in_the_repository(
     await site.read(compare)
 
 
-async def test_latest_is_resolved_once(site: Site) -> None:
+async def test_latest_is_resolved_once(site: ServedRepositories) -> None:
     async with AsyncCoordinator(site.address, insecure=True) as client:
         world = await client.snapshot_records.open("latest", "world")
         site.store.put(1, 3, 0, b'{"n":-1}')
@@ -173,14 +173,16 @@ async def test_latest_is_resolved_once(site: Site) -> None:
         await site.get("latest")
 
 
-async def test_latest_means_this_cluster_in_a_shared_repository(site: Site) -> None:
+async def test_latest_means_this_cluster_in_a_shared_repository(site: ServedRepositories) -> None:
     site.store.put(1, 3, 0, b"{}")
     take_snapshot(site.store, site.repository, "s2", cluster_id="foreign")
     assert await site.read(lambda served: served.snapshot.id) == "s1"
 
 
 @pytest.mark.parametrize("packs_are_gone", [False, True])
-async def test_snapshot_deleted_during_a_read_is_not_reported_as_damaged(site: Site, packs_are_gone: bool) -> None:
+async def test_snapshot_deleted_during_a_read_is_not_reported_as_damaged(
+    site: ServedRepositories, packs_are_gone: bool
+) -> None:
     def delete_and_read(served: ServedDatabase) -> None:
         pages = served.list_pages()
         remove_snapshot(site.repository, "s1", lambda _: None, now_ms=0)
@@ -192,14 +194,16 @@ async def test_snapshot_deleted_during_a_read_is_not_reported_as_damaged(site: S
         await site.read(delete_and_read)
 
 
-async def test_missing_pack_is_damage(site: Site) -> None:
+async def test_missing_pack_is_damage(site: ServedRepositories) -> None:
     for pack in list(site.repository.objects.list_objects("packs")):
         site.repository.objects.delete(pack.name)
     with pytest.raises(DamagedObject):
         await site.get("s1")
 
 
-async def test_caller_names_only_configured_repositories_and_existing_databases(site: Site, tmp_path: Path) -> None:
+async def test_caller_names_only_configured_repositories_and_existing_databases(
+    site: ServedRepositories, tmp_path: Path
+) -> None:
     take_snapshot(site.store, tmp_path / "secret", "s1")
     with pytest.raises(UnknownRepository):
         await site.get("s1", str(tmp_path / "secret"))
@@ -214,7 +218,7 @@ async def test_caller_names_only_configured_repositories_and_existing_databases(
     ids=["restored", "after the restore", "staging", "stranger of the same name"],
 )
 async def test_snapshot_of_another_cluster_needs_the_right_to_restore(
-    site: Site, name: str, left_at: int | None, is_own: bool
+    site: ServedRepositories, name: str, left_at: int | None, is_own: bool
 ) -> None:
     ancestors = [] if left_at is None else [ClusterAncestor(cluster_id="c1", index=left_at)]
     site.members.CopyFrom(MemberList(cluster_id="c2", cluster_name=name, ancestors=ancestors))
@@ -231,7 +235,7 @@ async def test_snapshot_of_another_cluster_needs_the_right_to_restore(
             await site.get("s1")
 
 
-async def test_user_learns_nothing_about_other_databases(site: Site) -> None:
+async def test_user_learns_nothing_about_other_databases(site: ServedRepositories) -> None:
     take_snapshot(site.store, site.repository, "s2", databases=("atlas",))
     log_in(ROLE_READER, databases=("world",))
     listed = await site.service.List(messages.ListReadableSnapshotsRequest(), NO_CONTEXT)
@@ -243,7 +247,7 @@ async def test_user_learns_nothing_about_other_databases(site: Site) -> None:
 
 
 async def test_hanging_repository_keeps_its_slots_and_delays_no_other(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: ServedRepositories, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     take_snapshot(site.store, site.other_repository, "s1")
     mount = HangingMount(monkeypatch)
@@ -266,7 +270,7 @@ async def test_hanging_repository_keeps_its_slots_and_delays_no_other(
 
 
 async def test_point_between_snapshots_is_served_within_its_history_and_limit(
-    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    site: ServedRepositories, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This cluster was restored from `c1` after the first change. The second one belongs to another history."""
     with closing(ArchivedReplica(tmp_path / "c1")) as source:
@@ -299,7 +303,7 @@ async def test_point_between_snapshots_is_served_within_its_history_and_limit(
 
 
 async def test_changes_of_one_database_do_not_block_the_past_of_another(
-    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    site: ServedRepositories, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(records, "SERVED_CHANGES_BYTES", 5_000)
     with closing(ArchivedReplica(tmp_path / "c1")) as source:
@@ -323,7 +327,7 @@ async def test_changes_of_one_database_do_not_block_the_past_of_another(
         await asyncio.to_thread(query, "busy")
 
 
-async def test_reader_of_many_snapshots_closes_only_its_own(site: Site) -> None:
+async def test_reader_of_many_snapshots_closes_only_its_own(site: ServedRepositories) -> None:
     await site.get("s1")
     PRINCIPAL.set(Principal(CallerClass.USER, "eve"))
     snapshot_ids = [f"t{number}" for number in range(OPEN_SNAPSHOT_DATABASES)]
@@ -338,7 +342,7 @@ async def test_reader_of_many_snapshots_closes_only_its_own(site: Site) -> None:
         await site.get(snapshot_ids[0])
 
 
-async def test_errors_show_a_reader_no_address(site: Site, tmp_path: Path) -> None:
+async def test_errors_show_a_reader_no_address(site: ServedRepositories, tmp_path: Path) -> None:
     shutil.rmtree(site.other_repository.location)
     shutil.rmtree(tmp_path / "default" / "packs")
     for roles in ([ROLE_READER], [ROLE_READER, ROLE_OPERATOR]):
@@ -353,7 +357,7 @@ async def test_errors_show_a_reader_no_address(site: Site, tmp_path: Path) -> No
                 assert (str(tmp_path) in str(caught.value.fields)) is (ROLE_OPERATOR in roles)
 
 
-async def test_manifest_has_assertions_only_for_readers_of_all_databases(site: Site) -> None:
+async def test_manifest_has_assertions_only_for_readers_of_all_databases(site: ServedRepositories) -> None:
     manifest = replace(site.repository.read_manifest("s1"), policies=[PolicyDocument("nightly", "secret")])
     site.repository.publish_manifest(replace(manifest, snapshot_id="s2"))
     location = site.repository.location
@@ -368,14 +372,14 @@ async def test_manifest_has_assertions_only_for_readers_of_all_databases(site: S
         assert decode_manifest(details.manifest).policies == [PolicyDocument("nightly", settings)]
 
 
-async def test_https_proxy_does_not_capture_calls(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_https_proxy_does_not_capture_calls(site: ServedRepositories, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
     monkeypatch.delenv("no_proxy", raising=False)
     with Coordinator(site.address, insecure=True) as client:
         await asyncio.to_thread(client.snapshot_records.open, "s1", "world")
 
 
-async def test_retry_resumes_the_read_that_timed_out(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_retry_resumes_the_read_that_timed_out(site: ServedRepositories, monkeypatch: pytest.MonkeyPatch) -> None:
     mount = HangingMount(monkeypatch)
     mount.hang(site.repository.location, "get_range")
     try:
@@ -390,7 +394,9 @@ async def test_retry_resumes_the_read_that_timed_out(site: Site, monkeypatch: py
     assert (await site.get("s1")).records
 
 
-async def test_caller_that_leaves_does_not_fail_a_shared_load(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_caller_that_leaves_does_not_fail_a_shared_load(
+    site: ServedRepositories, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Both calls need the page table, which is loaded once."""
     opening = ThreadGate()
     open_database = RecoveryPoint.open_database
@@ -413,7 +419,7 @@ async def test_caller_that_leaves_does_not_fail_a_shared_load(site: Site, monkey
     assert (await staying).records
 
 
-async def test_label_reveals_no_snapshot_that_the_reader_cannot_list(site: Site) -> None:
+async def test_label_reveals_no_snapshot_that_the_reader_cannot_list(site: ServedRepositories) -> None:
     own = site.repository.read_manifest("s1")
     secret_database = replace(own.databases[0], name="secret")
     for snapshot_id, label, fields in (

@@ -44,7 +44,7 @@ pytestmark = pytest.mark.timeout(1_800 if EXHAUSTIVE else 300)
 PEOPLE = 6
 
 
-class Site(InProcessCluster):
+class ClusterWithSnapshot(InProcessCluster):
     """A cluster with three people, and a snapshot of them."""
 
     def __init__(self, directory: Path) -> None:
@@ -78,8 +78,8 @@ class Site(InProcessCluster):
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Site:
-    return Site(tmp_path)
+def site(tmp_path: Path) -> ClusterWithSnapshot:
+    return ClusterWithSnapshot(tmp_path)
 
 
 def describe_database(replica: Replica, name: str) -> dict[str, Any]:
@@ -133,7 +133,9 @@ TestRecoveredHistories = RecoveredHistories.TestCase
 TestRecoveredHistories.settings = histories.HISTORY_SETTINGS
 
 
-def test_record_exceeding_the_index_key_budget_is_recovered(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_record_exceeding_the_index_key_budget_is_recovered(
+    site: ClusterWithSnapshot, monkeypatch: pytest.MonkeyPatch
+) -> None:
     site.replica.apply_ok(alter(entries.new_index("Person", "city", kind="NOTUNIQUE")))
     site.manifest = back_up(site.replica, site.repository, "s2")
     # Enough for one key.
@@ -142,7 +144,7 @@ def test_record_exceeding_the_index_key_budget_is_recovered(site: Site, monkeypa
     assert describe_database(site.replica, "copy") == describe_database(site.replica, "people")
 
 
-def test_dropped_database_continues_after_its_last_ids(site: Site) -> None:
+def test_dropped_database_continues_after_its_last_ids(site: ClusterWithSnapshot) -> None:
     """dolthub/dolt#8272: a table came back with its counter at 1."""
     records = site.replica.read_bodies(PEOPLE)
     for _ in range(2):
@@ -154,7 +156,7 @@ def test_dropped_database_continues_after_its_last_ids(site: Site) -> None:
         assert site.take_ids() == (position + 1, cluster + 1)
 
 
-def test_replace_keeps_the_old_database_and_its_latest_ids(site: Site) -> None:
+def test_replace_keeps_the_old_database_and_its_latest_ids(site: ClusterWithSnapshot) -> None:
     taken = []
 
     def write_until_the_last_moment(proposed: Command) -> None:
@@ -169,7 +171,7 @@ def test_replace_keeps_the_old_database_and_its_latest_ids(site: Site) -> None:
     assert site.take_ids() == (taken[0][0] + 1, taken[0][1] + 1)
 
 
-def test_replace_invalidates_all_earlier_record_versions(site: Site) -> None:
+def test_replace_invalidates_all_earlier_record_versions(site: ClusterWithSnapshot) -> None:
     """This also holds for a record that is unchanged since the snapshot, and after a second replacement."""
     old_versions = [1, 2, 3]
     for _ in range(2):
@@ -181,7 +183,7 @@ def test_replace_invalidates_all_earlier_record_versions(site: Site) -> None:
 
 
 @pytest.mark.parametrize("cause", ["another cluster", "forgotten"])
-def test_each_recovery_skips_ids_if_the_used_ids_are_unknown(site: Site, cause: str) -> None:
+def test_each_recovery_skips_ids_if_the_used_ids_are_unknown(site: ClusterWithSnapshot, cause: str) -> None:
     site.lineage = Lineage("staging" if cause == "another cluster" else "c1", "c1")
     position, cluster = site.take_ids()
     for _ in range(2):
@@ -196,7 +198,7 @@ def test_each_recovery_skips_ids_if_the_used_ids_are_unknown(site: Site, cause: 
         position = new_position
 
 
-def test_ids_of_a_dropped_and_forgotten_replacement_are_not_reused(site: Site) -> None:
+def test_ids_of_a_dropped_and_forgotten_replacement_are_not_reused(site: ClusterWithSnapshot) -> None:
     site.run(replace=True)
     position, _ = site.take_ids()
     site.drop_database("people")
@@ -206,7 +208,9 @@ def test_ids_of_a_dropped_and_forgotten_replacement_are_not_reused(site: Site) -
     assert site.take_ids()[0] > position
 
 
-def test_list_of_former_databases_is_bounded_in_bytes(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_list_of_former_databases_is_bounded_in_bytes(
+    site: ClusterWithSnapshot, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(used_ids, "FORMER_DATABASES_BYTES", 30)
     for name in "abcdefgh":
         site.replica.apply_ok(entries.new_database(name), command(drop_database={"name": name}))
@@ -215,7 +219,7 @@ def test_list_of_former_databases_is_bounded_in_bytes(site: Site, monkeypatch: p
     assert FormerDatabases.FromString(stored).databases[-1].name == "h"
 
 
-def test_dry_run_and_taken_name_change_nothing(site: Site) -> None:
+def test_dry_run_and_taken_name_change_nothing(site: ClusterWithSnapshot) -> None:
     before = dump_store(site.replica.state.store)
     report = site.run(replace=True, dry_run=True)
     assert (report.records, report.whole_database.replaced_database) == (3, "people")
@@ -224,7 +228,7 @@ def test_dry_run_and_taken_name_change_nothing(site: Site) -> None:
     assert dump_store(site.replica.state.store) == before
 
 
-def test_concurrently_created_target_database_is_not_overwritten(site: Site) -> None:
+def test_concurrently_created_target_database_is_not_overwritten(site: ClusterWithSnapshot) -> None:
     site.log.before_apply = lambda proposed: (
         proposed.HasField("publish_recovered") and site.replica(entries.new_database("new"))
     )
@@ -234,7 +238,7 @@ def test_concurrently_created_target_database_is_not_overwritten(site: Site) -> 
 
 
 @pytest.mark.parametrize("fault", ["changed body", "lost record", "owner without the key", "missing owner"])
-def test_database_that_differs_from_the_snapshot_is_not_published(site: Site, fault: str) -> None:
+def test_database_that_differs_from_the_snapshot_is_not_published(site: ClusterWithSnapshot, fault: str) -> None:
     def spoil(proposed: Command) -> None:
         for fill in (operation.fill for operation in proposed.write.operations):
             if fault == "changed body":
@@ -250,7 +254,7 @@ def test_database_that_differs_from_the_snapshot_is_not_published(site: Site, fa
     assert site.list_names() == ["people"]
 
 
-def test_damaged_page_publishes_nothing(site: Site) -> None:
+def test_damaged_page_publishes_nothing(site: ClusterWithSnapshot) -> None:
     point_rows = site.repository.read_table(site.manifest).rows
     [pack] = [path for path in (site.directory / "repository" / "packs").rglob("*") if path.is_file()]
     data = bytearray(pack.read_bytes())
@@ -262,7 +266,7 @@ def test_damaged_page_publishes_nothing(site: Site) -> None:
     assert site.list_names() == ["people"]
 
 
-def test_unfinished_import_in_a_snapshot_is_refused(site: Site) -> None:
+def test_unfinished_import_in_a_snapshot_is_refused(site: ClusterWithSnapshot) -> None:
     site.replica.apply_ok(entries.new_database("half", importing=True))
     with pytest.raises(DatabaseIncomplete):
         recover_whole(
@@ -273,13 +277,13 @@ def test_unfinished_import_in_a_snapshot_is_refused(site: Site) -> None:
         )
 
 
-def test_batch_above_the_budget_is_split(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_above_the_budget_is_split(site: ClusterWithSnapshot, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(write_budget, "WRITE_WORK", 0)
     site.run(target_database="copy")
     assert describe_database(site.replica, "copy") == describe_database(site.replica, "people")
 
 
-def test_settled_attempt_cannot_publish(site: Site) -> None:
+def test_settled_attempt_cannot_publish(site: ClusterWithSnapshot) -> None:
     """The attempt is paused after its last check, while another coordinator takes over."""
 
     def take_over(proposed: Command) -> None:
@@ -292,7 +296,7 @@ def test_settled_attempt_cannot_publish(site: Site) -> None:
     assert site.list_names() == ["people"]
 
 
-def test_settling_drops_earlier_attempts_and_finds_the_published_one(site: Site) -> None:
+def test_settling_drops_earlier_attempts_and_finds_the_published_one(site: ClusterWithSnapshot) -> None:
     class Fenced(RecordingAttempt):
         async def check_ownership(self) -> None:
             raise JobTakenOver(job_id=self.job_id)
@@ -318,7 +322,7 @@ def test_settling_drops_earlier_attempts_and_finds_the_published_one(site: Site)
         ({"new_name": "hidden", "replaced_name": "new"}, "DATABASE_IMPORTING"),
     ],
 )
-def test_refused_publication_changes_nothing(site: Site, fields: dict[str, Any], reason: str) -> None:
+def test_refused_publication_changes_nothing(site: ClusterWithSnapshot, fields: dict[str, Any], reason: str) -> None:
     site.replica.apply_ok(entries.new_database("hidden", importing=True))
     request = database_recovery_pb2.PublishRecoveredRequest(
         **{"database": "hidden", **fields}, source={"next_positions": {1: 5}}

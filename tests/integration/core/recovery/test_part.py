@@ -33,7 +33,7 @@ from quiesce_core.recovery.checks import find_strong_components
 from quiesce_core.schema import write_budget
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.pages import DATABASE_PAGE, PAGE_POSITIONS, SegmentRow
-from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, Site, limit_writes
+from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, BackedUpDatabase, limit_writes
 from tests.support.nodes import entries
 from tests.support.nodes.restored import restore_replica
 from tests.support.repository.manifests import OLD_SOURCE
@@ -42,9 +42,9 @@ pytestmark = pytest.mark.extended
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
+def site(tmp_path: Path) -> Iterator[BackedUpDatabase]:
     """Cy knows Ada, and Ada knows Bob. Names are unique."""
-    site = Site(tmp_path)
+    site = BackedUpDatabase(tmp_path)
     site.sql(
         "CREATE CLASS Person EXTENDS V",
         "CREATE CLASS Knows EXTENDS E",
@@ -64,11 +64,11 @@ def keep_counts(report: PartReport) -> PartReport:
     return report
 
 
-def read_documents(site: Site) -> dict[RID, Any]:
+def read_documents(site: BackedUpDatabase) -> dict[RID, Any]:
     return {rid: record.document() for rid, record in site.read_all().items()}
 
 
-def test_vertex_is_recovered_with_its_edges_and_newer_edges_are_kept(site: Site) -> None:
+def test_vertex_is_recovered_with_its_edges_and_newer_edges_are_kept(site: BackedUpDatabase) -> None:
     point = site.back_up()
     old = site.read(ADA)
     site.sql(f"UPDATE {ADA} SET age = 31")
@@ -86,7 +86,7 @@ def test_vertex_is_recovered_with_its_edges_and_newer_edges_are_kept(site: Site)
     )
 
 
-def test_an_overwritten_vertex_keeps_its_newer_edges(site: Site) -> None:
+def test_an_overwritten_vertex_keeps_its_newer_edges(site: BackedUpDatabase) -> None:
     point = site.back_up()
     newer = site.sql(
         f"UPDATE {ADA} SET age = 0", f"DELETE EDGE {ADA_KNOWS_BOB}", f"CREATE EDGE Knows FROM {ADA} TO {CY}"
@@ -95,7 +95,7 @@ def test_an_overwritten_vertex_keeps_its_newer_edges(site: Site) -> None:
     assert (site.read(ADA)["age"], site.read(ADA)["out_Knows"]) == (30, [ADA_KNOWS_BOB, newer])
 
 
-def test_relinked_vertex_keeps_the_bytes_of_its_other_fields(site: Site) -> None:
+def test_relinked_vertex_keeps_the_bytes_of_its_other_fields(site: BackedUpDatabase) -> None:
     site.write([update(BOB, b'{"@class":"Person","name":"Bob","a b":0.1000000000000000000001}')])
     point = site.back_up()
     site.write([delete(ADA_KNOWS_BOB, unsafe=True)])
@@ -106,7 +106,7 @@ def test_relinked_vertex_keeps_the_bytes_of_its_other_fields(site: Site) -> None
     )
 
 
-def test_an_edge_without_its_other_end_is_omitted_unless_links_are_followed(site: Site) -> None:
+def test_an_edge_without_its_other_end_is_omitted_unless_links_are_followed(site: BackedUpDatabase) -> None:
     point = site.back_up()
     old = read_documents(site)
     site.sql(f"DELETE VERTEX [{ADA}, {BOB}]")
@@ -120,7 +120,7 @@ def test_an_edge_without_its_other_end_is_omitted_unless_links_are_followed(site
     assert read_documents(site) == old
 
 
-def test_links_are_followed_to_their_depth_and_only_to_missing_records(site: Site) -> None:
+def test_links_are_followed_to_their_depth_and_only_to_missing_records(site: BackedUpDatabase) -> None:
     picture = site.write([create_blob(b"\xff#", cluster=3)])[0].rid
     site.sql("CREATE CLASS Note")
     second = site.write([create({"inner": {"file": [picture]}, "author": ADA}, class_name="Note")])[0].rid
@@ -135,7 +135,7 @@ def test_links_are_followed_to_their_depth_and_only_to_missing_records(site: Sit
     assert site.read(picture).body == b"\xff#"
 
 
-def test_a_wrong_update_is_a_conflict_and_the_condition_is_tested_on_the_snapshot(site: Site) -> None:
+def test_a_wrong_update_is_a_conflict_and_the_condition_is_tested_on_the_snapshot(site: BackedUpDatabase) -> None:
     point = site.back_up()
     site.sql("UPDATE Person SET age = 0")
     with pytest.raises(RecordsConflict, match="3 records"):
@@ -149,7 +149,7 @@ def test_a_wrong_update_is_a_conflict_and_the_condition_is_tested_on_the_snapsho
     assert [site.read(rid)["age"] for rid in (ADA, BOB, CY)] == [30, 30, 0]
 
 
-def test_a_link_that_only_looks_like_a_bag_is_an_ordinary_field(site: Site) -> None:
+def test_a_link_that_only_looks_like_a_bag_is_an_ordinary_field(site: BackedUpDatabase) -> None:
     site.sql(f"UPDATE {ADA} SET in_charge = {BOB}")
     point = site.back_up()
     old = read_documents(site)
@@ -158,7 +158,7 @@ def test_a_link_that_only_looks_like_a_bag_is_an_ordinary_field(site: Site) -> N
     assert read_documents(site) == old
 
 
-def test_dropped_classes_are_recovered_with_their_schema_and_ids(site: Site) -> None:
+def test_dropped_classes_are_recovered_with_their_schema_and_ids(site: BackedUpDatabase) -> None:
     site.sql(
         "CREATE CLASS Base ABSTRACT",
         "CREATE PROPERTY Base.code INTEGER (MANDATORY TRUE)",
@@ -183,7 +183,7 @@ def test_dropped_classes_are_recovered_with_their_schema_and_ids(site: Site) -> 
     assert site.sql("INSERT INTO `Order` SET code = 3") > later
 
 
-def test_a_class_that_was_created_again_keeps_its_new_records(site: Site) -> None:
+def test_a_class_that_was_created_again_keeps_its_new_records(site: BackedUpDatabase) -> None:
     point = site.back_up()
     newer_edge = site.sql(f"CREATE EDGE Knows FROM {BOB} TO {CY}")
     dan = site.sql("DROP CLASS Person UNSAFE", "CREATE CLASS Person EXTENDS V", "CREATE VERTEX Person SET name = 'Dan'")
@@ -192,7 +192,9 @@ def test_a_class_that_was_created_again_keeps_its_new_records(site: Site) -> Non
     assert (site.read(BOB)["out_Knows"], site.find_problems()) == ([newer_edge], set())
 
 
-def test_selection_above_the_write_budget_is_recovered_in_steps(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_selection_above_the_write_budget_is_recovered_in_steps(
+    site: BackedUpDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
     site.write([create({"name": f"n{number}", "text": "x" * 20_000}, class_name="Person") for number in range(20)])
     point = site.back_up()
     old = read_documents(site)
@@ -204,7 +206,7 @@ def test_selection_above_the_write_budget_is_recovered_in_steps(site: Site, monk
 
 
 def test_a_dropped_vertex_class_gets_both_ends_of_its_edges_in_steps(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: BackedUpDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     point = site.back_up()
     old = read_documents(site)
@@ -215,7 +217,7 @@ def test_a_dropped_vertex_class_gets_both_ends_of_its_edges_in_steps(
 
 
 @pytest.mark.parametrize("accident", ["DROP", "TRUNCATE"])
-def test_recovered_vertex_is_relinked_to_newer_dangling_edges(site: Site, accident: str) -> None:
+def test_recovered_vertex_is_relinked_to_newer_dangling_edges(site: BackedUpDatabase, accident: str) -> None:
     point = site.back_up()
     site.sql(f"CREATE EDGE Knows FROM {BOB} TO {CY}")
     newest = read_documents(site)
@@ -226,7 +228,7 @@ def test_recovered_vertex_is_relinked_to_newer_dangling_edges(site: Site, accide
 
 
 def test_a_repeated_recovery_of_a_dropped_class_adds_the_newer_edges(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: BackedUpDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     point = site.back_up()
     site.sql(f"CREATE EDGE Knows FROM {BOB} TO {CY}")
@@ -239,7 +241,7 @@ def test_a_repeated_recovery_of_a_dropped_class_adds_the_newer_edges(
     assert read_documents(site) == newest
 
 
-def test_lightweight_edges_are_recovered_at_both_ends(site: Site) -> None:
+def test_lightweight_edges_are_recovered_at_both_ends(site: BackedUpDatabase) -> None:
     for rid, bag, target in ((ADA, "out_Knows", CY), (CY, "in_Knows", ADA)):
         document = site.read(rid).document()
         site.write([update(rid, {**document, bag: LinkBag([*document.get(bag, ()), target, target])}, unsafe=True)])
@@ -258,7 +260,9 @@ def test_lightweight_edges_are_recovered_at_both_ends(site: Site) -> None:
         ("ALTER PROPERTY Person.name MAX 2", "property `name` of class `Person`"),
     ],
 )
-def test_current_schema_is_checked_first_and_errors_leak_no_values(site: Site, accident: str, problem: str) -> None:
+def test_current_schema_is_checked_first_and_errors_leak_no_values(
+    site: BackedUpDatabase, accident: str, problem: str
+) -> None:
     point = site.back_up()
     site.sql(f"DELETE VERTEX {ADA}", accident)
     for dry_run in (True, False):
@@ -267,7 +271,7 @@ def test_current_schema_is_checked_first_and_errors_leak_no_values(site: Site, a
         assert ("Ada" in str(error.value), site.write_count) == (False, 0)
 
 
-def test_two_records_cannot_get_the_same_new_key(site: Site) -> None:
+def test_two_records_cannot_get_the_same_new_key(site: BackedUpDatabase) -> None:
     point = site.back_up()
     site.sql(
         *(f"UPDATE {rid} SET age = {rid.position}" for rid in (ADA, BOB, CY)),
@@ -281,7 +285,7 @@ def test_two_records_cannot_get_the_same_new_key(site: Site) -> None:
     assert [site.read(rid)["age"] for rid in (ADA, BOB, CY)] == [0, 1, 30]
 
 
-def test_a_taken_index_name_is_found_before_any_change(site: Site) -> None:
+def test_a_taken_index_name_is_found_before_any_change(site: BackedUpDatabase) -> None:
     point = site.back_up()
     site.sql("DROP CLASS Person UNSAFE")
     index = db.IndexDefinition(name="Person.name", type="NOTUNIQUE", class_name="E", fields=[db.IndexField(name="n")])
@@ -292,7 +296,7 @@ def test_a_taken_index_name_is_found_before_any_change(site: Site) -> None:
 
 @pytest.mark.parametrize(("cycle", "fits"), [(4, True), (5, False)])
 def test_records_that_exchange_keys_share_a_write(
-    site: Site, monkeypatch: pytest.MonkeyPatch, cycle: int, fits: bool
+    site: BackedUpDatabase, monkeypatch: pytest.MonkeyPatch, cycle: int, fits: bool
 ) -> None:
     ids = [written.rid for written in site.write([create({"name": f"n{n}"}, class_name="Person") for n in range(20)])]
     point = site.back_up()
@@ -313,7 +317,9 @@ def test_records_that_exchange_keys_share_a_write(
         assert "one of 5 records that exchange unique keys" in report.skipped_records[0].detail
 
 
-def test_vertex_with_mandatory_edges_requires_an_atomic_recovery(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_vertex_with_mandatory_edges_requires_an_atomic_recovery(
+    site: BackedUpDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
     point = site.back_up()
     site.sql("DELETE VERTEX Person", "CREATE PROPERTY Person.out_Knows LINKBAG (MIN 1)")
     assert site.recover(point, "Person", dry_run=True).atomic
@@ -323,7 +329,9 @@ def test_vertex_with_mandatory_edges_requires_an_atomic_recovery(site: Site, mon
     assert not site.write_count
 
 
-def test_insufficient_disk_space_fails_before_any_change(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_insufficient_disk_space_fails_before_any_change(
+    site: BackedUpDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
     site.write([create({"name": "Dan", "text": "x" * 100_000}, class_name="Person")])
     point = site.back_up()
     site.sql("DROP CLASS Person UNSAFE")
@@ -339,7 +347,7 @@ def test_strong_components_are_in_reverse_topological_order() -> None:
     assert list(map(sorted, components)) == [[d], [b, c], [a], [e]]
 
 
-def test_write_is_replanned_after_a_concurrent_modification(site: Site) -> None:
+def test_write_is_replanned_after_a_concurrent_modification(site: BackedUpDatabase) -> None:
     point = site.back_up()
     site.sql(f"DELETE VERTEX {ADA}")
     accidents = [f"CREATE EDGE Knows FROM {BOB} TO {BOB}", f"DELETE VERTEX {CY}"]
@@ -350,7 +358,7 @@ def test_write_is_replanned_after_a_concurrent_modification(site: Site) -> None:
     assert (len(site.read(BOB)["in_Knows"]), site.find_problems()) == (2, set())
 
 
-def test_edge_is_omitted_if_its_vertex_is_deleted_concurrently(site: Site) -> None:
+def test_edge_is_omitted_if_its_vertex_is_deleted_concurrently(site: BackedUpDatabase) -> None:
     point = site.back_up()
     site.write([delete(ADA_KNOWS_BOB, unsafe=True)])
     accidents = [delete(BOB, unsafe=True)]
@@ -360,7 +368,7 @@ def test_edge_is_omitted_if_its_vertex_is_deleted_concurrently(site: Site) -> No
 
 @pytest.mark.parametrize("accident", [f"UPDATE {CY} INCREMENT age = 1", "CREATE VERTEX Person SET name = 'Ada'"])
 def test_recovery_fails_on_persistent_contention_or_a_new_conflict(
-    site: Site, monkeypatch: pytest.MonkeyPatch, accident: str
+    site: BackedUpDatabase, monkeypatch: pytest.MonkeyPatch, accident: str
 ) -> None:
     point = site.back_up()
     site.sql(f"DELETE VERTEX {ADA}")
@@ -372,7 +380,9 @@ def test_recovery_fails_on_persistent_contention_or_a_new_conflict(
     assert ("Ada" in str(error.value), site.get([ADA])) == (False, [])
 
 
-def test_failure_after_the_first_write_reports_partial_changes(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_after_the_first_write_reports_partial_changes(
+    site: BackedUpDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
     point = site.back_up()
     site.sql("DELETE VERTEX Person")
     limit_writes(monkeypatch, 3)
@@ -383,7 +393,7 @@ def test_failure_after_the_first_write_reports_partial_changes(site: Site, monke
 
 
 @pytest.mark.long
-def test_records_that_are_too_large_for_one_write_are_divided(site: Site) -> None:
+def test_records_that_are_too_large_for_one_write_are_divided(site: BackedUpDatabase) -> None:
     site.sql("CREATE CLASS Note")
     ids = [site.write([create({"text": "x" * (6 << 20)}, class_name="Note")])[0].rid for _ in range(3)]
     point = site.back_up()
@@ -392,7 +402,9 @@ def test_records_that_are_too_large_for_one_write_are_divided(site: Site) -> Non
     assert report == PartReport(selected=3, put_back=1, overwritten=2, atomic=False)
 
 
-def test_recovery_by_id_reads_only_the_pages_of_those_records(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recovery_by_id_reads_only_the_pages_of_those_records(
+    site: BackedUpDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
     site.sql("CREATE CLASS Note")
     ids = []
     for page in range(5):
@@ -414,7 +426,7 @@ def test_recovery_by_id_reads_only_the_pages_of_those_records(site: Site, monkey
     assert (read_pages, site.answers["records"] < 10) == ([0, 3], True)
 
 
-def test_a_damaged_page_changes_nothing(site: Site, tmp_path: Path) -> None:
+def test_a_damaged_page_changes_nothing(site: BackedUpDatabase, tmp_path: Path) -> None:
     point = site.back_up()
     site.sql("DELETE VERTEX Person")
     row = next(row for row in point.table.rows if row.cluster == ADA_KNOWS_BOB.cluster)
@@ -428,7 +440,7 @@ def test_a_damaged_page_changes_nothing(site: Site, tmp_path: Path) -> None:
     assert not site.read_all()
 
 
-def test_a_selection_must_be_in_the_snapshot(site: Site) -> None:
+def test_a_selection_must_be_in_the_snapshot(site: BackedUpDatabase) -> None:
     point = site.back_up()
     later = site.sql("CREATE CLASS Later", "INSERT INTO Later SET n = 1")
     for part in ("Later", later, RID(6, 3)):
@@ -439,7 +451,7 @@ def test_a_selection_must_be_in_the_snapshot(site: Site) -> None:
             site.recover(point, *parts, where=where)
 
 
-def test_partial_recovery_requires_a_snapshot_of_the_same_database(site: Site) -> None:
+def test_partial_recovery_requires_a_snapshot_of_the_same_database(site: BackedUpDatabase) -> None:
     point = site.back_up()
     site.sql("DROP CLASS Knows UNSAFE", "CREATE CLUSTER again ID 7", "CREATE CLASS Other CLUSTER 7")
     with pytest.raises(PartOfOtherDatabase, match="record cluster 7 belonged to class `Knows`"):
@@ -452,7 +464,9 @@ def test_partial_recovery_requires_a_snapshot_of_the_same_database(site: Site) -
         site.recover(point, ADA)
 
 
-def test_partial_recovery_accepts_ancestor_snapshots_only_up_to_the_restore(site: Site, tmp_path: Path) -> None:
+def test_partial_recovery_accepts_ancestor_snapshots_only_up_to_the_restore(
+    site: BackedUpDatabase, tmp_path: Path
+) -> None:
     earlier = site.back_up()
     site.sql(f"UPDATE {ADA} SET age = 31")
     seen_version = site.read(ADA).version

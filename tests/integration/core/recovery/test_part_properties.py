@@ -21,7 +21,7 @@ from quiesce.v1.recovery_job_pb2 import (
 )
 from quiesce_cli.terminal.console import database_check
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from tests.support.core.site import Site, count_links, is_bag, limit_writes
+from tests.support.core.site import BackedUpDatabase, count_links, is_bag, limit_writes
 from tests.support.sampling import EXHAUSTIVE, examples
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1_800 if EXHAUSTIVE else 300)]
@@ -83,7 +83,7 @@ def select(records: Records, *class_names: str) -> list[RID]:
     return [rid for rid, record in records.items() if record["@class"] in class_names]
 
 
-def apply_event(site: Site, action: str, first: int, second: int) -> None:
+def apply_event(site: BackedUpDatabase, action: str, first: int, second: int) -> None:
     records = site.read_all()
 
     def choose(choice: int, *class_names: str) -> RID:
@@ -156,7 +156,7 @@ def check_guarantees(case: Case, selected: set[RID], old: Records, before: Recor
             assert is_end or read_fields(after[rid]) != read_fields(before[rid]), "a write without a change"
 
 
-def recover_and_check(site: Site, point: RecoveryPoint, old: Records, case: Case) -> None:
+def recover_and_check(site: BackedUpDatabase, point: RecoveryPoint, old: Records, case: Case) -> None:
     ids = sorted(old)
     named = [ids[choice % len(ids)] for choice in case.record_choices]
     of_classes = select(old, *(name for parent in case.classes for name in CLASSES[parent]))
@@ -213,7 +213,7 @@ def recover_and_check(site: Site, point: RecoveryPoint, old: Records, case: Case
     assert site.read_all() == after
 
 
-def check_no_new_broken_edge(site: Site, broken_ids: set[str]) -> None:
+def check_no_new_broken_edge(site: BackedUpDatabase, broken_ids: set[str]) -> None:
     assert {problem.partition(": ")[0] for problem in site.find_broken_edges()} <= broken_ids
 
 
@@ -227,7 +227,7 @@ def check_no_new_broken_edge(site: Site, broken_ids: set[str]) -> None:
 def test_recovery_guarantees_hold_for_any_history_and_selection(case: Case) -> None:
     with (
         tempfile.TemporaryDirectory() as directory,
-        contextlib.closing(Site(Path(directory))) as site,
+        contextlib.closing(BackedUpDatabase(Path(directory))) as site,
         pytest.MonkeyPatch.context() as monkeypatch,
     ):
         monkeypatch.setattr(database_check, "MAX_LISTED_PROBLEMS", 10_000)

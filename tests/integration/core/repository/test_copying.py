@@ -16,7 +16,7 @@ from quiesce.text import DAY_MS, clock_ms
 from quiesce_cli.terminal.main import run
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.maintenance.copying import copy_snapshot
-from quiesce_core.repository.maintenance.garbage import WriterLease, collect_garbage
+from quiesce_core.repository.maintenance.garbage import WriterRegistration, collect_garbage
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.link import MAX_PARALLEL_UPLOADS
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
@@ -85,7 +85,7 @@ def test_refused_pack_stops_only_the_snapshots_that_need_it(
 def test_failed_copy_leaves_the_lease_of_a_concurrent_copy(
     source: Repository, target: Repository, proxy: Proxy
 ) -> None:
-    WriterLease(target, "small", clock_ms)
+    WriterRegistration(target, "small", clock_ms)
     concurrent_leases = list(target.objects.list_objects(storage.WRITERS))
     with proxy.failing(Fault.DENIED, "PUT", "/snapshots/"), pytest.raises(RepositoryUnusable):
         copy_snapshot(source, target, source.read_manifest("small"), lambda *_: None)

@@ -35,7 +35,7 @@ from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import overwrite_object
 from tests.support.repository.fixtures import LOCAL_STORAGE_KINDS, build_long_param
 from tests.support.repository.stepped_actors import Actor
-from tests.support.repository.stepped_world import HOUR, Addresses, World, is_slow, keep_policy_snapshot
+from tests.support.repository.stepped_world import HOUR, Addresses, SteppedRepository, is_slow, keep_policy_snapshot
 from tests.support.repository.verification import verify_snapshot
 from tests.support.sampling import examples
 
@@ -153,8 +153,8 @@ def test_unreadable_pin_still_protects_snapshot(repository: Repository) -> None:
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost")
 
-Begin = Callable[[World], None]
-Start = Callable[[World], Actor]
+Begin = Callable[[SteppedRepository], None]
+Start = Callable[[SteppedRepository], Actor]
 
 
 # The number of random interleavings tried per race, in addition to those in which one process runs uninterrupted.
@@ -187,7 +187,7 @@ def race(make_address: Addresses, prepare: Begin, first: Start, second: Start) -
         orders = chosen.sample(certain, 1)
     for swapped, kill, before, between in orders:
         address = make_address()
-        world = World(address, seed=7)
+        world = SteppedRepository(address, seed=7)
         prepare(world)
         starts = (second, first) if swapped else (first, second)
         one, other = (start(world) for start in starts)
@@ -209,7 +209,7 @@ def race(make_address: Addresses, prepare: Begin, first: Start, second: Start) -
 
 def _count_operations(address: str, prepare: Begin, start: Start) -> int:
     """Return how many storage operations an actor performs when it runs alone."""
-    world = World(address, seed=7)
+    world = SteppedRepository(address, seed=7)
     prepare(world)
     actor = start(world)
     done = 0
@@ -219,14 +219,14 @@ def _count_operations(address: str, prepare: Begin, start: Start) -> int:
     return done
 
 
-def make_snapshot(world: World, policy: int = 0) -> str:
+def make_snapshot(world: SteppedRepository, policy: int = 0) -> str:
     world.writer(policy)
     latest(world).finish()
     world.judge()
     return max(world.seen)
 
 
-def latest(world: World) -> Actor:
+def latest(world: SteppedRepository) -> Actor:
     return world.actors[-1][0]
 
 
@@ -236,12 +236,12 @@ def run_until(actor: Actor, operation: str) -> None:
         actor.step()
 
 
-def remove(world: World, snapshot_id: str) -> None:
+def remove(world: SteppedRepository, snapshot_id: str) -> None:
     world.asked_to_go.add(snapshot_id)
     remove_snapshot(world.repository, snapshot_id, keep_policy_snapshot(world.repository), now_ms=world.now)
 
 
-def collector(world: World) -> Actor:
+def collector(world: SteppedRepository) -> Actor:
     world.actors.append(
         (Actor("collector", world.repository, lambda there: collect_garbage(there, world.now)), world.now)
     )
@@ -253,7 +253,7 @@ def collector(world: World) -> Actor:
 def test_race_of_long_paused_publisher_with_sweep(make_address: Addresses) -> None:
     """The publisher's lease expired, its base snapshot was removed, and the base's packs are due for deletion."""
 
-    def prepare(world: World) -> None:
+    def prepare(world: SteppedRepository) -> None:
         make_snapshot(world)
         world.writer(0)
         run_until(latest(world), "put claims/")
@@ -264,7 +264,7 @@ def test_race_of_long_paused_publisher_with_sweep(make_address: Addresses) -> No
 
     race(make_address, prepare, lambda world: world.actors[0][0], collector)
 
-    def prepare_after_first_check(world: World) -> None:
+    def prepare_after_first_check(world: SteppedRepository) -> None:
         prepare(world)
         run_until(collector(world), "put sweeps/")
 
@@ -272,7 +272,7 @@ def test_race_of_long_paused_publisher_with_sweep(make_address: Addresses) -> No
     race(make_address, prepare_after_first_check, lambda world: world.actors[0][0], lambda world: world.actors[1][0])
 
 
-def writer(world: World) -> Actor:
+def writer(world: SteppedRepository) -> Actor:
     world.writer(0)
     return latest(world)
 
@@ -281,7 +281,7 @@ def writer(world: World) -> Actor:
 @pytest.mark.extended
 def test_writer_lease_protects_reusable_objects(make_address: Addresses) -> None:
     for before in range(0, 40, 16 if is_slow(make_address) else 1):
-        world = World(make_address(), seed=7)
+        world = SteppedRepository(make_address(), seed=7)
         make_snapshot(world)
         remove(world, "s1")
         actor = writer(world)
@@ -301,7 +301,7 @@ def test_writer_lease_protects_reusable_objects(make_address: Addresses) -> None
 @RACES
 @pytest.mark.extended
 def test_race_of_writer_with_listing_collector(make_address: Addresses) -> None:
-    def prepare(world: World) -> None:
+    def prepare(world: SteppedRepository) -> None:
         make_snapshot(world)
         remove(world, "s1")
 
@@ -311,7 +311,7 @@ def test_race_of_writer_with_listing_collector(make_address: Addresses) -> None:
 @RACES
 @pytest.mark.extended
 def test_writer_rewrites_objects_being_swept(make_address: Addresses) -> None:
-    def prepare(world: World) -> None:
+    def prepare(world: SteppedRepository) -> None:
         make_snapshot(world)
         remove(world, "s1")
         collect_garbage(world.repository, world.now)
@@ -323,7 +323,7 @@ def test_writer_rewrites_objects_being_swept(make_address: Addresses) -> None:
 @RACES
 @pytest.mark.extended
 def test_race_of_two_collectors(make_address: Addresses) -> None:
-    def prepare(world: World) -> None:
+    def prepare(world: SteppedRepository) -> None:
         make_snapshot(world)
         remove(world, "s1")
         collect_garbage(world.repository, world.now)
@@ -337,7 +337,7 @@ def test_race_of_two_collectors(make_address: Addresses) -> None:
 def test_paused_collector_resumes_after_its_garbage_is_rewritten(make_address: Addresses) -> None:
     """Meanwhile, another collector deleted the garbage, and a writer uploads the same content again."""
 
-    def prepare(world: World) -> None:
+    def prepare(world: SteppedRepository) -> None:
         make_snapshot(world)
         remove(world, "s1")
         collect_garbage(world.repository, world.now)
@@ -346,18 +346,18 @@ def test_paused_collector_resumes_after_its_garbage_is_rewritten(make_address: A
         collect_garbage(world.repository, world.now)
         collect_garbage(world.repository, world.now)
 
-    def paused_collector(world: World) -> Actor:
+    def paused_collector(world: SteppedRepository) -> Actor:
         return next(actor for actor, _ in world.actors if actor.name == "collector")
 
     race(make_address, prepare, writer, paused_collector)
 
 
-def one_snapshot(world: World) -> None:
+def one_snapshot(world: SteppedRepository) -> None:
     make_snapshot(world)
 
 
 def remover(snapshot_id: str) -> Start:
-    def start(world: World) -> Actor:
+    def start(world: SteppedRepository) -> Actor:
         world.remover(sorted(world.seen).index(snapshot_id))
         return latest(world)
 
@@ -367,7 +367,7 @@ def remover(snapshot_id: str) -> Start:
 @RACES
 @pytest.mark.extended
 def test_concurrent_removal_of_last_two_policy_snapshots(make_address: Addresses) -> None:
-    def prepare(world: World) -> None:
+    def prepare(world: SteppedRepository) -> None:
         make_snapshot(world, 2)
         make_snapshot(world, 2)
 
@@ -376,7 +376,7 @@ def test_concurrent_removal_of_last_two_policy_snapshots(make_address: Addresses
 
 @RACES
 def test_race_of_pin_with_removal(make_address: Addresses) -> None:
-    def pin(world: World) -> Actor:
+    def pin(world: SteppedRepository) -> Actor:
         world.pin(0)
         return latest(world)
 
@@ -386,7 +386,7 @@ def test_race_of_pin_with_removal(make_address: Addresses) -> None:
 @RACES
 @pytest.mark.extended
 def test_race_of_restore_with_removal(make_address: Addresses) -> None:
-    def reader(world: World) -> Actor:
+    def reader(world: SteppedRepository) -> Actor:
         world.reader(0)
         return latest(world)
 
@@ -394,7 +394,7 @@ def test_race_of_restore_with_removal(make_address: Addresses) -> None:
 
 
 def test_late_publisher_reports_failure(make_address: Addresses) -> None:
-    world = World(make_address(), seed=7)
+    world = SteppedRepository(make_address(), seed=7)
     make_snapshot(world)
     world.writer(0)
     actor = latest(world)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.support.repository.fixtures import build_long_param
-from tests.support.repository.stepped_world import World, is_slow
+from tests.support.repository.stepped_world import SteppedRepository, is_slow
 from tests.support.sampling import EXHAUSTIVE
 
 SEEDS = range(1_000 if EXHAUSTIVE else 4)
@@ -29,7 +29,7 @@ def test_protected_snapshots_survive_and_garbage_is_removed(make_address: Callab
     for seed in seeds:
         address = make_address()
         try:
-            world = World(address, seed)
+            world = SteppedRepository(address, seed)
             for _ in range(60):
                 world.happen()
             world.end()

@@ -80,13 +80,13 @@ class ServerFixture:
         self,
         max_calls: int = 8,
         admit: Mapping[str, Callable[[Any], None]] | None = None,
-        latencies: Mapping[str, Any] | None = None,
+        traffic: Mapping[str, Any] | None = None,
         packed: Container[str] = (),
     ) -> None:
         self.records = Records()
         self.server = RpcServer("127.0.0.1:0")
         calls = self.server.admission.create_pool("data_calls", max_calls, _refusal)
-        self.intake = self.server.create_intake(calls, admit=admit, latencies=latencies, packed=packed)
+        self.intake = self.server.create_intake(calls, admit=admit, traffic=traffic, packed=packed)
         self.reader = self.server.pools.reader
         records_pb2_grpc.add_RecordsServicer_to_server(self.records, self.intake.as_server)
 
@@ -457,26 +457,26 @@ async def test_change_whose_response_cannot_be_buffered_is_not_denied(monkeypatc
             await call.read()
 
 
-class RecordedLatencies(list[float]):
-    def record_latency(self, seconds: float, _now_s: float) -> None:
-        self.append(seconds)
+class RecordedCalls(list[float]):
+    def record_calls(self, now_s: float) -> None:
+        self.append(now_s)
 
 
-async def test_latencies_exclude_refused_calls() -> None:
-    waits = RecordedLatencies()
-    async with ServerFixture(max_calls=4, latencies={"/quiesce.v1.Records/Get": waits}) as served:
+async def test_client_traffic_excludes_refused_calls() -> None:
+    counted = RecordedCalls()
+    async with ServerFixture(max_calls=4, traffic={"/quiesce.v1.Records/Get": counted}) as served:
         await served.stub.Get(get())
         await served.stub.Scan(records_pb2.ScanRequest()).read()
-        # A coordinator must not measure its own calls.
+        # A coordinator's calls to its own state do not count.
         await served.stub.Get(records_pb2.GetRequest(database="system"))
-        assert len(waits) == 1
+        assert len(counted) == 1
         served.records.error = NotLeader(node_id=1, leader_id=2, address="a")
         await refusal(served.stub.Get(get()))
-        assert len(waits) == 1
+        assert len(counted) == 1
         served.records.error = DeadlineExceeded(operation="it", seconds=1)
         await refusal(served.stub.Get(get()))
         # The server counts a failed call after it has sent the error.
-        await async_until(lambda: len(waits) == 2)
+        await async_until(lambda: len(counted) == 2)
         served.records.hold.clear()
         # A call that its caller gave up counts. A call that was refused at once does not.
         given_up = [served.stub.Get(get(), timeout=2) for _ in range(2)]
@@ -484,11 +484,10 @@ async def test_latencies_exclude_refused_calls() -> None:
         assert isinstance(await refusal(served.stub.Get(get())), NodeOverloaded | UserThrottled)
         for call in given_up:
             await refusal(call)
-        await async_until(lambda: len(waits) == 4)
-        assert min(waits[2:]) > 0.1
+        await async_until(lambda: len(counted) == 4)
         served.records.hold.set()
         await served.empty()
-        assert len(waits) == 4
+        assert len(counted) == 4
 
 
 async def _first(stream: Any) -> Any:

@@ -10,7 +10,7 @@ import pytest
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.maintenance.garbage import (
-    WriterLease,
+    WriterRegistration,
     collect_garbage,
     read_newest_garbage_list,
     unlist_recent_garbage,
@@ -78,7 +78,7 @@ def test_full_backup_reuses_only_its_own_packs(repository: Repository) -> None:
 def test_packs_of_a_long_backup_are_never_listed(repository: Repository) -> None:
     store = build_sample_store()
     now_ms = clock_ms()
-    lease = WriterLease(repository, "job", lambda: now_ms)
+    lease = WriterRegistration(repository, "job", lambda: now_ms)
     take_snapshot(store, repository, "s1", publish=False, writer_id="job")
     age_all_files(repository)
     # Another cluster publishes a snapshot meanwhile.
@@ -96,9 +96,9 @@ def test_packs_of_a_long_backup_are_never_listed(repository: Repository) -> None
 
 def test_packs_of_a_failed_job_are_not_listed_while_the_next_job_runs(repository: Repository) -> None:
     take_snapshot(build_sample_store(), repository, "s1", publish=False, writer_id="failed")
-    WriterLease(repository, "failed", clock_ms).release()
+    WriterRegistration(repository, "failed", clock_ms).release()
     age_all_files(repository)
-    WriterLease(repository, "next", clock_ms)
+    WriterRegistration(repository, "next", clock_ms)
     collect_garbage(repository, clock_ms())
     assert not list_garbage_packs(repository)
 

@@ -21,7 +21,7 @@ from quiesce_cli.terminal.main import run
 from quiesce_cli.terminal.policy_file import read_policy_file
 from quiesce_coordinator.config import KEYS as COORDINATOR_KEYS
 from quiesce_coordinator.config import parse_coordinator_config
-from quiesce_coordinator.policies.policies import format_suggested_policy
+from quiesce_coordinator.scheduling.policies import format_suggested_policy
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_key_file, read_kit

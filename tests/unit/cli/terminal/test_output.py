@@ -16,13 +16,9 @@ from rich.console import Console
 
 from dev.harness.paths import PACKAGE_DIRECTORIES, ROOT
 from quiesce.errors import ConfirmationRequired, UnknownDatabase
-from quiesce.v1.backup_job_pb2 import ClientImpact, ClientWait
-from quiesce_cli.terminal.formatting import build_impact_properties
 from quiesce_cli.terminal.main import run
 from quiesce_cli.terminal.output import Column, Output
 from quiesce_cli.terminal.progress_bar import BarProgress
-from quiesce_coordinator.jobs.backup.impact import describe_impact
-from quiesce_core.base.client_impact import impact_to_json
 from quiesce_core.daemon.process import configure_logs
 from tests.support.tools.output import Terminal
 
@@ -273,54 +269,6 @@ def test_commands_print_through_output_only() -> None:
         "cli/quiesce_cli/terminal/output.py",
         "nodes/quiesce_node/raft/disk.py",
     }
-
-
-IMPACT = ClientImpact(
-    before=ClientWait(seconds=10, reads=900, reads_p50_us=1_000, reads_p99_us=4_500),
-    during=ClientWait(
-        seconds=32,
-        reads=3_000,
-        reads_p50_us=1_100,
-        reads_p99_us=5_000,
-        writes=80,
-        writes_p50_us=9_000,
-        writes_p99_us=61_234,
-    ),
-)
-
-
-def test_impact_is_formatted_as_properties() -> None:
-    assert build_impact_properties(impact_to_json(IMPACT)) == {
-        "Reads": "p50 1.1 ms, p99 5 ms in 3,000 calls (before: p50 1 ms, p99 4.5 ms in 900 calls)",
-        "Writes": "p50 9 ms, p99 61.2 ms in 80 calls",
-    }
-    nobody = ClientImpact(before={"seconds": 10}, during={"seconds": 2})
-    assert (
-        build_impact_properties(impact_to_json(nobody))
-        == build_impact_properties(impact_to_json(ClientImpact()))
-        == build_impact_properties(None)
-        == {}
-    )
-
-
-def test_client_impact_in_stored_manifest_is_ignored() -> None:
-    stored = impact_to_json(IMPACT) | {
-        "budget_ms": 50,
-        "over_budget_ms": 3,
-        "min_rate": 1,
-        "max_rate": 9,
-        "last_rate": 5,
-    }
-    assert build_impact_properties(stored) == build_impact_properties(impact_to_json(IMPACT))
-
-
-def test_impact_is_formatted_for_job_history() -> None:
-    assert describe_impact(IMPACT) == (
-        "clients waited 5 ms for reads and 61.2 ms for writes (p99); "
-        "before the backup they waited 4.5 ms for reads (p99)"
-    )
-    assert describe_impact(ClientImpact()) == ""
-    assert describe_impact(ClientImpact(during={"seconds": 2})) == "clients made no calls"
 
 
 def test_yaml_prints_results_to_stdout_and_messages_to_stderr(clock: Clock) -> None:

@@ -9,7 +9,6 @@ import pytest
 
 from quiesce.errors import RepositoryMissing, Unavailable
 from quiesce.text import DAY_MS
-from quiesce.v1.backup_job_pb2 import ClientImpact, ClientWait
 from quiesce.v1.jobs_pb2 import Job, JobState
 from quiesce.v1.node_pb2 import CheckpointPosition, Member, NodeRole, NodeStatus, ReplicaLease, ServingState
 from quiesce.v1.policies_pb2 import Policy
@@ -20,7 +19,6 @@ from quiesce_cli.web.headlines import (
     DayState,
     Urgency,
     build_calendar,
-    build_impact_headline,
     build_jobs_headline,
     build_nodes_headline,
     build_restore_headline,
@@ -154,19 +152,6 @@ def test_nodes_headline() -> None:
     majority_lost = build_nodes_headline([make_unreachable_node(1), make_node(2), make_unreachable_node(3)])
     assert majority_lost.level is Urgency.BAD
     assert majority_lost.parts == ("The cluster has no leader. Reachable voters: 1 of 3.",)
-
-
-def test_impact_headline() -> None:
-    assert build_impact_headline(None).parts == ("No backup has finished yet.",)
-    clients = ClientImpact(
-        before=ClientWait(writes=9, writes_p99_us=8_000), during=ClientWait(writes=9, writes_p99_us=9_000)
-    )
-    found = build_impact_headline(make_job(NOW, backup={"clients": clients}))
-    assert (found.level, found.parts) == (Urgency.GOOD, ("Writes took 9 ms instead of 8 ms (p99).",))
-    assert found.notes == (("Measured: 9 writes and 0 reads.",),)
-    broken = build_impact_headline(make_job(NOW, JobState.JOB_STATE_FAILED, error={"message": "the disk is full"}))
-    assert (broken.level, broken.parts) == (Urgency.WARN, ("The backup failed.",))
-    assert broken.detail == "the disk is full"
 
 
 @pytest.mark.parametrize(

@@ -23,10 +23,10 @@ from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce.v1.changes_pb2 import Change
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log
-from quiesce_coordinator.policies.policies import BackupPolicy
-from quiesce_coordinator.policies.store import PolicyStore
 from quiesce_coordinator.repositories.archiver_link import ArchiverOrder
 from quiesce_coordinator.repositories.lineage import WindowMark
+from quiesce_coordinator.scheduling.policies import BackupPolicy
+from quiesce_coordinator.scheduling.store import PolicyStore
 from quiesce_coordinator.upkeep import archiver
 from quiesce_coordinator.upkeep.archive_state import ArchiverReport, ArchiverTask
 from quiesce_coordinator.upkeep.archiver import IDLE_PAUSES_S, Archiver

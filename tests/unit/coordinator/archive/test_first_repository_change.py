@@ -17,9 +17,9 @@ from dev.harness.waiting import async_until
 from quiesce.errors import ArchiveDiverged, RepositoryUnusable
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms
-from quiesce_coordinator.policies.policies import BackupPolicy, CopyState
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink
+from quiesce_coordinator.scheduling.policies import BackupPolicy, CopyState
 from quiesce_coordinator.upkeep import archiver, supervisor
 from quiesce_coordinator.upkeep.archive_state import ArchiverReport, ArchiverTask
 from quiesce_coordinator.upkeep.copier import Copier
@@ -35,7 +35,7 @@ from tests.support.nodes import entries
 from tests.support.nodes.changes import trim
 
 
-class Site:
+class TwoRepositories:
     """A cluster with the repositories `default` and `offsite`."""
 
     def __init__(self, directory: Path) -> None:
@@ -105,9 +105,9 @@ class Site:
 
 
 @pytest.fixture
-async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
+async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> TwoRepositories:
     """The last three writes have not been copied from `default` to `offsite`."""
-    site = Site(tmp_path)
+    site = TwoRepositories(tmp_path)
     monkeypatch.setattr(supervisor, "run_child", site.run_child)
     monkeypatch.setattr(archiver, "FLUSH_INTERVAL_S", 0.0)
     monkeypatch.setattr(archiver, "IDLE_PAUSES_S", (1e6,))
@@ -117,7 +117,7 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
     return site
 
 
-async def test_new_first_repository_catches_up_before_the_archiver_appends(site: Site) -> None:
+async def test_new_first_repository_catches_up_before_the_archiver_appends(site: TwoRepositories) -> None:
     for first, copy in (("offsite", "default"), ("default", "offsite")):
         end = site.open_archive(copy).read_end()
         assert end is not None
@@ -130,7 +130,7 @@ async def test_new_first_repository_catches_up_before_the_archiver_appends(site:
 
 @pytest.mark.parametrize("is_trimmed", [False, True])
 async def test_swap_during_an_outage_is_no_rollback_and_a_new_timeline_resolves_it(
-    site: Site, is_trimmed: bool
+    site: TwoRepositories, is_trimmed: bool
 ) -> None:
     if is_trimmed:
         site.cluster.apply(trim(site.position))
@@ -147,7 +147,7 @@ async def test_swap_during_an_outage_is_no_rollback_and_a_new_timeline_resolves_
     assert not await checker.has_forked()
 
 
-async def test_swap_during_an_outage_does_not_hide_a_rollback(site: Site) -> None:
+async def test_swap_during_an_outage_does_not_hide_a_rollback(site: TwoRepositories) -> None:
     archive = site.open_archive("default")
     end = archive.read_end()
     assert end is not None

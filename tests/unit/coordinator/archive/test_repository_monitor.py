@@ -12,9 +12,9 @@ import pytest
 
 from quiesce.errors import RepositoryMissing
 from quiesce.text import clock_ms
-from quiesce_coordinator.policies.policies import BackupPolicy
-from quiesce_coordinator.policies.store import PolicyStore
 from quiesce_coordinator.repositories.access import Repositories
+from quiesce_coordinator.scheduling.policies import BackupPolicy
+from quiesce_coordinator.scheduling.store import PolicyStore
 from quiesce_coordinator.upkeep.queue import WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import CHECK_INTERVAL_S, RepositoryMonitor
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind

@@ -15,9 +15,9 @@ from quiesce.errors import ArchiverFailed
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log
-from quiesce_coordinator.policies.policies import BackupPolicy, RunKind
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink
+from quiesce_coordinator.scheduling.policies import BackupPolicy, RunKind
 from quiesce_coordinator.upkeep import supervisor
 from quiesce_coordinator.upkeep.archive_state import ArchiveProgress, ArchiverReport, ArchiverTask, ArchiveStateStore
 from quiesce_coordinator.upkeep.queue import WorkQueue

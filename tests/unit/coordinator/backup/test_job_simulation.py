@@ -11,15 +11,15 @@ import pytest
 from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_SUCCEEDED
 from quiesce_coordinator.jobs.backup.lease import build_lease_owner
 from quiesce_coordinator.jobs.backup.steps import BackupStep
-from tests.support.coordinator.job_world import LEARNER, World
+from tests.support.coordinator.job_world import LEARNER, SimulatedBackup
 from tests.support.sampling import EXHAUSTIVE
 
 SEEDS = range(20_000 if EXHAUSTIVE else 500)
 
 
-def outcomes(seeds: range) -> Iterator[World]:
+def outcomes(seeds: range) -> Iterator[SimulatedBackup]:
     for seed in seeds:
-        world = World(seed)
+        world = SimulatedBackup(seed)
         try:
             world.run()
         except AssertionError as problem:

@@ -10,7 +10,7 @@ import pytest
 from dev.harness.waiting import async_until
 from quiesce import errors
 from quiesce_coordinator.cluster_state.documents import DocumentClass, DocumentStore
-from quiesce_coordinator.cluster_state.leadership import LEASES, LeaderLease, Leadership, LeaseWatch
+from quiesce_coordinator.cluster_state.leadership import LEASES, CoordinatorLease, CoordinatorLeaseWatch, Leadership
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.faults import hang
 
@@ -20,8 +20,8 @@ NOTES = DocumentClass(
 
 
 def test_lease_is_acquired_after_full_ttl_without_renewal() -> None:
-    watch = LeaseWatch("me", 1_000)
-    lease = LeaderLease("jobs", "other", "a:1", 3, 7)
+    watch = CoordinatorLeaseWatch("me", 1_000)
+    lease = CoordinatorLease("jobs", "other", "a:1", 3, 7)
     assert not watch.can_acquire(lease, 10_000)
     assert not watch.can_acquire(lease, 10_999)
     beat = replace(lease, beats=8)
@@ -33,9 +33,9 @@ def test_lease_is_acquired_after_full_ttl_without_renewal() -> None:
 
 
 def test_released_or_own_lease_is_acquired_at_once() -> None:
-    lease = LeaderLease("jobs", "other", "a:1", 3, 7)
-    assert LeaseWatch("me", 1_000).can_acquire(replace(lease, holder=""), 0)
-    assert LeaseWatch("other", 1_000).can_acquire(lease, 0)
+    lease = CoordinatorLease("jobs", "other", "a:1", 3, 7)
+    assert CoordinatorLeaseWatch("me", 1_000).can_acquire(replace(lease, holder=""), 0)
+    assert CoordinatorLeaseWatch("other", 1_000).can_acquire(lease, 0)
 
 
 class Candidates:

@@ -16,12 +16,12 @@ from quiesce.v1.drill_job_pb2 import Assertion
 from quiesce_coordinator.jobs.drill.assertion_process import check_assertion
 from quiesce_coordinator.jobs.drill.assertions import DrillAssertion, assertions_from_messages
 from tests.support.coordinator.specs import make_spec
-from tests.support.core.site import Site
+from tests.support.core.site import BackedUpDatabase
 
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    site: Any = Site(tmp_path_factory.mktemp("assertions"))
+    site: Any = BackedUpDatabase(tmp_path_factory.mktemp("assertions"))
     site.sql("CREATE CLASS Order", "INSERT INTO Order (total, name) VALUES (5, 'secret'), (-1, 'secret')")
     database = SimpleNamespace(query=lambda query: run_query(site, parse_statement(query)))
     yield SimpleNamespace(database=lambda _: database)

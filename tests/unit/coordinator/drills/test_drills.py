@@ -29,10 +29,10 @@ from quiesce_coordinator.api.jobs import DrillsService, JobsService
 from quiesce_coordinator.api.policies import PoliciesService, policy_to_message
 from quiesce_coordinator.jobs.drill.drill import DrillTimeouts
 from quiesce_coordinator.jobs.drill.drill_handler import DrillHandler, build_drill_job
-from quiesce_coordinator.policies.policies import BackupPolicy
+from quiesce_coordinator.scheduling.policies import BackupPolicy
+from quiesce_coordinator.scheduling.scheduler import Scheduler
 from quiesce_coordinator.upkeep.queue import WorkQueue
 from quiesce_coordinator.upkeep.results import UpkeepResults
-from quiesce_coordinator.upkeep.scheduler import Scheduler
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.maintenance.summary import read_verified_times
 from quiesce_core.repository.storage.storage import format_manifest_name
@@ -59,7 +59,9 @@ class Coordinator:
         handler = DrillHandler(cluster.async_client, self.context.repositories, lambda: self.temporary, DrillTimeouts())
         self.leading = LeadingJobs(cluster, name=name, other_handlers=[handler])
         self.jobs, self.policies = self.leading.jobs, self.context.policies
-        self.scheduler = Scheduler(self.context, self.jobs, lambda *_: None)
+        self.scheduler = Scheduler(
+            self.context.policies, self.context.repositories, self.jobs, self.context.clock, lambda *_: None
+        )
 
     async def start_drill(self) -> str:
         return await self.jobs.start(build_drill_job(RunDrillRequest(snapshot_id="s1")))

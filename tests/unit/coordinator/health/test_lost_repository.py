@@ -9,7 +9,7 @@ from quiesce.text import DAY_MS
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, Replication
 from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_coordinator.health.conditions import ConditionKind, Severity
-from quiesce_coordinator.policies.policies import BackupPolicy, choose_main_repository
+from quiesce_coordinator.scheduling.policies import BackupPolicy, choose_main_repository
 from quiesce_coordinator.upkeep.window import WindowState
 from quiesce_core.repository.archive.window import Period
 from tests.support.coordinator.health import find_problems, make_policy

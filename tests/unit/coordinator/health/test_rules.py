@@ -26,7 +26,7 @@ from quiesce_coordinator.health.coordinators import CoordinatorRecord, is_obsole
 from quiesce_coordinator.health.monitor import find_working_buckets
 from quiesce_coordinator.health.rules import find_conditions
 from quiesce_coordinator.health.state import ClockOffset, HealthState, build_archive_status
-from quiesce_coordinator.policies.policies import CopyState, RunKind
+from quiesce_coordinator.scheduling.policies import CopyState, RunKind
 from quiesce_coordinator.upkeep.archive_state import ArchiveProgress, ArchiveState
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryInventory
 from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult

@@ -17,9 +17,9 @@ from quiesce.v1.node_pb2 import Member, NodeStatus
 from quiesce_coordinator.cluster_state.standbys import MAX_SILENCE_MS, REPORT_INTERVAL_MS, StandbyRosterStore
 from quiesce_coordinator.health.standby_rules import check_expected_standbys
 from quiesce_coordinator.health.state import HealthState
-from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.lineage import LineageDecisions
+from quiesce_coordinator.scheduling.policies import BackupPolicy
 from quiesce_coordinator.standby import reporting
 from quiesce_coordinator.standby.readiness import SwitchoverCheck
 from quiesce_coordinator.upkeep.queue import WorkQueue

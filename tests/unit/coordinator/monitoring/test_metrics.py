@@ -20,8 +20,8 @@ from quiesce_coordinator.health.conditions import ConditionKind
 from quiesce_coordinator.health.metrics import build_metrics
 from quiesce_coordinator.health.monitor import FreeSpaceReader, HealthMonitor
 from quiesce_coordinator.health.state import HealthState, RepositorySpace
-from quiesce_coordinator.policies.policies import BackupPolicy, CopyState, PolicyRuns, RunKind
-from quiesce_coordinator.policies.timetable import Timetable
+from quiesce_coordinator.scheduling.policies import BackupPolicy, CopyState, PolicyRuns, RunKind
+from quiesce_coordinator.scheduling.timetable import Timetable
 from quiesce_coordinator.upkeep.queue import WorkQueue
 from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
 from tests.support.cluster import InProcessCluster
@@ -138,10 +138,7 @@ async def test_divergence_that_only_a_backup_knows_is_shown_until_the_node_agree
 
 
 def test_the_last_successful_backup_of_each_policy_is_shown() -> None:
-    clients = {
-        phase: {"reads": 100, "reads_p99_us": p99_us} for phase, p99_us in (("before", 2_000), ("during", 3_000))
-    }
-    done = job("proven", clients=clients, data_bytes=7, uploaded_bytes=1)
+    done = job("proven", data_bytes=7, uploaded_bytes=1)
     older = job("proven", data_bytes=6)
     # One job was started by hand, and the policy of another job was deleted.
     shown = show(
@@ -150,7 +147,6 @@ def test_the_last_successful_backup_of_each_policy_is_shown() -> None:
     assert values(shown, "backup_duration_seconds") == {"proven": 5}
     assert values(shown, "backup_data_bytes") == {"proven": 7}
     assert values(shown, "backup_uploaded_bytes") == {"proven": 1}
-    assert values(shown, "backup_client_p99_seconds") == {"proven,read,before": 0.002, "proven,read,during": 0.003}
 
 
 async def test_hanging_file_system_does_not_hide_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

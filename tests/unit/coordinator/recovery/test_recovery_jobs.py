@@ -54,7 +54,7 @@ class Services(RecoveriesService, JobsService):
     """Both services of one coordinator."""
 
 
-class World(InProcessCluster):
+class ScriptedRecoveries(InProcessCluster):
     """The cluster, and the processes of all its coordinators. A process does what the test puts into its queue."""
 
     def __init__(self) -> None:
@@ -132,7 +132,7 @@ async def list_jobs(service: Services) -> list[Job]:
 
 
 async def test_watchers_see_the_end_only_after_it_is_recorded() -> None:
-    world = World()
+    world = ScriptedRecoveries()
     service, _ = await world.start_coordinator()
     call = call_run(service, selection=PART)
     await world.direct(1)
@@ -146,7 +146,7 @@ async def test_watchers_see_the_end_only_after_it_is_recorded() -> None:
 
 @pytest.mark.parametrize("published", [False, True])
 async def test_takeover_fences_the_old_attempt_and_publishes_once(published: bool) -> None:
-    world = World()
+    world = ScriptedRecoveries()
     old, _ = await world.start_coordinator()
     call = call_run(old, replace=True)
     await world.direct(1)
@@ -169,7 +169,7 @@ async def test_takeover_fences_the_old_attempt_and_publishes_once(published: boo
 
 
 async def test_recovery_fails_after_too_many_takeovers() -> None:
-    world = World()
+    world = ScriptedRecoveries()
     service, leader = await world.start_coordinator()
     call_run(service).add_done_callback(lambda call: call.exception())
     for number in range(1, MAX_ATTEMPTS + 1):
@@ -199,7 +199,7 @@ async def test_recovery_fails_after_too_many_takeovers() -> None:
 async def test_error_says_whether_anything_was_changed(
     selection: Any, items: list[Job | Recovery | None], cancel: bool, error: type[QuiesceError]
 ) -> None:
-    world = World()
+    world = ScriptedRecoveries()
     service, _ = await world.start_coordinator()
     call = call_run(service, selection=selection)
     await world.direct(1, *items)
@@ -212,7 +212,7 @@ async def test_error_says_whether_anything_was_changed(
 
 
 async def test_only_the_same_request_continues_an_unfinished_part() -> None:
-    world = World()
+    world = ScriptedRecoveries()
     service, leader = await world.start_coordinator()
     request: dict[str, Any] = {"selection": PART, "snapshot_id": "s"}
     call_run(service, **request).add_done_callback(lambda call: call.exception())
@@ -232,7 +232,7 @@ async def test_only_the_same_request_continues_an_unfinished_part() -> None:
 
 @pytest.mark.parametrize("end", [None, build_failure(errors.OutcomeUnknown())])
 async def test_published_database_is_a_success_whatever_the_process_says(end: Job | Recovery | None) -> None:
-    world = World()
+    world = ScriptedRecoveries()
     service, _ = await world.start_coordinator()
     call = call_run(service)
     await world.direct(1)
@@ -244,7 +244,7 @@ async def test_published_database_is_a_success_whatever_the_process_says(end: Jo
 
 
 async def test_database_recovery_restarts_after_a_cluster_outage() -> None:
-    world = World()
+    world = ScriptedRecoveries()
     service, _ = await world.start_coordinator()
     call = call_run(service)
     await world.direct(1, build_failure(errors.OutcomeUnknown()))
@@ -253,7 +253,7 @@ async def test_database_recovery_restarts_after_a_cluster_outage() -> None:
 
 
 async def test_hidden_databases_without_a_running_attempt_are_dropped() -> None:
-    world = World()
+    world = ScriptedRecoveries()
     service, _ = await world.start_coordinator()
     call = call_run(service)
     await world.direct(1)
@@ -266,7 +266,7 @@ async def test_hidden_databases_without_a_running_attempt_are_dropped() -> None:
 
 
 async def test_requests_are_repeatable_and_exclude_each_other() -> None:
-    world = World()
+    world = ScriptedRecoveries()
     service, _ = await world.start_coordinator()
     calls = [call_run(service, request_id="a"), call_run(service, request_id="a")]
     await world.direct(1)
@@ -288,7 +288,7 @@ def act_as(user: str) -> None:
 
 @pytest.mark.parametrize(("dry_run", "takeover"), [(True, False), (False, False), (False, True)])
 async def test_user_leaves_slots_for_another_user_and_an_administrator(dry_run: bool, takeover: bool) -> None:
-    world = World()
+    world = ScriptedRecoveries()
     service, _ = await world.start_coordinator()
 
     async def count_admitted(user: str) -> int:
@@ -310,7 +310,7 @@ async def test_user_leaves_slots_for_another_user_and_an_administrator(dry_run: 
 
 
 async def test_job_that_cannot_be_recorded_returns_its_slot() -> None:
-    world = World()
+    world = ScriptedRecoveries()
     service, _ = await world.start_coordinator()
     for _ in range(5):
         world.fail["write"] = [errors.NoLeader()]
@@ -319,7 +319,7 @@ async def test_job_that_cannot_be_recorded_returns_its_slot() -> None:
 
 
 async def test_many_jobs_of_one_user_leave_the_ended_jobs_of_others() -> None:
-    world = World()
+    world = ScriptedRecoveries()
     service, _ = await world.start_coordinator()
     for number, user in enumerate(["bob", *["eve"] * (MAX_ENDED_JOBS[JOB_KIND_RECOVERY] + 3)], 1):
         act_as(user)
@@ -332,7 +332,7 @@ async def test_many_jobs_of_one_user_leave_the_ended_jobs_of_others() -> None:
 
 @pytest.mark.parametrize("may_read", [False, True])
 async def test_only_readers_see_values_of_records(may_read: bool) -> None:
-    world = World()
+    world = ScriptedRecoveries()
     service, _ = await world.start_coordinator()
     CALLER.set(Caller("olga", frozenset({RIGHT_RESTORE, RIGHT_MONITOR, *[RIGHT_READ] * may_read})))
     dry_run = call_run(service, selection=PART, dry_run=True)
@@ -356,7 +356,7 @@ async def test_only_readers_see_values_of_records(may_read: bool) -> None:
 
 
 async def test_upload_stays_if_its_job_cannot_be_recorded(tmp_path: Path) -> None:
-    world = World()
+    world = ScriptedRecoveries()
     world.uploads = SnapshotUploads(
         Spool(tmp_path / "spool", AdmissionController(""), "upload", max_bytes=9, max_directories=6)
     )

@@ -137,7 +137,7 @@ async def test_retention_continues_beside_a_hanging_repository(tmp_path: Path, m
     for number in range(3):
         coordinator.snapshot(f"other{number}", START + (3 + number) * HOUR, policy="other")
     coordinator.time_ms += 24 * HOUR
-    coordinator.policies.changed.set()
+    coordinator.policies.changed.notify()
     await async_until(lambda: coordinator.snapshot_ids() == ["s1", "s2", "other2"])
     retention.cancel()
     await asyncio.wait([retention])

@@ -13,7 +13,7 @@ from dev.harness.archives import START_MS, make_change, publish_empty_snapshot, 
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce.v1.changes_pb2 import ChangeLogStatus
-from quiesce_coordinator.policies.policies import BackupPolicy
+from quiesce_coordinator.scheduling.policies import BackupPolicy
 from quiesce_coordinator.upkeep import copier
 from quiesce_coordinator.upkeep.copier import CHANGE_COPY_INTERVAL_MS, IDLE_COPY_INTERVAL_MS
 from quiesce_core.repository import open_repository

@@ -12,10 +12,10 @@ import pytest
 from quiesce.errors import InvalidRequest, RepositoryFull
 from quiesce.text import DAY_MS
 from quiesce_cli.terminal.main import run
-from quiesce_coordinator.policies.policies import BackupPolicy, CopyState
-from quiesce_coordinator.policies.spec import check_new_spec
-from quiesce_coordinator.policies.weakening import describe_weakening
 from quiesce_coordinator.repositories.lineage import LineageDecisions
+from quiesce_coordinator.scheduling.policies import BackupPolicy, CopyState
+from quiesce_coordinator.scheduling.spec import check_new_spec
+from quiesce_coordinator.scheduling.weakening import describe_weakening
 from quiesce_coordinator.upkeep import record_loss
 from quiesce_coordinator.upkeep.pruner import SnapshotOwner
 from quiesce_core.repository import markers, open_repository
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.promise("P30", fault="a database loses records")
 ABSENT = None
 
 
-class Site:
+class PolicyWithSnapshots:
     """A policy whose snapshots are named s0, s1 and so on, and contain the database `shop`."""
 
     def __init__(self, directory: Path) -> None:
@@ -83,8 +83,8 @@ class Site:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Site:
-    return Site(tmp_path)
+def site(tmp_path: Path) -> PolicyWithSnapshots:
+    return PolicyWithSnapshots(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def site(tmp_path: Path) -> Site:
     ],
 )
 async def test_last_good_snapshot_is_pinned(
-    site: Site, counts: list[int | None], pinned: list[str], losses: list[tuple[int, int]]
+    site: PolicyWithSnapshots, counts: list[int | None], pinned: list[str], losses: list[tuple[int, int]]
 ) -> None:
     await site.create_policy()
     await site.back_up(*counts)
@@ -113,7 +113,9 @@ async def test_last_good_snapshot_is_pinned(
 
 
 @pytest.mark.parametrize(("percent", "remaining", "pinned"), [(10, 890, ["s0"]), (80, 240, []), (100, ABSENT, [])])
-async def test_policy_sets_the_threshold(site: Site, percent: int, remaining: int | None, pinned: list[str]) -> None:
+async def test_policy_sets_the_threshold(
+    site: PolicyWithSnapshots, percent: int, remaining: int | None, pinned: list[str]
+) -> None:
     await site.create_policy(max_loss_percent=percent)
     await site.back_up(1000, remaining)
     assert site.list_pinned() == pinned
@@ -134,7 +136,7 @@ def test_higher_threshold_is_weaker(old: int | None, new: int | None, *, is_weak
     assert bool(describe_weakening(old_spec, new_spec)) == is_weaker
 
 
-async def test_unpinning_accepts_the_loss_but_not_a_later_one(site: Site) -> None:
+async def test_unpinning_accepts_the_loss_but_not_a_later_one(site: PolicyWithSnapshots) -> None:
     await site.create_policy(keep_last=10)
     await site.back_up(10_000, 2400, 500)
     assert unpin_snapshot(site.repository, "s0").accepted_losses == ["database shop (policy nightly)"]
@@ -144,7 +146,7 @@ async def test_unpinning_accepts_the_loss_but_not_a_later_one(site: Site) -> Non
     assert (site.list_pinned(), site.list_losses()) == (["s3"], [(500, 100)])
 
 
-async def test_unpinning_after_a_repair_does_not_accept_a_new_loss(site: Site) -> None:
+async def test_unpinning_after_a_repair_does_not_accept_a_new_loss(site: PolicyWithSnapshots) -> None:
     await site.create_policy()
     await site.back_up(1000, 240, 1000)
     site.publish(10)
@@ -153,7 +155,9 @@ async def test_unpinning_after_a_repair_does_not_accept_a_new_loss(site: Site) -
     assert site.list_pinned() == ["s2"]
 
 
-async def test_unpinning_several_pins_needs_confirmation(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_unpinning_several_pins_needs_confirmation(
+    site: PolicyWithSnapshots, capsys: pytest.CaptureFixture[str]
+) -> None:
     await site.create_policy()
     await site.back_up(1000, 240)
     pin_snapshot(site.repository, "s0", "audit", owner="ann", now_ms=START)
@@ -172,7 +176,7 @@ async def test_unpinning_several_pins_needs_confirmation(site: Site, capsys: pyt
 
 
 @pytest.mark.parametrize("copier", ["coordinator", "command"])
-async def test_accepted_loss_stays_accepted_in_a_copy(site: Site, tmp_path: Path, copier: str) -> None:
+async def test_accepted_loss_stays_accepted_in_a_copy(site: PolicyWithSnapshots, tmp_path: Path, copier: str) -> None:
     offsite = new_repository(tmp_path / "offsite")
     if copier == "coordinator":
         site.copies.append(offsite)
@@ -190,7 +194,7 @@ async def test_accepted_loss_stays_accepted_in_a_copy(site: Site, tmp_path: Path
     assert len(markers.read_baselines(site.repository.objects, "nightly")) == 1
 
 
-async def test_baseline_is_removed_when_it_is_no_longer_needed(site: Site) -> None:
+async def test_baseline_is_removed_when_it_is_no_longer_needed(site: PolicyWithSnapshots) -> None:
     await site.create_policy(keep_last=3)
     await site.back_up(10_000, 2400)
     unpin_snapshot(site.repository, "s0")
@@ -204,7 +208,7 @@ async def test_baseline_is_removed_when_it_is_no_longer_needed(site: Site) -> No
     assert site.list_losses() == []
 
 
-async def test_only_recent_snapshots_and_the_previous_one_are_compared(site: Site) -> None:
+async def test_only_recent_snapshots_and_the_previous_one_are_compared(site: PolicyWithSnapshots) -> None:
     await site.create_policy(keep_last=10)
     await site.back_up(1000, 700, 490, 340, after_ms=30 * DAY_MS)
     assert site.list_pinned() == []
@@ -212,14 +216,14 @@ async def test_only_recent_snapshots_and_the_previous_one_are_compared(site: Sit
     assert site.list_pinned() == ["s3"]
 
 
-async def test_database_that_the_policy_no_longer_covers_is_not_lost(site: Site) -> None:
+async def test_database_that_the_policy_no_longer_covers_is_not_lost(site: PolicyWithSnapshots) -> None:
     await site.create_policy()
     site.publish(1000)
     site.publish(ABSENT, complete=False)
     assert site.list_losses() == []
 
 
-async def test_retention_at_a_copy_pins_first(site: Site, tmp_path: Path) -> None:
+async def test_retention_at_a_copy_pins_first(site: PolicyWithSnapshots, tmp_path: Path) -> None:
     site.copies.append(new_repository(tmp_path / "offsite"))
     await site.create_policy(keep_last=1)
     site.publish(1000)
@@ -230,7 +234,9 @@ async def test_retention_at_a_copy_pins_first(site: Site, tmp_path: Path) -> Non
     assert [pin.subject for pin in list_active_pins(open_repository(site.copies[0]), START)] == ["s0"]
 
 
-async def test_nothing_is_deleted_while_pinning_fails(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nothing_is_deleted_while_pinning_fails(
+    site: PolicyWithSnapshots, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def refuse(*_arguments: object, **_options: object) -> str:
         raise RepositoryFull(repository="default", detail="the quota is exceeded")
 
@@ -243,7 +249,7 @@ async def test_nothing_is_deleted_while_pinning_fails(site: Site, monkeypatch: p
     assert site.list_losses() == [(1000, 240)]
 
 
-async def test_two_coordinators_leave_one_pin(site: Site) -> None:
+async def test_two_coordinators_leave_one_pin(site: PolicyWithSnapshots) -> None:
     await site.create_policy()
     site.publish(1000)
     site.publish(240)
@@ -254,7 +260,7 @@ async def test_two_coordinators_leave_one_pin(site: Site) -> None:
     assert site.list_pinned() == ["s0"]
 
 
-async def test_unreadable_baseline_accepts_nothing(site: Site) -> None:
+async def test_unreadable_baseline_accepts_nothing(site: PolicyWithSnapshots) -> None:
     await site.create_policy()
     await site.back_up(1000, 240)
     unpin_snapshot(site.repository, "s0")
@@ -263,7 +269,7 @@ async def test_unreadable_baseline_accepts_nothing(site: Site) -> None:
     assert site.list_losses() == [(1000, 240)]
 
 
-async def test_restored_cluster_compares_old_snapshots_only_after_a_handover(site: Site) -> None:
+async def test_restored_cluster_compares_old_snapshots_only_after_a_handover(site: PolicyWithSnapshots) -> None:
     await site.create_policy()
     site.publish(1000, cluster_id="original")
     site.publish(240)
@@ -275,7 +281,7 @@ async def test_restored_cluster_compares_old_snapshots_only_after_a_handover(sit
 
 @pytest.mark.parametrize(("abandoned_ids", "pinned"), [((), ["s1"]), (("s1",), [])], ids=["deletion", "rollback"])
 async def test_counts_are_compared_across_timelines_unless_a_rollback_undid_them(
-    site: Site, abandoned_ids: tuple[str, ...], pinned: list[str]
+    site: PolicyWithSnapshots, abandoned_ids: tuple[str, ...], pinned: list[str]
 ) -> None:
     await site.create_policy()
     await site.back_up(10, 500)

@@ -28,9 +28,9 @@ from quiesce.rpc.conversion import to_protos
 from quiesce.text import DAY_MS
 from quiesce.v1 import retention_pb2_grpc, snapshots_pb2_grpc
 from quiesce_coordinator.api.snapshots import RetentionService
-from quiesce_coordinator.policies.policies import BackupPolicy, CopyState, PolicyRuns, RunKind
-from quiesce_coordinator.policies.retention import RetentionCandidate, plan_retention
-from quiesce_coordinator.policies.timetable import Timetable
+from quiesce_coordinator.scheduling.policies import BackupPolicy, CopyState, PolicyRuns, RunKind
+from quiesce_coordinator.scheduling.retention import RetentionCandidate, plan_retention
+from quiesce_coordinator.scheduling.timetable import Timetable
 from quiesce_coordinator.upkeep.pruner import CopyConstraints, SnapshotOwner, StillRetained, remove_expired_snapshot
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
@@ -319,16 +319,16 @@ async def test_retention_runs_after_each_success_and_daily(running: tuple[Coordi
         coordinator.snapshot("a0", START, policy="all")
         coordinator.snapshot("a1", START + 1, policy="all")
         coordinator.time_ms += DAY_MS
-        coordinator.policies.changed.set()
+        coordinator.policies.changed.notify()
         await async_until(lambda: sorted(coordinator.snapshot_ids()) == ["a0", "a1", "s1"])
         coordinator.snapshot("s2", START + 2)
-        coordinator.policies.changed.set()
+        coordinator.policies.changed.notify()
         await asyncio.sleep(0.2)
         assert "s1" in coordinator.snapshot_ids(), "nothing was due"
         await coordinator.policies.update_policy(
             "nightly", lambda one: one.with_runs(RunKind.BACKUP, last_success_ms=coordinator.time_ms + 1)
         )
-        coordinator.policies.changed.set()
+        coordinator.policies.changed.notify()
         await async_until(lambda: "s1" not in coordinator.snapshot_ids())
     finally:
         task.cancel()

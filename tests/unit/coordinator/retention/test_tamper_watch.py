@@ -17,8 +17,8 @@ from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.policies_pb2 import RetentionRules
 from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
 from quiesce_coordinator.health.hidden_faults import HiddenFaultWatch
-from quiesce_coordinator.policies.policies import BackupPolicy, CopyState
 from quiesce_coordinator.repositories.access import Repositories
+from quiesce_coordinator.scheduling.policies import BackupPolicy, CopyState
 from quiesce_coordinator.upkeep.pruner import Pruner
 from quiesce_coordinator.upkeep.tamper_watch import TamperWatch
 from quiesce_core.repository import open_repository
@@ -36,7 +36,7 @@ from tests.support.coordinator.specs import make_spec
 START_MS = 20_000 * DAY_MS + DAY_MS // 2
 
 
-class Site:
+class WatchedRetention:
     """A watch and the real retention of the policy `nightly`, which keeps three daily snapshots."""
 
     def __init__(self, directory: Path) -> None:
@@ -107,9 +107,9 @@ class Site:
 
 
 @pytest.fixture
-async def site(tmp_path: Path) -> Site:
+async def site(tmp_path: Path) -> WatchedRetention:
     """A site with the snapshots `day0` to `day2`, which the watch has seen."""
-    site = Site(tmp_path)
+    site = WatchedRetention(tmp_path)
     spec = make_spec("nightly", every_ms=DAY_MS)
     spec.retention.CopyFrom(RetentionRules(daily=3, minimum=1))
     await site.context.policies.put(None, BackupPolicy.from_spec(spec, START_MS))
@@ -120,7 +120,7 @@ async def site(tmp_path: Path) -> Site:
 
 
 @pytest.mark.parametrize("backups_between_readings", [1, 2, 9])
-async def test_retention_is_not_reported(site: Site, backups_between_readings: int) -> None:
+async def test_retention_is_not_reported(site: WatchedRetention, backups_between_readings: int) -> None:
     for number in range(1, 19):
         site.publish(f"later{number}", 2 + number / 3)
         await site.pruner.apply_retention("nightly")
@@ -129,7 +129,7 @@ async def test_retention_is_not_reported(site: Site, backups_between_readings: i
     assert len(site.main.list_snapshot_ids()) == 3
 
 
-async def test_deletion_with_a_tombstone_is_reported_once(site: Site) -> None:
+async def test_deletion_with_a_tombstone_is_reported_once(site: WatchedRetention) -> None:
     site.publish("manual", 2.1, policy="")
     site.publish("foreign", 2.2, cluster_id="another")
     await site.list_new_incidents()
@@ -141,14 +141,14 @@ async def test_deletion_with_a_tombstone_is_reported_once(site: Site) -> None:
     assert await site.list_new_incidents() == []
 
 
-async def test_overwritten_manifest_is_reported(site: Site) -> None:
+async def test_overwritten_manifest_is_reported(site: WatchedRetention) -> None:
     site.main.objects.delete(storage.format_manifest_name("day1"))
     site.publish("day1", 1, cluster_name="forged")
     [incident] = await site.list_new_incidents()
     assert incident.endswith(": day1")
 
 
-async def test_backdated_snapshots_do_not_excuse_the_loss_of_those_that_they_push_out(site: Site) -> None:
+async def test_backdated_snapshots_do_not_excuse_the_loss_of_those_that_they_push_out(site: WatchedRetention) -> None:
     site.publish("forged0", 0.1)
     site.publish("forged1", 1.1)
     assert await site.list_new_incidents() == []
@@ -157,7 +157,7 @@ async def test_backdated_snapshots_do_not_excuse_the_loss_of_those_that_they_pus
     assert incident.endswith(": day0, day1")
 
 
-async def test_copy_that_arrives_late_may_replace_an_older_copy(site: Site) -> None:
+async def test_copy_that_arrives_late_may_replace_an_older_copy(site: WatchedRetention) -> None:
     site.publish("evening", 2.2)
     site.publish("day3", 3)
     for snapshot_id, day in (("day2", 2), ("day3", 3), ("evening", 2.2)):
@@ -167,7 +167,7 @@ async def test_copy_that_arrives_late_may_replace_an_older_copy(site: Site) -> N
     assert await site.list_new_incidents() == []
 
 
-async def test_removed_pin_is_reported_but_the_pin_of_a_reader_is_not(site: Site) -> None:
+async def test_removed_pin_is_reported_but_the_pin_of_a_reader_is_not(site: WatchedRetention) -> None:
     pin_snapshot(site.main, "day0", "audit", owner="ada", now_ms=site.now_ms)
     pin_snapshot(site.main, "day1", "restore", owner="reader", now_ms=site.now_ms, until_ms=site.now_ms + 1)
     await site.list_new_incidents()
@@ -177,7 +177,7 @@ async def test_removed_pin_is_reported_but_the_pin_of_a_reader_is_not(site: Site
 
 
 @pytest.mark.parametrize("is_seen_before_it_is_accepted", [False, True])
-async def test_changed_repository_is_reported_once(site: Site, is_seen_before_it_is_accepted: bool) -> None:
+async def test_changed_repository_is_reported_once(site: WatchedRetention, is_seen_before_it_is_accepted: bool) -> None:
     handle = site.context.get_repository("default")
     await handle.check_writable()
     site.main.objects.replace(storage.FORMAT, encode_format_file(FormatFile(Protection("replaced"))))
@@ -190,7 +190,9 @@ async def test_changed_repository_is_reported_once(site: Site, is_seen_before_it
     assert incident.startswith(f"Repository default {event}.")
 
 
-async def test_forged_snapshot_that_is_the_newest_replaces_the_one_of_its_own_day_in_silence(site: Site) -> None:
+async def test_forged_snapshot_that_is_the_newest_replaces_the_one_of_its_own_day_in_silence(
+    site: WatchedRetention,
+) -> None:
     """The security guide states this limit."""
     site.publish("forged", 2.1)
     assert (await site.pruner.apply_retention("nightly")).removed == ["day2"]
@@ -198,7 +200,7 @@ async def test_forged_snapshot_that_is_the_newest_replaces_the_one_of_its_own_da
 
 
 @pytest.mark.extended
-async def test_production_policy_that_simply_runs_is_not_reported(site: Site) -> None:
+async def test_production_policy_that_simply_runs_is_not_reported(site: WatchedRetention) -> None:
     retention = RetentionRules(daily=14, monthly=12)
     await site.change_policy(retention=retention, continuous_ms=7 * DAY_MS, copy_to=["offsite"])
     for day in range(3, 40):
@@ -214,7 +216,7 @@ async def test_production_policy_that_simply_runs_is_not_reported(site: Site) ->
 
 
 @pytest.mark.parametrize("daily", [1, 14])
-async def test_retention_around_a_change_of_its_rules_is_not_reported(site: Site, daily: int) -> None:
+async def test_retention_around_a_change_of_its_rules_is_not_reported(site: WatchedRetention, daily: int) -> None:
     site.publish("day3", 3)
     assert (await site.pruner.apply_retention("nightly")).removed == ["day0"]
     await site.change_policy(retention=RetentionRules(daily=daily, minimum=1))
@@ -222,7 +224,7 @@ async def test_retention_around_a_change_of_its_rules_is_not_reported(site: Site
     assert await site.list_new_incidents() == []
 
 
-async def test_pin_that_a_second_loss_of_records_replaces_is_not_reported(site: Site) -> None:
+async def test_pin_that_a_second_loss_of_records_replaces_is_not_reported(site: WatchedRetention) -> None:
     await site.change_policy(copy_to=["offsite"])
     for day, records in enumerate([9000, 10, 9000, 9000, 10, 10, 10, 10], start=3):
         for repository in (site.main, site.copy):
@@ -235,7 +237,9 @@ async def test_pin_that_a_second_loss_of_records_replaces_is_not_reported(site: 
     assert await site.list_new_incidents() == ["Repository default has lost the pins of 1 snapshot. day6"]
 
 
-async def test_restored_cluster_reports_only_real_losses(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_restored_cluster_reports_only_real_losses(
+    site: WatchedRetention, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client = site.context.client
     ancestors = [Ancestor(client.cluster_id or "", 201)]
     monkeypatch.setattr(type(client), "cluster_id", "restored", raising=False)
@@ -250,12 +254,12 @@ async def test_restored_cluster_reports_only_real_losses(site: Site, monkeypatch
     assert incident.endswith(": day1")
 
 
-async def test_backups_that_stop_without_a_condition_are_reported_once(site: Site) -> None:
+async def test_backups_that_stop_without_a_condition_are_reported_once(site: WatchedRetention) -> None:
     [incident] = await site.list_incidents_until(9)
     assert incident.startswith("Repository default no longer receives the snapshots of policy nightly.")
 
 
-async def test_copies_that_stop_without_a_condition_are_reported_once(site: Site) -> None:
+async def test_copies_that_stop_without_a_condition_are_reported_once(site: WatchedRetention) -> None:
     await site.change_policy(copy_to=["offsite"])
     incidents = []
     for day in range(3, 9):
@@ -267,7 +271,7 @@ async def test_copies_that_stop_without_a_condition_are_reported_once(site: Site
 
 @pytest.mark.parametrize("cause", ["condition", "pause", "standby"])
 async def test_missing_backups_with_a_known_cause_are_not_reported(
-    site: Site, cause: str, monkeypatch: pytest.MonkeyPatch
+    site: WatchedRetention, cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if cause == "condition":
         site.conditions.append(Condition(ConditionKind.SNAPSHOT_TOO_OLD, "nightly", Severity.ERROR, "", ""))
@@ -280,7 +284,7 @@ async def test_missing_backups_with_a_known_cause_are_not_reported(
     assert await site.list_incidents_until(9) == []
 
 
-async def test_gap_in_the_recovery_window_is_reported_once_if_no_condition_shows_it(site: Site) -> None:
+async def test_gap_in_the_recovery_window_is_reported_once_if_no_condition_shows_it(site: WatchedRetention) -> None:
     await site.change_policy(continuous_ms=7 * DAY_MS)
     site.archive_until(2)
     site.archive_until(2.1)

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from quiesce.errors import InvalidRequest
 from quiesce.v1 import policies_pb2
-from quiesce_coordinator.policies.timetable import (
+from quiesce_coordinator.scheduling.timetable import (
     CancelRun,
     RaiseAlarm,
     RunRetry,
@@ -26,7 +26,7 @@ from quiesce_coordinator.policies.timetable import (
     StartRun,
     Timetable,
 )
-from quiesce_coordinator.policies.timing import Cron, FixedInterval
+from quiesce_coordinator.scheduling.timing import Cron, FixedInterval
 from tests.support.sampling import examples, sample
 
 BERLIN = ZoneInfo("Europe/Berlin")

@@ -13,7 +13,7 @@ import pytest
 
 from dev.harness.waiting import async_until
 from quiesce.errors import DamagedObject
-from quiesce_coordinator.policies.policies import RunKind
+from quiesce_coordinator.scheduling.policies import RunKind
 from quiesce_coordinator.upkeep import copier
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key

@@ -24,7 +24,7 @@ from tests.support.core.site import NAME
 from tests.support.nodes.changes import set_change_log
 
 
-class World:
+class DelayedArchive:
     """A coordinator's repository. The archive is flushed after `requests_until_flush` requests."""
 
     location = "here"
@@ -47,7 +47,7 @@ class World:
     async def is_archive_paused(self) -> bool:
         return False
 
-    def in_lane(self, _: object) -> World:
+    def in_lane(self, _: object) -> DelayedArchive:
         return self
 
     async def run(self, call: Callable[[Repository], Any]) -> Any:
@@ -65,21 +65,21 @@ class World:
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[World]:
+def world(tmp_path: Path) -> Iterator[DelayedArchive]:
     with contextlib.closing(ArchivedSite(tmp_path)) as site:
         site.sql("CREATE CLASS Note")
         site.flush()
-        yield World(site)
+        yield DelayedArchive(site)
 
 
-async def test_an_undo_waits_until_the_archive_has_its_statement(world: World) -> None:
+async def test_an_undo_waits_until_the_archive_has_its_statement(world: DelayedArchive) -> None:
     statement_id = world.site.run("INSERT INTO Note SET n = 1")
     world.requests_until_flush = 4
     request = await world.resolve_undo(statement_id)
     assert (request.database, request.undo.resolved.total.created) == (NAME, 1)
 
 
-async def test_a_recovery_waits_until_the_archive_has_its_statement(world: World) -> None:
+async def test_a_recovery_waits_until_the_archive_has_its_statement(world: DelayedArchive) -> None:
     statement_id = world.site.run("INSERT INTO Note SET n = 1")
     world.requests_until_flush = 2
     request = RecoverRequest(at=RecoveryTarget(before_statement=statement_id))
@@ -87,7 +87,7 @@ async def test_a_recovery_waits_until_the_archive_has_its_statement(world: World
     assert ChangePosition.from_message(point.position) < world.site.position
 
 
-async def test_a_statement_that_still_writes_is_not_undone(world: World) -> None:
+async def test_a_statement_that_still_writes_is_not_undone(world: DelayedArchive) -> None:
     async def write_again() -> None:
         world.site.write([create({}, class_name="Note")], 7)
         world.site.flush()
@@ -97,7 +97,7 @@ async def test_a_statement_that_still_writes_is_not_undone(world: World) -> None
         await world.resolve_undo(7)
 
 
-async def test_history_does_not_reveal_a_label_that_the_caller_cannot_see(world: World) -> None:
+async def test_history_does_not_reveal_a_label_that_the_caller_cannot_see(world: DelayedArchive) -> None:
     world.site.back_up_with_label("private")
     world.timeline_id = "c1"
     request = GetHistoryRequest(database=NAME, until_name="private")
@@ -106,7 +106,7 @@ async def test_history_does_not_reveal_a_label_that_the_caller_cannot_see(world:
         await world.search.read_history(world, request, lambda manifest: not manifest.label)
 
 
-async def test_an_archive_that_is_behind_or_off_is_reported(world: World) -> None:
+async def test_an_archive_that_is_behind_or_off_is_reported(world: DelayedArchive) -> None:
     async def read_history() -> Any:
         world.timeline_id = "c1"
         return await world.search.read_history(world, GetHistoryRequest(database=NAME), lambda _: True)

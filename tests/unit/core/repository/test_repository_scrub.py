@@ -5,10 +5,10 @@ from collections.abc import Iterator
 from dev.harness.archives import publish_empty_snapshot
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.storage.storage import ObjectInfo, format_manifest_name
-from tests.robustness.backup_histories.world import Site
+from tests.robustness.backup_histories.world import DamageableObjects
 
 
-class RottingBucket(Site):
+class RottingBucket(DamageableObjects):
     """Its objects keep their ETags when their bytes change."""
 
     def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:

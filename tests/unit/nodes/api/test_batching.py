@@ -39,7 +39,7 @@ from quiesce.v1.records_pb2 import (
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Authorizer, Caller
 from quiesce_core.server.calls import Context
-from quiesce_core.server.measurements import ClientLatencies
+from quiesce_core.server.measurements import ClientTraffic
 from quiesce_core.server.shares import Pool
 from quiesce_node.api.records import RecordsService
 from quiesce_node.store import StoreView
@@ -71,9 +71,9 @@ class StubRecordsService(RecordsService):
     def __init__(self) -> None:
         nothing: Any = self
         with ThreadPoolExecutor(1) as threads:
-            self.latencies = ClientLatencies()
+            self.traffic = ClientTraffic()
             super().__init__(
-                nothing, nothing, nothing, new_scheduler(threads), self.latencies, scan_stall_s=1.0, authorizer=None
+                nothing, nothing, nothing, new_scheduler(threads), self.traffic, scan_stall_s=1.0, authorizer=None
             )
         self.may_end = asyncio.Event()
         self.limits: list[int] = []
@@ -113,7 +113,7 @@ async def test_each_part_responds_as_soon_as_it_finishes() -> None:
     service.may_end.set()
     read = [part async for answer in answers for part in answer.parts]
     assert {(part.place, part.get.index) for part in read} == {(0, 7), (2, 7)}
-    counted = {method: counts.codes for method, counts in service.latencies.requests}
+    counted = {method: counts.codes for method, counts in service.traffic.requests}
     assert counted == {"Records/Get": {"OK": 2}, "Records/Write": {"UNAVAILABLE": 1}}
 
 
@@ -144,10 +144,10 @@ async def test_cancelling_call_cancels_its_parts() -> None:
     await asyncio.wait({call})
     await asyncio.sleep(0)
     assert service.cancelled == 2
-    # A call that its caller gave up counts as a slow one.
+    # A call that its caller gave up counts too.
     now = int(time.monotonic())
-    assert sum(service.latencies.reads.merge_between(now - 1, now).counts.values()) == 2
-    assert service.latencies.requests.get_method_counts("Records/Get").codes == {"CANCELLED": 2}
+    assert sum(service.traffic.reads.count_calls(range(now - 1, now + 1))) == 2
+    assert service.traffic.requests.get_method_counts("Records/Get").codes == {"CANCELLED": 2}
 
 
 async def count_response_parts(answers: AsyncIterator[CombineResponse]) -> int:
@@ -245,7 +245,7 @@ def log(tmp_path: Path) -> FakeLog:
 def create_service(log: Any, threads: ThreadPoolExecutor) -> RecordsService:
     node = FakeRecordsNode(log.replica, threads)
     return RecordsService(
-        node.calls, log, log, node.scheduler, ClientLatencies(), scan_stall_s=1.0, authorizer=log.authorizer
+        node.calls, log, log, node.scheduler, ClientTraffic(), scan_stall_s=1.0, authorizer=log.authorizer
     )
 
 

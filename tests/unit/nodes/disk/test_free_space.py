@@ -18,12 +18,12 @@ from quiesce.records import create_blob
 from quiesce.v1.node_pb2 import ClusterLevel, StateTransferStatus
 from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
+from quiesce_core.base.waiting import Notifier
 from quiesce_node.api.writes import may_use_reserve
 from quiesce_node.config import parse_node_config
 from quiesce_node.disk.ballast import wait_for_free_space
 from quiesce_node.disk.free_space import FreeSpaceMonitor
 from quiesce_node.disk.watermark import SMALL_APPEND_BYTES, Watermark
-from quiesce_node.notifier import Notifier
 from quiesce_node.raft import PeerProgress
 from quiesce_node.raft.peers import DiskState
 from tests.support.nodes.scripted_consensus import ScriptedConsensus

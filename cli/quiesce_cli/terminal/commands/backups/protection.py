@@ -11,6 +11,7 @@ import time
 
 import click
 
+from quiesce.backoff import POLL_S
 from quiesce.errors import ProtectionNotStarted, QuiesceError, Unavailable, wrap_errors_after_change
 from quiesce.records.changes import ChangePosition
 from quiesce.text import escape_to_single_line, format_duration, format_exact_time
@@ -29,7 +30,6 @@ from quiesce_cli.terminal.output import Output
 # The wait fails after this long without progress. It allows for a coordinator failover and for retries of the archiver.
 STALL_TIMEOUT_S = 120.0
 # Each poll makes the coordinator check its repositories, so the pause grows while a long backup runs.
-_MIN_PAUSE_S = 0.25
 _MAX_PAUSE_S = 10.0
 
 wait_for_protection_option = click.option(
@@ -102,7 +102,8 @@ def _wait_for_protection(output: Output, coordinator: str, saved: Policy) -> int
         elif time.monotonic() >= deadline_s:
             raise ProtectionNotStarted(policy=name, cause=_explain_stall(report))
         previous = archive if archive.policy else previous
-        time.sleep(min(max(waited_s / 10, _MIN_PAUSE_S), _MAX_PAUSE_S))
+        # This cannot use `poll_until`, because the command runs without an event loop.
+        time.sleep(min(max(waited_s / 10, POLL_S), _MAX_PAUSE_S))
 
 
 def _refuse_inactive_policy(policy: Policy) -> None:

@@ -19,7 +19,6 @@ from quiesce_cli.terminal.commands.backups.diff import run_diff
 from quiesce_cli.terminal.commands.backups.snapshot_save import save_snapshot_command
 from quiesce_cli.terminal.completion import complete_policies, complete_snapshots
 from quiesce_cli.terminal.formatting import (
-    build_impact_properties,
     build_snapshot_properties,
     format_confirming_replicas,
     format_drain_decision,
@@ -203,11 +202,10 @@ def show_snapshot(output: Output, snapshot_id: str, source: Source) -> None:
         lines["Users"] = format_user_counts(manifest.user_table)
     lines["Left out"] = "; ".join(describe_omissions(manifest))
     try:
-        # `impact` is free-form JSON that describes how the backup affected the cluster's clients.
+        # `impact` is free-form JSON that describes the job that took the snapshot.
         impact = manifest.impact or {}
         if "drained" in impact:
             lines["Drained"] = format_drain_decision(bool(impact["drained"]), str(impact["drained_why"]))
-        lines |= build_impact_properties(impact.get("clients"))
     except (AttributeError, KeyError, TypeError, ValueError):
         # Other software may have written the manifest. These lines are optional, so leave them out.
         pass

@@ -50,7 +50,7 @@ from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.options import DIRECTORY, NEW_REPOSITORY
 from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_coordinator.config import parse_secret_url
-from quiesce_coordinator.policies.policies import format_suggested_policy
+from quiesce_coordinator.scheduling.policies import format_suggested_policy
 from quiesce_core.base.durable_files import fsync, make_directories, remove_partial_user_files, write_durably
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_named_repositories, parse_repository_address
 from quiesce_core.repository import open_repository

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import click
 
 from quiesce.addresses import parse_node_address
+from quiesce.backoff import POLL_S
 from quiesce.client import Client
 from quiesce.client.admin import to_status_protos
 from quiesce.errors import (
@@ -320,7 +321,6 @@ def transfer_leader(output: Output, node_id: int, cluster: str) -> None:
     output.print_result({"leader_id": leader}, f"Node {leader} is the leader.")
 
 
-_POLL_INTERVAL_S = 0.5
 # After this long without progress, `add --promote` reports what it is waiting for.
 _STALLED_S = 10.0
 
@@ -450,7 +450,8 @@ def _iter_promotion_attempts(
         else:
             return
         yield step
-        time.sleep(_POLL_INTERVAL_S)
+        # The interval is fixed, because each attempt also updates the progress bar.
+        time.sleep(POLL_S)
 
 
 def _measure_catch_up(client: Client, node_id: int, refusal: QuiesceError) -> _CatchUpProgress:

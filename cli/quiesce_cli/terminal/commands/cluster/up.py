@@ -24,6 +24,7 @@ import msgspec
 from click.core import ParameterSource
 
 from quiesce.addresses import join_address, split_address, to_client_address, to_internal_address
+from quiesce.backoff import POLL_S
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.admin import to_status_protos
 from quiesce.contexts import LOCAL, ClusterContext, find_context_by_address, read_contexts
@@ -58,6 +59,7 @@ from quiesce_cli.terminal.supervisor import COORDINATOR, Supervisor
 from quiesce_core.base.leases import find_drain_lease, is_in_service
 from quiesce_core.base.network import list_listener_hosts
 from quiesce_core.base.paths import parse_named_repositories
+from quiesce_core.base.waiting import poll_until, retry
 from quiesce_core.repository.storage.storage import check_repository_user
 from quiesce_core.server.daemon_certificate import AUTHORITY, allow_plain_text, get_daemon_credentials, use_certificates
 from quiesce_core.server.server import open_listening_socket
@@ -364,24 +366,21 @@ async def _obtain_admin_token(client: AsyncClient, previous_token: str, access: 
     therefore starts from the list of users. At worst, a lost response leaves a token that nobody knows.
     """
     password = secrets.token_urlsafe(12)
-    deadline_s = asyncio.get_running_loop().time() + READY_TIMEOUT_S
-    while True:
-        try:
-            users = to_protos(await client.users.list())
-            if is_token_usable(previous_token, users, clock_ms()):
-                return previous_token
-            # A restored cluster may have no user who can log in. Creating an admin is no privilege escalation,
-            # because the caller already holds the certificate authority's key, which grants all rights.
-            admin_name = choose_admin_name(_ADMIN_USER, users)
-            if all(user.name != admin_name for user in users):
-                access |= {"user": admin_name, "password": password}
-                await client.users.create(admin_name, password=password, roles=["admin"])
-            description = f"quiesce up, {get_os_user_name()}"
-            return (await client.users.create_token(admin_name, description=description)).token
-        except (OutcomeUnknown, UserExists):
-            if asyncio.get_running_loop().time() >= deadline_s:
-                raise
-        await asyncio.sleep(_POLL_INTERVAL_S)
+
+    async def obtain_token() -> str:
+        users = to_protos(await client.users.list())
+        if is_token_usable(previous_token, users, clock_ms()):
+            return previous_token
+        # A restored cluster may have no user who can log in. Creating an admin is no privilege escalation,
+        # because the caller already holds the certificate authority's key, which grants all rights.
+        admin_name = choose_admin_name(_ADMIN_USER, users)
+        if all(user.name != admin_name for user in users):
+            access.update(user=admin_name, password=password)
+            await client.users.create(admin_name, password=password, roles=["admin"])
+        description = f"quiesce up, {get_os_user_name()}"
+        return (await client.users.create_token(admin_name, description=description)).token
+
+    return await retry(obtain_token, (OutcomeUnknown, UserExists), timeout_s=READY_TIMEOUT_S)
 
 
 def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], page_url: str, *, is_new: bool) -> str:
@@ -443,7 +442,6 @@ def build_metrics_address(layout: ClusterLayout, metrics_port: int, node_id: int
 
 
 READY_TIMEOUT_S = 60.0
-_POLL_INTERVAL_S = 0.2
 _POLL_TIMEOUT_S = 2.0
 
 
@@ -465,28 +463,28 @@ async def wait_until_ready(layout: ClusterLayout) -> int:
 async def _wait_for_nodes(layout: ClusterLayout) -> int:
     """Poll until there is a leader and all nodes are ready, except removed or damaged ones. Return the leader's id."""
     async with _connect_nodes(layout, _POLL_TIMEOUT_S) as client:
-        while True:
-            with contextlib.suppress(QuiesceError):
-                statuses = to_status_protos(await client.admin.statuses())
-                ready_nodes = {
-                    status.node_id: status
-                    for _, status in statuses
-                    if isinstance(status, NodeStatus) and _is_node_ready(status)
-                }
-                leaders = [node for node, status in ready_nodes.items() if status.role == NodeRole.NODE_ROLE_LEADER]
-                # Some of the nodes that `quiesce up` started may have been removed from the cluster since.
-                removed_ids = (await client.admin.members()).removed_node_ids
-                # Do not wait for damaged nodes. A startup timeout would stop the cluster, which has to be running
-                # to repair or replace them.
-                damaged_ids = {
-                    member.node_id
-                    for member, status in statuses
-                    if isinstance(status, AwaitingReplacement | NodeRepairing)
-                }
-                expected_ids = layout.members.keys() - {*removed_ids, *damaged_ids}
-                if leaders and expected_ids <= ready_nodes.keys():
-                    return leaders[0]
-            await asyncio.sleep(_POLL_INTERVAL_S)
+        return await poll_until(lambda: _find_leader_once_ready(client, layout), POLL_S)
+
+
+async def _find_leader_once_ready(client: AsyncClient, layout: ClusterLayout) -> int:
+    """Return the leader's id if the cluster is ready, and otherwise 0."""
+    try:
+        statuses = to_status_protos(await client.admin.statuses())
+        # Some of the nodes that `quiesce up` started may have been removed from the cluster since.
+        removed_ids = (await client.admin.members()).removed_node_ids
+    except QuiesceError:
+        return 0
+    ready_nodes = {
+        status.node_id: status for _, status in statuses if isinstance(status, NodeStatus) and _is_node_ready(status)
+    }
+    leaders = [node for node, status in ready_nodes.items() if status.role == NodeRole.NODE_ROLE_LEADER]
+    # Do not wait for damaged nodes. A startup timeout would stop the cluster, which has to be running to repair or
+    # replace them.
+    damaged_ids = {
+        member.node_id for member, status in statuses if isinstance(status, AwaitingReplacement | NodeRepairing)
+    }
+    expected_ids = layout.members.keys() - {*removed_ids, *damaged_ids}
+    return leaders[0] if leaders and expected_ids <= ready_nodes.keys() else 0
 
 
 def _is_node_ready(status: NodeStatus) -> bool:
@@ -499,11 +497,7 @@ def _is_node_ready(status: NodeStatus) -> bool:
 
 async def _wait_for_coordinator(layout: ClusterLayout) -> None:
     async with AsyncCoordinator(layout.coordinator, timeout=_POLL_TIMEOUT_S, **get_daemon_credentials()) as coordinator:
-        while True:
-            with contextlib.suppress(QuiesceError):
-                await coordinator.backups.list(limit=1)
-                return
-            await asyncio.sleep(_POLL_INTERVAL_S)
+        await retry(lambda: coordinator.backups.list(limit=1), QuiesceError, max_pause_s=POLL_S)
 
 
 def build_daemon_commands(

@@ -11,7 +11,6 @@ never causes a scheduled run to be skipped. The scheduler only records its snaps
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -43,21 +42,30 @@ from quiesce.v1.policies_pb2 import OVERLAP_WAIT
 from quiesce_coordinator.cluster_state.documents import StoredDocument
 from quiesce_coordinator.jobs.backup.backup_handler import build_backup_job
 from quiesce_coordinator.jobs.backup.queue import is_requested
+from quiesce_coordinator.jobs.backup.request import JobPolicy
 from quiesce_coordinator.jobs.drill.drill_handler import build_drill_job
 from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_coordinator.jobs.results import build_job_error
-from quiesce_coordinator.policies.policies import BackupPolicy, PolicyRuns, RunKind
-from quiesce_coordinator.policies.timetable import CancelRun, RaiseAlarm, Schedule, ScheduleDecision, Timetable
-from quiesce_coordinator.upkeep.queue import UpkeepContext, run_periodically
+from quiesce_coordinator.repositories.access import Repositories
+from quiesce_coordinator.scheduling.policies import BackupPolicy, PolicyRuns, RunKind
+from quiesce_coordinator.scheduling.store import PolicyStore
+from quiesce_coordinator.scheduling.timetable import CancelRun, RaiseAlarm, Schedule, ScheduleDecision, Timetable
+from quiesce_core.base.waiting import Notifier, run_periodically
 from quiesce_core.server.system_cache import share_validation
 
 log = structlog.get_logger("scheduler")
 
 # Check at least this often, because another coordinator may have changed a policy, or a clock may have been adjusted.
 MAX_PAUSE_S = 30.0
-# The pause if a run cannot start yet or the cluster is unreachable.
+# The pause if a run cannot start yet.
 RETRY_PAUSE_S = 5.0
 PolicyEntry = StoredDocument[BackupPolicy]
+
+
+async def find_job_policy(policies: PolicyStore, name: str) -> JobPolicy:
+    """Return what a backup job needs to know about its policy. Raises UnknownPolicy."""
+    policy = (await policies.find_policy(name)).value
+    return JobPolicy(policy.spec, policy.paused, policy.is_paused_since_restore)
 
 
 class Scheduler:
@@ -67,23 +75,37 @@ class Scheduler:
     Methods that return a float return the seconds until the next check is needed.
     """
 
-    def __init__(self, context: UpkeepContext, jobs: JobManager, report_snapshot: Callable[[str, str], None]) -> None:
-        self._policies = context.policies
-        self._repositories = context.repositories
-        self._clock = context.clock
+    def __init__(
+        self,
+        policies: PolicyStore,
+        repositories: Repositories,
+        jobs: JobManager,
+        clock: Callable[[], int],
+        report_snapshot: Callable[[str, str], None],
+    ) -> None:
+        self._policies = policies
+        self._repositories = repositories
+        self._clock = clock
         self._jobs = jobs
         self._report_snapshot = report_snapshot
-        self._wake_event = asyncio.Event()
+        self._woken = Notifier()
         jobs.add_end_listener(lambda _: self.wake())
 
     def wake(self) -> None:
         """Trigger an immediate check of all policies, because a run finished or a policy changed."""
-        self._wake_event.set()
+        self._woken.notify()
 
     async def run(self) -> None:
         """Check the policies regularly until cancelled."""
+
+        async def check() -> float:
+            with share_validation():
+                return await self.check_policies()
+
         await self._jobs.ready.wait()
-        await run_periodically(self.check_policies, self._wake_event, RETRY_PAUSE_S, "scheduler")
+        await run_periodically(
+            check, wake_on=[self._woken], errors=QuiesceError, warning="could not check the policies"
+        )
 
     async def check_policies(self) -> float:
         """Check every policy once. Return the seconds until the next check.

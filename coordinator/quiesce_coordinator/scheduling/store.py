@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -16,9 +15,10 @@ from quiesce_coordinator.cluster_state.documents import (
     StoredDocument,
     retry_on_conflict,
 )
-from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
-from quiesce_coordinator.policies.spec import decode_spec
-from quiesce_coordinator.policies.watch import PolicyWatch
+from quiesce_coordinator.scheduling.policies import BackupPolicy, find_continuous_policy
+from quiesce_coordinator.scheduling.spec import decode_spec
+from quiesce_coordinator.scheduling.watch import PolicyWatch
+from quiesce_core.base.waiting import Notifier
 from quiesce_core.schema.system import POLICY, POLICY_KEY
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.manifest import PolicyDocument
@@ -42,7 +42,7 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
 
     def __init__(self, client: DaemonClient, watch: PolicyWatch | None = None) -> None:
         super().__init__(client, POLICIES)
-        self.changed = asyncio.Event()
+        self.changed = Notifier()
         self._watch = watch
 
     async def load_all(self) -> list[StoredDocument[BackupPolicy]]:
@@ -57,7 +57,7 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
     async def compare_and_set(self, entry: StoredDocument[BackupPolicy], value: BackupPolicy) -> None:
         """Write a policy if it has not changed since it was read."""
         await super().compare_and_set(entry, value)
-        self.changed.set()
+        self.changed.notify()
 
     async def is_archive_paused(self) -> bool:
         """Return whether there is a policy with continuous backup that is paused."""
@@ -68,7 +68,7 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
         """Create and change several policies in one transaction."""
         await self.ensure_class()
         await super().put_all(changes)
-        self.changed.set()
+        self.changed.notify()
 
     async def list_policies(self) -> list[StoredDocument[BackupPolicy]]:
         """Return all policies, sorted by name."""
@@ -138,4 +138,4 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
             await self.remove(entry)
 
         await retry_on_conflict(delete)
-        self.changed.set()
+        self.changed.notify()

@@ -16,8 +16,8 @@ from cronsim import CronSim
 from quiesce.caching import cache_once
 from quiesce.text import DAY_MS
 from quiesce.v1.policies_pb2 import Schedule
-from quiesce_coordinator.policies.retention import PERIOD_RULES
-from quiesce_coordinator.policies.timing import Cron
+from quiesce_coordinator.scheduling.retention import PERIOD_RULES
+from quiesce_coordinator.scheduling.timing import Cron
 
 # Dates and weekdays repeat every 28 years. This cycle starts on a Monday, so it consists of whole weeks.
 _CYCLE_START = datetime(2024, 1, 1, tzinfo=UTC)

@@ -15,10 +15,10 @@ from typing import NamedTuple
 from quiesce.text import format_time
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.incidents import Incident, IncidentLog
-from quiesce_coordinator.policies.cadence import measure_cadence
-from quiesce_coordinator.policies.policies import BackupPolicy
-from quiesce_coordinator.policies.spec import build_schedule
-from quiesce_coordinator.policies.weakening import describe_weakening
+from quiesce_coordinator.scheduling.cadence import measure_cadence
+from quiesce_coordinator.scheduling.policies import BackupPolicy
+from quiesce_coordinator.scheduling.spec import build_schedule
+from quiesce_coordinator.scheduling.weakening import describe_weakening
 
 _REMEDY = "If the change was not intended, undo it, and look for its author in the audit log."
 

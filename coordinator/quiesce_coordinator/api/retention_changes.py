@@ -13,9 +13,9 @@ import sys
 from quiesce.errors import QuiesceError, RepositoryMissing
 from quiesce.text import format_amount
 from quiesce.v1.policies_pb2 import PolicySpec
-from quiesce_coordinator.policies.retention import RetentionCandidate, keeps_all
-from quiesce_coordinator.policies.spec import list_repository_names
-from quiesce_coordinator.policies.weakening import describe_weakening
+from quiesce_coordinator.scheduling.retention import RetentionCandidate, keeps_all
+from quiesce_coordinator.scheduling.spec import list_repository_names
+from quiesce_coordinator.scheduling.weakening import describe_weakening
 from quiesce_coordinator.upkeep.pruner import CopyConstraints, SnapshotOwner, plan_repository_retention
 from quiesce_coordinator.upkeep.queue import UpkeepContext
 from quiesce_core.repository import Repository

@@ -22,15 +22,15 @@ from quiesce.errors import (
     Status,
 )
 from quiesce.v1.policies_pb2 import PolicySpec
+from quiesce_coordinator.api.retention_changes import describe_loss
 from quiesce_coordinator.cluster_state.documents import retry_on_conflict
 from quiesce_coordinator.jobs.backup.request import build_policy_request, validate_request
 from quiesce_coordinator.jobs.drill.assertions import assertions_from_messages, check_assertion_syntax
-from quiesce_coordinator.policies.policies import BackupPolicy
-from quiesce_coordinator.policies.spec import check_new_spec, list_repository_names
-from quiesce_coordinator.policies.store import MAX_POLICIES
+from quiesce_coordinator.scheduling.policies import BackupPolicy
+from quiesce_coordinator.scheduling.scheduler import Scheduler
+from quiesce_coordinator.scheduling.spec import check_new_spec, list_repository_names
+from quiesce_coordinator.scheduling.store import MAX_POLICIES
 from quiesce_coordinator.upkeep.queue import UpkeepContext
-from quiesce_coordinator.upkeep.retention_changes import describe_loss
-from quiesce_coordinator.upkeep.scheduler import Scheduler
 from quiesce_core.server.calls import get_caller_timeout_s
 
 # An error must fit into gRPC's metadata.

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 
 from quiesce.text import format_duration
 from quiesce.v1.policies_pb2 import MISSED_RUN_ONCE, MISSED_SKIP, OVERLAP_CANCEL, OVERLAP_SKIP, Missed, Overlap
-from quiesce_coordinator.policies.timing import Timing
+from quiesce_coordinator.scheduling.timing import Timing
 
 _HOUR_MS = 3_600_000
 # An overdue backup must be reported to the webhook within one schedule interval or this time, whichever is shorter.

@@ -17,9 +17,9 @@ from quiesce.limits import DEFAULT_MAX_LOSS_PERCENT
 from quiesce.text import DAY_MS, MAX_COUNT, MAX_DURATION_MS, MAX_SIZE_BYTES, format_exact_duration
 from quiesce.v1 import backup_job_pb2, policies_pb2
 from quiesce.v1.policies_pb2 import PolicySpec
-from quiesce_coordinator.policies.retention import keeps_all
-from quiesce_coordinator.policies.timetable import RunRetry, Schedule
-from quiesce_coordinator.policies.timing import Cron, FixedInterval, check_zone
+from quiesce_coordinator.scheduling.retention import keeps_all
+from quiesce_coordinator.scheduling.timetable import RunRetry, Schedule
+from quiesce_coordinator.scheduling.timing import Cron, FixedInterval, check_zone
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 
 _MAX_RETRIES = 20

@@ -15,8 +15,8 @@ from zoneinfo import ZoneInfo
 from quiesce.text import DAY_MS, format_time
 from quiesce.v1.changes_pb2 import Replication
 from quiesce.v1.policies_pb2 import PolicySpec
-from quiesce_coordinator.policies.spec import build_schedule, list_changed_fields, list_repository_names
-from quiesce_coordinator.policies.timetable import (
+from quiesce_coordinator.scheduling.spec import build_schedule, list_changed_fields, list_repository_names
+from quiesce_coordinator.scheduling.timetable import (
     CancelRun,
     RaiseAlarm,
     RunRetry,
@@ -26,7 +26,7 @@ from quiesce_coordinator.policies.timetable import (
     StartRun,
     Timetable,
 )
-from quiesce_coordinator.policies.timing import FixedInterval
+from quiesce_coordinator.scheduling.timing import FixedInterval
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 
 EVENT_LIMIT = 50

@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 from quiesce.text import format_amount, format_duration, format_exact_duration
 from quiesce.v1.policies_pb2 import PolicySpec, RetentionRules, Schedule
-from quiesce_coordinator.policies.cadence import Cadence, measure_cadence
-from quiesce_coordinator.policies.retention import PERIOD_RULES, keeps_all
-from quiesce_coordinator.policies.spec import get_max_loss_percent, list_repository_names
+from quiesce_coordinator.scheduling.cadence import Cadence, measure_cadence
+from quiesce_coordinator.scheduling.retention import PERIOD_RULES, keeps_all
+from quiesce_coordinator.scheduling.spec import get_max_loss_percent, list_repository_names
 
 # Receives the old and the new settings, and yields a sentence for each way in which the new ones protect less.
 Comparison = Callable[[PolicySpec, PolicySpec], Iterator[str]]
