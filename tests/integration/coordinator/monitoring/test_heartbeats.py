@@ -40,7 +40,7 @@ async def test_each_snapshot_gets_one_heartbeat_although_another_receiver_hangs(
 
 
 @pytest.mark.parametrize("status", [500, 302])
-async def test_refused_heartbeat_is_repeated(status: int) -> None:
+async def test_refused_heartbeat_is_repeated(status: int, caplog: pytest.LogCaptureFixture) -> None:
     with running_receiver() as receiver, capture_logs() as logs:
         receiver.status = status
         async with running_heartbeats({"nightly": f"{receiver.url}/secret"}) as heartbeats:
@@ -48,5 +48,5 @@ async def test_refused_heartbeat_is_repeated(status: int) -> None:
             await async_until(lambda: receiver.refused_count)
             receiver.status = 200
             await async_until(lambda: receiver.heartbeats == ["/secret"])
-    assert logs
-    assert "secret" not in str(logs)
+    assert "heartbeat failed" in caplog.text
+    assert "secret" not in caplog.text + str(logs)
