@@ -124,7 +124,7 @@ def _describe_handshake_failure(detail: str, credentials: Credentials) -> str:
         cause = "the server responds only with HTTP/1. If it is a proxy, enable HTTP/2 on its port, which gRPC needs"
         # nginx also responds with HTTP/1 if plain text arrives at a TLS port.
         return cause if uses_tls(credentials) else f"{cause}. If it expects TLS, {_SET_VERIFY_HOST}"
-    if "Handshake read failed (Endpoint closing)" in detail:
+    if "Endpoint closing" in detail and uses_tls(credentials):
         # gRPC itself has closed the connection after its timeout. The kernel accepts connections for a frozen process.
         return (
             "the connection was accepted, but the TLS handshake got no response. The server may hang or be overloaded"
