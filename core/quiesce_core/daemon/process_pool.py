@@ -40,6 +40,13 @@ MIN_TASK_BYTES = 8 << 20
 # How often the parent looks at its workers, and how often they send their progress.
 _POLL_INTERVAL_S = 0.5
 _MESSAGE_LENGTH = struct.Struct(">Q")
+_WORKER_PROGRAM = """
+from quiesce_core.base.imports import freeze_imports
+with freeze_imports():
+    import {module}
+    from quiesce_core.daemon import process_pool
+process_pool._serve_tasks({parent_pid})
+"""
 
 
 class PoolProcessFailed(Exception):
@@ -281,7 +288,7 @@ def _capture_outcome(call: Callable[[], object]) -> _Outcome:
 
 
 def _start_member(module: str, inherited_files: Sequence[int]) -> _PoolMember:
-    program = f"import {module}, {__name__} as pool; pool.{_serve_tasks.__name__}({os.getpid()})"
+    program = _WORKER_PROGRAM.format(module=module, parent_pid=os.getpid())
     own_end, child_end = socket.socketpair()
     with own_end, child_end:
         process = subprocess.Popen(
