@@ -160,9 +160,8 @@ class CallDispatcher:
                     await self._prepare_retry_or_raise(attempts, address, error)
                 else:
                     now_s = clocks.monotonic()
-                    read_s = now_s - attempts.started_s if target is RoutingTarget.SERVING else 0.0
-                    self.router.handle_event(NodeResponded(address, read_s), now_s)
-                    if read_s > self.discovery.max_read_delay_s:
+                    self.router.handle_event(NodeResponded(address), now_s)
+                    if target is RoutingTarget.SERVING and now_s - attempts.started_s > self.discovery.max_read_delay_s:
                         self.discovery.check_slow_node(address)
                     return response
         finally:
@@ -292,7 +291,7 @@ class CallDispatcher:
     def _choose_node_for_read_batch(self) -> str | None:
         """Choose the node for a read. Reads that are queued together go to the same node, so they can share a call."""
         if self._batch_address is None or not self.connections.read_batcher.has_pending:
-            self._batch_address = self.router.choose_node(RoutingTarget.SERVING, clocks.monotonic(), is_short_read=True)
+            self._batch_address = self.router.choose_node(RoutingTarget.SERVING, clocks.monotonic())
         return self._batch_address
 
     def handle_failed_attempt(

@@ -12,7 +12,6 @@ another network, an advertised address may lead nowhere, or to an unrelated serv
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
@@ -21,14 +20,6 @@ from random import Random
 # How long a failed or drained node is avoided, unless a probe finds it serving earlier. Each failed probe restarts the
 # period, so it only expires if no probes are running.
 BLOCK_S = 15.0
-# During a drain, reads spare the leader while the followers keep up. A client uses all serving nodes for `_BUSY_S` if:
-# * it has `_MAX_READS_IN_FLIGHT` reads waiting on average, because their latency then limits its throughput. The
-#   average covers `_READ_WINDOW_S`, which is long enough that the random bursts of a light load do not count;
-# * or one read takes `_QUEUED_READ_S`, because other clients have then probably overloaded the follower.
-_READ_WINDOW_S = 0.5
-_MAX_READS_IN_FLIGHT = 0.5
-_QUEUED_READ_S = 0.05
-_BUSY_S = 2.0
 
 
 class RoutingTarget(Enum):
@@ -66,8 +57,6 @@ class NodeResponded:
     """A node responded, possibly with an error that was caused by the request itself."""
 
     address: str
-    # How long the caller waited, if the call was a read.
-    read_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,22 +110,6 @@ class _Route:
 
 
 @dataclass(slots=True)
-class _ReadLoad:
-    """Estimates the number of reads in flight from their durations, by Little's law."""
-
-    in_flight: float = 0.0
-    updated_s: float = 0.0
-    busy_until: float = 0.0
-
-    def add_read(self, duration_s: float, now_s: float) -> None:
-        self.in_flight *= math.exp(-abs(now_s - self.updated_s) / _READ_WINDOW_S)
-        self.in_flight += duration_s / _READ_WINDOW_S
-        self.updated_s = now_s
-        if self.in_flight >= _MAX_READS_IN_FLIGHT or duration_s >= _QUEUED_READ_S:
-            self.busy_until = now_s + _BUSY_S
-
-
-@dataclass(slots=True)
 class Router:
     """Chooses nodes for calls. `seeds` are the configured addresses."""
 
@@ -163,7 +136,6 @@ class Router:
     # The latest drain report. Like a failure, it expires after BLOCK_S seconds unless it is repeated.
     _drain: DrainReported = _NO_DRAIN
     _drain_until: float = 0.0
-    _read_load: _ReadLoad = field(default_factory=_ReadLoad)
 
     def __post_init__(self) -> None:
         self.forget_members()
@@ -242,8 +214,7 @@ class Router:
             case DrainReported() if event.log_index >= self._drain.log_index:
                 self._drain = event
                 self._drain_until = now_s + BLOCK_S
-            case NodeResponded(address, read_s):
-                self._read_load.add_read(read_s, now_s)
+            case NodeResponded(address):
                 if route := self._routes.get(address):
                     route.failed_until = 0.0
             case NodeFailed(address):
@@ -281,17 +252,15 @@ class Router:
             route.failed_until = 0.0
             route.not_serving_until = 0.0
 
-    def choose_node(
-        self, target: RoutingTarget, now_s: float, tried: Collection[str] = (), *, is_short_read: bool = False
-    ) -> str | None:
+    def choose_node(self, target: RoutingTarget, now_s: float, tried: Collection[str] = ()) -> str | None:
         """Return the address of the next node to try, or None if all suitable nodes are in `tried`.
 
         A leader call goes to the known leader unless it recently failed. Everything else is distributed round-robin
         over the nodes that are neither drained for a backup nor blocked. A node is blocked for a short time after it
         fails or reports that it is not serving.
 
-        A drain would raise the leader's share of the reads, and so slow down all writes. With `is_short_read`, a
-        follower is therefore chosen during a drain, as long as the followers keep up.
+        The leader gets its share of the reads during a drain too. Sparing it gained about 1 ms at a low load, but made
+        the p99 of both reads and writes worse at a high load.
         """
         leader = self._routes.get(self.leader)
         if target is RoutingTarget.LEADER and leader is not None and leader.failed_until <= now_s:
@@ -302,9 +271,6 @@ class Router:
             # Skip the drained node unless it is the only candidate. It still serves calls during a backup.
             drained = self._find_route(self._drain.node_id)
             candidates = [address for address in candidates if address != drained]
-            spares_leader = drained and is_short_read and now_s >= self._read_load.busy_until
-            if spares_leader and len(candidates) > 1:
-                candidates = [address for address in candidates if address != self.leader]
         if not candidates:
             candidates = self._list_unblocked(self._spare, target, now_s)
         if not candidates:

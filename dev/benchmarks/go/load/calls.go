@@ -123,13 +123,13 @@ func checkCount(err error, count, expected int) error {
 
 func buildQuiesceCall(w workload) call {
 	if w.operation == "read" {
-		router := newReadRouter(w)
+		members := w.connect(w.members, healthyRoundRobin)
 		return func(ctx context.Context) error {
 			request, response := &quiesce.GetRequest{Database: database}, &quiesce.GetResponse{}
 			for _, position := range chooseRecords(w) {
 				request.Ids = append(request.Ids, &quiesce.RecordId{Cluster: uint32(w.recordCluster), Position: position})
 			}
-			err := router.get(ctx, request, response)
+			err := members.Invoke(ctx, "/quiesce.v1.Records/Get", request, response)
 			return checkCount(err, len(response.Records), w.batch)
 		}
 	}

@@ -377,39 +377,16 @@ def build_drained_router() -> Router:
     return router
 
 
-@pytest.mark.parametrize(
-    ("interval_s", "read_s", "used_nodes"),
-    [
-        pytest.param(0.02, 0.003, {B}, id="light load"),
-        pytest.param(0.001, 0.001, {A, B}, id="one read after another"),
-        pytest.param(1, 0.06, {A, B}, id="rare reads that queue at the follower"),
-    ],
-)
-def test_reads_spare_the_leader_while_the_followers_keep_up(
-    interval_s: float, read_s: float, used_nodes: set[str]
-) -> None:
+def test_reads_are_spread_over_all_serving_nodes_during_a_drain() -> None:
     router = build_drained_router()
-    for number in range(int(5 / interval_s)):
-        router.handle_event(NodeResponded(B, read_s), number * interval_s)
-    assert {router.choose_node(RoutingTarget.SERVING, 5, is_short_read=True) for _ in range(4)} == used_nodes
-    assert {router.choose_node(RoutingTarget.SERVING, 10, is_short_read=True) for _ in range(4)} == {B}
-
-
-def test_random_bursts_of_a_light_load_do_not_reach_the_leader() -> None:
-    router = build_drained_router()
-    random = Random(0)
-    now_s = 0.0
-    # The report of the drain expires after BLOCK_S.
-    while (now_s := now_s + random.expovariate(50)) < BLOCK_S:
-        assert router.choose_node(RoutingTarget.SERVING, now_s, is_short_read=True) == B
-        router.handle_event(NodeResponded(B, random.expovariate(1 / 0.005)), now_s)
+    assert {router.choose_node(RoutingTarget.SERVING, 1) for _ in range(4)} == {A, B}
 
 
 def test_leader_reads_during_a_drain_if_the_follower_does_not() -> None:
     router = build_drained_router()
     assert router.choose_node(RoutingTarget.SERVING, 1, tried={B}) == A
     router.handle_event(NodeFailed(B), 1)
-    assert router.choose_node(RoutingTarget.SERVING, 1, is_short_read=True) == A
+    assert router.choose_node(RoutingTarget.SERVING, 1) == A
 
 
 def test_reachable_node_is_preferred_when_no_node_is_ready() -> None:
