@@ -16,9 +16,7 @@ from quiesce.errors import FileUnusable
 from quiesce.rpc.credentials import Credentials, should_verify_host
 from quiesce_core.server.access import KEY_HOLDER
 from quiesce_core.server.certificates import has_authority, sign_token_with_authority
-
-# A token is valid for ten minutes.
-_TOKEN_REFRESH_S = 300
+from quiesce_core.server.daemon_certificate import TOKEN_REFRESH_S
 
 
 def has_ca_key(context: ClusterContext) -> bool:
@@ -38,7 +36,7 @@ def build_key_holder_credentials(context_name: str, context: ClusterContext) -> 
         )
 
     def get_token() -> str:
-        return _sign_token(directory, int(time.time()) // _TOKEN_REFRESH_S)
+        return _sign_token(directory, int(time.time()) // TOKEN_REFRESH_S)
 
     # Report an unusable key now, rather than in the middle of a call.
     get_token()

@@ -41,6 +41,11 @@ READY_AFTER_S = 3
 CLIENT_TIMEOUT_S = 10
 # Seconds that a server waits for the cluster, a leader or a snapshot read if the caller has set no deadline.
 DEFAULT_WAIT_S = 60
+# Seconds for which a server relies on an earlier check of a token or a certificate. A revocation or a new role takes
+# effect within this time.
+TOKEN_TRUST_S = 10
+# The difference in seconds between the clocks of two machines. Beyond it, daemons reject each other's tokens.
+CLOCK_SKEW_S = 300
 # Seconds that an open stream may continue while the cluster cannot revalidate the user's token.
 STREAM_GRACE_S = 600
 # Flow control window for file uploads: the bytes that a client may send before the coordinator acknowledges them.

@@ -12,12 +12,14 @@ import time
 from collections.abc import Collection, Mapping
 from datetime import UTC, datetime, timedelta, tzinfo
 
-DAY_MS = 24 * 3_600_000
+MINUTE_MS = 60_000
+HOUR_MS = 60 * MINUTE_MS
+DAY_MS = 24 * HOUR_MS
 # The largest values that the parsers accept. Larger values would not fit into the protocol's fields.
 MAX_DURATION_MS = 365_000 * DAY_MS
 MAX_SIZE_BYTES = (1 << 63) - 1
 MAX_COUNT = 999_999_999
-_UNITS_MS = {"ms": 1, "s": 1_000, "min": 60_000, "m": 60_000, "h": 3_600_000, "d": DAY_MS, "w": 7 * DAY_MS}
+_UNITS_MS = {"ms": 1, "s": 1_000, "min": MINUTE_MS, "m": MINUTE_MS, "h": HOUR_MS, "d": DAY_MS, "w": 7 * DAY_MS}
 _DURATION_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*(ms|s|min|m|h|d|w)\s*")
 # Maps plural suffixes to singular suffixes. The first match wins.
 _SINGULAR = {"ies": "y", "sses": "ss", "xes": "x", "s": ""}

@@ -14,8 +14,9 @@ from urllib.parse import urlsplit
 from quiesce.addresses import join_address, split_address
 from quiesce.errors import InvalidConfiguration, UnsupportedAddress
 from quiesce.text import DAY_MS, parse_retention_ms
-from quiesce_coordinator.jobs.backup.steps import MAX_LEASE_MS, MIN_LEASE_MS, JobTimeouts
+from quiesce_coordinator.jobs.backup.steps import MIN_LEASE_MS, JobTimeouts
 from quiesce_coordinator.scheduling.spec import is_policy_name
+from quiesce_core.base.leases import MAX_LEASE_MS
 from quiesce_core.base.paths import (
     DEFAULT_REPOSITORY,
     parse_named_repositories,

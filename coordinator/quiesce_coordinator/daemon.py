@@ -9,14 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
-import time
 from collections.abc import Iterable
 from functools import partial
 
 import structlog
 from prometheus_client import Metric
 
-from quiesce.backoff import POLL_S
+from quiesce.durations import POLL_S, QUICK_TIMEOUT_S
 from quiesce.text import clock_ms
 from quiesce.v1 import (
     backups_pb2_grpc,
@@ -117,18 +116,8 @@ SERVICES = [
 ]
 # Services that every coordinator provides, whether or not it is the leader.
 LEADERLESS_SERVICES = [ORIENTDB_FILES_SERVICE, CONDITIONS_SERVICE, SNAPSHOT_RECORDS_SERVICE, STANDBY_SERVICE]
-# The daemon exits within about five seconds of SIGTERM, even if the cluster is unreachable. The next leader takes
-# over its jobs.
-STOP_JOBS_S = 2.0
-# The total time for stopping the jobs and releasing the leadership.
-HAND_OVER_S = 3.0
-_MIN_RELEASE_S = 0.3
-STOP_CALLS_S = 0.5
-# If an import cannot roll back within this time, its unfinished data stays in the cluster, hidden from clients.
-STOP_IMPORTS_S = 2.0
 # `quiesce import` reports nothing while it puts a merged import into service. That step may take ten minutes.
 IMPORT_EXPORT_IDLE_S = 660.0
-_USER_CHECK_TIMEOUT_S = 2.0
 _FIRST_REFRESH_WAIT_S = 5.0
 # A service name that exists for health checks only.
 VERIFICATION_SERVICE = "quiesce.verification"
@@ -142,9 +131,8 @@ async def serve(config: CoordinatorConfig) -> None:
         WrongUser: this process is root, and a repository belongs to another user.
     """
     stop = asyncio.Event()
-    loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(signal_number, stop.set)
+        asyncio.get_running_loop().add_signal_handler(signal_number, _begin_shutdown, stop)
     await _check_repository_users(config.repositories.values())
     heartbeats = Heartbeats(config.heartbeats, config.standby_heartbeat)
     heartbeats_task = asyncio.create_task(heartbeats.run())
@@ -165,11 +153,17 @@ async def serve(config: CoordinatorConfig) -> None:
             await webhook.report_stop()
 
 
+def _begin_shutdown(stop: asyncio.Event) -> None:
+    if not stop.is_set():
+        schedule_forced_exit()
+        stop.set()
+
+
 async def _check_repository_users(locations: Iterable[str]) -> None:
     """Raise WrongUser at startup rather than at the first backup. A hung file system does not prevent the start."""
     checks = [start_in_thread(partial(check_repository_user, location)) for location in locations]
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_USER_CHECK_TIMEOUT_S):
+        async with asyncio.timeout(QUICK_TIMEOUT_S):
             await asyncio.gather(*checks)
 
 
@@ -400,21 +394,20 @@ class RunningCoordinator:
             log.info("stopping")
             if not is_replaced:
                 notify_systemd("STOPPING=1")
+                _begin_shutdown(stop)
             monitor_task.cancel()
             await asyncio.gather(
                 self._hand_over_work(), asyncio.wait([monitor_task]), self._monitor.registry.report_stop()
             )
             for task in (members_task, *tasks):
                 task.cancel()
-            await server.stop(STOP_CALLS_S)
+            await server.stop()
             await self._forwarder.close()
-            await self._orientdb_files.stop(STOP_IMPORTS_S)
+            # An import that cannot roll back in time leaves its data in the cluster, hidden from clients.
+            await self._orientdb_files.stop(QUICK_TIMEOUT_S)
             # Stop the audit writer last, so that it still records the calls that finished during the shutdown.
             audit_task.cancel()
             await asyncio.wait([audit_task])
-            if not is_replaced or stop.is_set():
-                # The process is about to exit, and gRPC can hang while it closes its last connection.
-                schedule_forced_exit()
 
     async def _run_upkeep(self) -> None:
         # Retention and copies must wait until the expected id and protection of each repository are loaded.
@@ -438,9 +431,9 @@ class RunningCoordinator:
 
     async def _hand_over_work(self) -> None:
         """Stop the jobs and release the leadership, so that another coordinator can take over."""
-        deadline_s = time.monotonic() + HAND_OVER_S
-        await self._jobs.stop(STOP_JOBS_S)
-        await self._leadership.release(max(deadline_s - time.monotonic(), _MIN_RELEASE_S))
+        # Each step has its own timeout, because a job that hangs must not cost the next leader the wait for the lease.
+        await self._jobs.stop(QUICK_TIMEOUT_S)
+        await self._leadership.release(QUICK_TIMEOUT_S)
 
     async def _monitor_and_report(self, webhook: Webhook | None) -> None:
         """Keep the conditions up to date and send them to the webhook. Every coordinator does this."""

@@ -23,7 +23,7 @@ import structlog
 from prometheus_client import Metric
 
 from quiesce.addresses import format_members, to_client_address, to_internal_address
-from quiesce.backoff import FAST_POLL_S
+from quiesce.durations import ELECTION_WAIT_S, FAST_POLL_S, WARNING_INTERVAL_S
 from quiesce.errors import DamagedStore, NodeRemoved, PeersUnreachable, QuiesceError, build_disk_error
 from quiesce.internal.v1 import (
     audit_log_pb2_grpc,
@@ -45,7 +45,7 @@ from quiesce.v1 import (
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, Replication
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
-from quiesce_core.base.waiting import WARNING_INTERVAL_S, subscribe
+from quiesce_core.base.waiting import subscribe
 from quiesce_core.daemon.log_stream import flush_logs
 from quiesce_core.daemon.metrics import build_completion_queue_metrics, build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import (
@@ -59,7 +59,7 @@ from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.measurements import ClientTraffic
 from quiesce_core.server.role_guard import build_role_check
-from quiesce_core.server.server import RpcServer
+from quiesce_core.server.server import CALL_GRACE_S, RpcServer
 from quiesce_core.server.shares import Pool
 from quiesce_node.api.audit import AuditService
 from quiesce_node.api.changes import ChangeLogTrimmer, ChangesService
@@ -132,9 +132,6 @@ _CLIENTS_GONE_S = 1.0
 _BATCHED_METHODS = tuple(f"/{RECORDS}/{method}" for method in ("Get", "Lookup", "Write", "Combine"))
 _READ_METHODS = ("Get", "Lookup", "ReadRanges", "Scan", "ScanIndex", "OpenView")
 _CHANGES = "quiesce.v1.Changes"
-_CANCEL_GRACE_S = 0.5
-# During shutdown, the timeout for the leadership transfer, and for the final check of the Raft log.
-_STOP_STEP_TIMEOUT_S = 5.0
 _MIN_WORKSPACE_BYTES = 4 << 20
 _log = structlog.get_logger("node")
 
@@ -161,7 +158,7 @@ async def run_daemon(config: NodeConfig) -> None:
     """
     stop = asyncio.Event()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(signal_number, _handle_stop_signal, stop)
+        asyncio.get_running_loop().add_signal_handler(signal_number, _handle_stop_signal, stop, config.drain_grace)
     check_own_certificate(config.node_id)
     data = DataDirectory(config.data)
 
@@ -227,8 +224,7 @@ async def _acquire_resources_and_run_node(config: NodeConfig, data: DataDirector
             data.unlock()
     finally:
         await peer_server.stop()
-        if server.is_stopped:
-            # gRPC can hang when its last connection closes, which would keep the process alive forever.
+        if server.is_stopped and not stop.is_set():
             schedule_forced_exit()
 
 
@@ -379,7 +375,7 @@ def _compute_workspace_bytes(config: NodeConfig) -> int:
     return min(max(reserve_bytes, _MIN_WORKSPACE_BYTES), FULL_WORKSPACE_BYTES)
 
 
-def _handle_stop_signal(stop: asyncio.Event) -> None:
+def _handle_stop_signal(stop: asyncio.Event, drain_grace_s: float) -> None:
     if stop.is_set():
         _log.warning("second stop signal received: exiting immediately")
         flush_logs()
@@ -387,6 +383,7 @@ def _handle_stop_signal(stop: asyncio.Event) -> None:
     # Do not report this in `_shut_down`, which also runs before a repair. systemd kills a daemon that reports
     # STOPPING and then keeps running.
     notify_systemd("STOPPING=1")
+    schedule_forced_exit(drain_grace_s)
     stop.set()
 
 
@@ -886,18 +883,18 @@ class RunningNode:
         self._serving_control.stop_serving()
         await self._set_health(False)
         await self._workers.stop()
-        await self._leadership.step_down(_STOP_STEP_TIMEOUT_S, leaving=True)
+        await self._leadership.step_down(ELECTION_WAIT_S, leaving=True)
 
         # If the store is damaged, the applier may have stopped, and pending calls would never finish.
-        grace_s = _CANCEL_GRACE_S if self._data.damage_marker.exists() else self._config.drain_grace
+        grace_s = CALL_GRACE_S if self._data.damage_marker.exists() else self._config.drain_grace
         if not await self._intake.wait_until_idle(grace_s):
             _log.warning("cancelling calls that are still running", running=self._intake.calls.used)
             self._calls.cancel_reads()
 
-        await self._server.stop(_CANCEL_GRACE_S)
+        await self._server.stop()
         await self._forwarder.close()
         await self._peer_server.stop()
-        await self._replica_monitor.check_log_before_stop(_STOP_STEP_TIMEOUT_S)
+        await self._replica_monitor.check_log_before_stop(ELECTION_WAIT_S)
         await self._consensus.stop()
         self._read_executor.shutdown()
         self._checkpoint_executor.shutdown()

@@ -19,7 +19,7 @@ import structlog
 
 from quiesce import __version__
 from quiesce.addresses import format_members, parse_node_address, to_client_address
-from quiesce.backoff import POLL_S
+from quiesce.durations import POLL_S, QUICK_TIMEOUT_S
 from quiesce.errors import (
     AwaitingRestore,
     DamagedObject,
@@ -55,7 +55,6 @@ from quiesce_node.serving.calls import start_rejecting_server
 LoadSnapshot = Callable[[NodeIdentity, node_pb2.RestoreNodeRequest, Callable[[node_pb2.RestoreProgress], None]], object]
 # Time for the last message of the stream to reach the caller.
 _GRACE_S = 2.0
-_STATUS_TIMEOUT_S = 2.0
 _log = structlog.get_logger("restore")
 
 
@@ -109,7 +108,7 @@ async def _check_no_member_runs(config: NodeConfig, prepared_cluster_ids: Collec
     if not addresses:
         return
     async with DaemonClient(addresses) as client:
-        requests = (client.admin.status(address, timeout=_STATUS_TIMEOUT_S) for address in addresses)
+        requests = (client.admin.status(address, timeout=QUICK_TIMEOUT_S) for address in addresses)
         statuses = await asyncio.gather(*requests, return_exceptions=True)
     for status in statuses:
         if isinstance(status, BaseException) or not status.cluster_id or status.cluster_id in prepared_cluster_ids:

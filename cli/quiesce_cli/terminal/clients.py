@@ -11,8 +11,8 @@ from typing import TypeVar
 
 import click
 
-from quiesce.backoff import POLL_S
 from quiesce.client import Client, Coordinator
+from quiesce.durations import POLL_S
 from quiesce.errors import RestoreNodeUnreachable, Unavailable, UntrustedCertificate
 from quiesce_cli.terminal.options import find_credentials, get_timeout_s
 from quiesce_cli.terminal.output import Output

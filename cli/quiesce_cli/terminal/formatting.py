@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
+from quiesce.durations import OUTAGE_REPORT_INTERVAL_S, VISIBLE_PROBLEM_MS
 from quiesce.text import (
     escape_to_single_line,
     format_amount,
@@ -29,11 +30,8 @@ if TYPE_CHECKING:
     from quiesce.v1.conditions_pb2 import ArchivePeriod
     from quiesce_core.repository.archive.window import Period
 
-# Report a repository request after it has been failing for this long.
-_VISIBLE_PROBLEM_MS = 1_000
 # Report a repository request that has not failed after it has been running for this long.
 _VISIBLE_WAIT_MS = 15_000
-_WAIT_MESSAGE_INTERVAL_S = 30.0
 
 
 def format_index_status(index: IndexDefinition) -> str:
@@ -185,13 +183,13 @@ class RepositoryWaitPrinter:
 
     def show(self, wait: RepositoryWait, subject: str = "Waiting") -> None:
         """Report the wait, unless it is still short or a message about `subject` was printed recently."""
-        threshold_ms = _VISIBLE_PROBLEM_MS if wait.problem else _VISIBLE_WAIT_MS
+        threshold_ms = VISIBLE_PROBLEM_MS if wait.problem else _VISIBLE_WAIT_MS
         if wait.elapsed_ms < threshold_ms:
             return
         key = (subject, bool(wait.problem))
         if time.monotonic() < self._next_message_s.get(key, 0.0):
             return
-        self._next_message_s[key] = time.monotonic() + _WAIT_MESSAGE_INTERVAL_S
+        self._next_message_s[key] = time.monotonic() + OUTAGE_REPORT_INTERVAL_S
         cause = wait.problem or "the link is slow"
         duration = format_duration(wait.elapsed_ms // 1000)
         self._output.print_message(f"{subject} for the repository ({duration}): {wait.operation}: {cause}")

@@ -25,6 +25,7 @@ from typing import IO, TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar
 import click
 import msgspec
 
+from quiesce.durations import REPORT_INTERVAL_S
 from quiesce.text import (
     clock_ms,
     escape_control_characters,
@@ -338,8 +339,7 @@ class Output:
         click.echo(line if accepts_utf8(stream) else escape_non_ascii(line), file=stream)
 
 
-# Text progress lines usually end up in a log. JSON lines are more frequent, because a program may display them live.
-LINE_INTERVAL_S = 5.0
+# JSON progress lines are more frequent than text lines, because a program may display them live.
 JSON_INTERVAL_S = 0.5
 
 
@@ -494,7 +494,7 @@ class _ThrottledProgress(Generic[Item]):
 class LineProgress(_ThrottledProgress[str]):
     """Prints a line of text every few seconds."""
 
-    _interval_s = LINE_INTERVAL_S
+    _interval_s = REPORT_INTERVAL_S
 
     def _emit_progress(self, elapsed_s: float) -> None:
         # Byte sizes repeat the unit ("1 MiB of 2 GiB"). Other units appear only once ("1 of 20 pages").

@@ -8,7 +8,7 @@ import signal
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from quiesce.backoff import choose_pause_s
+from quiesce.durations import STOP_TIMEOUT_S, choose_pause_s
 from quiesce.errors import ExitCode
 from quiesce.text import format_duration
 from quiesce_cli.terminal.child_command import ChildCommand
@@ -18,7 +18,6 @@ COORDINATOR = "coordinator"
 MAX_BACKOFF_S = 30.0
 # A child that has run for this long is considered healthy, and its restart backoff is reset.
 HEALTHY_AFTER_S = 60.0
-STOP_TIMEOUT_S = 10.0
 # The coordinator is stopped first, because it needs the nodes to release the lease of a running backup.
 COORDINATOR_GRACE_S = 5.0
 

@@ -17,7 +17,7 @@ from quiesce.client import AsyncClient
 from quiesce.client.sql.queries import execute_query
 from quiesce.client.sql.statements import StatementThread, execute_command
 from quiesce.errors import DeadlineExceeded, MaxResponseBytesExceeded, NotAuthenticated, wrap_errors_after_change
-from quiesce.limits import HTTP_REQUESTS, HTTP_STATEMENT_S
+from quiesce.limits import HTTP_REQUESTS, HTTP_STATEMENT_S, TOKEN_TRUST_S
 from quiesce.records import Document, RecordKind, encode_columns, encode_document
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER, FORWARDED_HOST, uses_tls
 from quiesce.rpc.tls import TrustedAuthorities
@@ -37,8 +37,6 @@ QUERY_SERVICE = "quiesce.v1.Query"
 _BATCH_BYTES = 256 << 10
 # A protobuf field tag, plus a length prefix of up to 5 bytes.
 _ROW_OVERHEAD_BYTES = 6
-# A new role takes effect within this time. Revocations apply immediately, because the nodes also check rights.
-_CALLER_TTL_S = 10.0
 
 
 class QueryService(query_pb2_grpc.QueryServicer, UserDirectory):
@@ -80,7 +78,7 @@ class QueryService(query_pb2_grpc.QueryServicer, UserDirectory):
         caller, expires_s = self._callers.get(client, (None, 0.0))
         if caller is None or expires_s < time.monotonic():
             caller = Caller.from_user((await client.users.who_am_i()).proto)
-            self._callers[client] = caller, time.monotonic() + _CALLER_TTL_S
+            self._callers[client] = caller, time.monotonic() + TOKEN_TRUST_S
         return caller
 
     @contextlib.contextmanager

@@ -19,6 +19,7 @@ from starlette.responses import Response
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.admin import to_status_protos
 from quiesce.client.coordinator.snapshot_records import AsyncServedDatabase, AsyncSnapshotRecords
+from quiesce.durations import NODE_STATUS_TIMEOUT_S
 from quiesce.errors import InvalidDocument, InvalidRequest, NotAllowed, QuiesceError, RequestTooLarge
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
 from quiesce.records.schema import Schema
@@ -39,7 +40,6 @@ from quiesce_cli.web.statements import StatementExecution, SubmittedStatement
 from quiesce_cli.web.traffic import fetch_traffic
 from quiesce_coordinator.health.conditions import ConditionKind
 from quiesce_coordinator.health.report import fetch_health
-from quiesce_coordinator.health.state import NODE_STATUS_TIMEOUT_S
 from quiesce_core.snapshot.lineage import Lineage
 
 # Placeholder responses for when no coordinator address is configured.

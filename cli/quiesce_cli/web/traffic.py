@@ -12,11 +12,11 @@ from statistics import fmean
 from typing import Any
 
 from quiesce.client import AsyncClient
+from quiesce.durations import NODE_STATUS_TIMEOUT_S
 from quiesce.errors import InvalidRequest, NotAllowed, NotAuthenticated, QuiesceError
 from quiesce.limits import REQUEST_RATE_S
 from quiesce.text import clock_ms
 from quiesce.v1.node_pb2 import RequestRate
-from quiesce_coordinator.health.state import NODE_STATUS_TIMEOUT_S
 
 _MIN_PERIOD_S = 60
 # For longer periods, each point is an average over several seconds.

@@ -25,6 +25,7 @@ from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_server_lost, is_
 from quiesce.client.routing import NodeNotLeading, NodeResponded, Router, RoutingTarget
 from quiesce.client.sites import PrimaryTracker
 from quiesce.client.watchdog import Probe, Watchdog
+from quiesce.durations import ELECTION_WAIT_S
 from quiesce.errors import (
     AwaitingRestore,
     ClusterAwaitsRestore,
@@ -52,8 +53,6 @@ if TYPE_CHECKING:
 
 # The client avoids a node whose reads wait longer than this for it to catch up with the leader.
 MAX_READ_DELAY_S = 0.5
-# A call avoids a failed leader for this long, because the other nodes are probably electing a new one.
-ELECTION_WAIT_S = 5.0
 # These errors mean that the cluster is not the primary.
 _ROLE_REFUSALS = (ReadOnlyCluster, ClusterReplaced)
 # These errors mean that an address no longer belongs to the client's cluster.

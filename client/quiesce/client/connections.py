@@ -22,6 +22,7 @@ from quiesce.addresses import split_address
 from quiesce.client.batching import BatchedMethod, Batcher
 from quiesce.client.lifecycle import ProcessLocal, process
 from quiesce.client.loop_thread import ClientLoop
+from quiesce.durations import PROBE_TIMEOUT_S
 from quiesce.errors import (
     ClientClosed,
     DeadlineExceeded,
@@ -61,8 +62,6 @@ CLUSTER_ID_KEY = "quiesce-cluster-id"
 NODE_ID_KEY = "quiesce-node-id"
 # An HTTP/2 proxy chooses a server for each call. It hashes on this key to keep related calls together (decision 0230).
 ROUTING_KEY = "quiesce-routing-key"
-# A healthy server answers a probe within this time, plus a few round trips for connecting or for a lost packet.
-PROBE_TIMEOUT_S = 1.0
 _PROBE_ROUND_TRIPS = 4
 _CONNECTING_STATES = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING)
 

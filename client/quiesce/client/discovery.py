@@ -8,8 +8,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Seque
 from typing import Any, TypeVar
 
 from quiesce import clocks
-from quiesce.backoff import choose_pause_s
-from quiesce.client.connections import PROBE_TIMEOUT_S, ConnectionPool, ServerAffinity, build_selector, cancel_tasks
+from quiesce.client.connections import ConnectionPool, ServerAffinity, build_selector, cancel_tasks
 from quiesce.client.retries import RetryState, is_outcome_ambiguous
 from quiesce.client.routing import (
     DrainReported,
@@ -20,6 +19,7 @@ from quiesce.client.routing import (
     RoutingTarget,
 )
 from quiesce.client.sites import PrimaryTracker, choose_first_cluster
+from quiesce.durations import POLL_S, PROBE_TIMEOUT_S, choose_pause_s
 from quiesce.errors import (
     AwaitingRestore,
     ClusterAwaitsRestore,
@@ -34,9 +34,8 @@ from quiesce.v1 import node_pb2
 
 Answer = TypeVar("Answer")
 
-# Probe intervals start short, so that a recovered node is used again quickly. They then grow, so that a large number of
-# clients does not overload a node that is down.
-MIN_PROBE_INTERVAL_S = 0.2
+# Probe intervals start short, so that a recovered node is used again quickly. They then grow up to this limit, so
+# that a large number of clients does not overload a node that is down.
 MAX_PROBE_INTERVAL_S = 2.0
 # An active client refreshes the member list at least this often.
 REFRESH_S = 5.0
@@ -387,16 +386,13 @@ class Discovery:
 
     async def _probe_blocked_nodes(self) -> None:
         """Probe the nodes that the router is avoiding, at growing intervals, until none is left."""
-        pause_s = MIN_PROBE_INTERVAL_S
+        pauses = 0
         previously_blocked = frozenset[str]()
         while blocked := frozenset(self._router.list_blocked_nodes(clocks.monotonic())):
-            if blocked == previously_blocked:
-                pause_s = min(pause_s * 1.5, MAX_PROBE_INTERVAL_S)
-            else:
-                pause_s = MIN_PROBE_INTERVAL_S
+            pauses = pauses + 1 if blocked == previously_blocked else 0
             previously_blocked = blocked
-            # There are no quick first probes, because many clients probe the same node that is down.
-            await asyncio.sleep(pause_s * self._random.uniform(0.75, 1.25))
+            # The pauses have a minimum, because many clients probe the same node that is down.
+            await asyncio.sleep(max(choose_pause_s(pauses, MAX_PROBE_INTERVAL_S, self._random.uniform), POLL_S))
             await asyncio.gather(*map(self._probe_node, blocked))
             # An unreachable node may have been removed from the cluster.
             await self._discover_members(

@@ -16,8 +16,7 @@ import threading
 import time
 
 from quiesce.caching import cache_once
-
-_POLL_INTERVAL_S = 0.001
+from quiesce.durations import LOCAL_POLL_S
 
 
 @cache_once()
@@ -47,7 +46,7 @@ def _repeat_interrupt(main_thread_id: int) -> None:
     """Interrupt the main thread once it has left the hook. If that hits another finalizer, the hook runs again."""
     while _is_in_hook(main_thread_id):
         # This polls, because the interpreter does not announce that a thread has left the hook.
-        time.sleep(_POLL_INTERVAL_S)
+        time.sleep(LOCAL_POLL_S)
     if sys.platform == "win32":
         _thread.interrupt_main()
     else:

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import NoReturn, Protocol
 
 from quiesce import clocks
+from quiesce.durations import LOCAL_POLL_S
 from quiesce.errors import MonkeyPatched, UnsafeFork
 from quiesce.fork_handlers import fork_handlers
 
@@ -31,7 +32,6 @@ _CALL_WAIT_S = 1.0
 _SHUTDOWN_WAIT_S = 5.0
 # The native threads never exit if another library holds a channel, so after one timeout, later forks wait only briefly.
 _REPEATED_SHUTDOWN_WAIT_S = 0.2
-_POLL_INTERVAL_S = 0.002
 # The threads that a gRPC client can start. `grpc_shutdown` stops the others while it holds gRPC's initialization lock
 # (src/core/lib/surface/init.cc). A child that inherits this lock hangs when it opens its first channel.
 _CORE_THREAD_NAMES = frozenset((b"grpc_global_tim", b"event_engine", b"lifeguard", b"grpc_shutdown"))
@@ -159,7 +159,7 @@ class ProcessState:
             if clocks.monotonic() >= deadline_s:
                 return False
             # This polls, because a notification would slow down every call, for the sake of a rare fork.
-            time.sleep(_POLL_INTERVAL_S)
+            time.sleep(LOCAL_POLL_S)
 
     def _stop_grpc(self) -> None:
         for user in self._list_users():
@@ -219,7 +219,7 @@ def _wait_for_core_shutdown(stopped_threads: set[threading.Thread], timeout_s: f
             if names.isdisjoint(_CORE_THREAD_NAMES) and directories.isdisjoint(stopped_directories):
                 return True
         # This polls, because native threads cannot be joined from Python.
-        time.sleep(_POLL_INTERVAL_S)
+        time.sleep(LOCAL_POLL_S)
     return False
 
 

@@ -17,16 +17,10 @@ from typing import Any, Generic, NoReturn, TypeVar
 from quiesce import clocks
 from quiesce.client.interrupts import repeat_ignored_interrupts
 from quiesce.client.lifecycle import ProcessLocal, process
+from quiesce.durations import CANCEL_GRACE_S, STOP_TIMEOUT_S
 from quiesce.errors import ClientClosed
 
 Result = TypeVar("Result")
-
-# Cleanup never waits for a server, so this timeout only expires if the application's token function hangs.
-_CLEANUP_TIMEOUT_S = 10.0
-# How long the calls of a closed client get to raise their own errors, before they are cancelled.
-_CLOSE_GRACE_S = 1.0
-# How long Ctrl-C waits for the cancelled call to stop.
-_CANCEL_GRACE_S = 1.0
 
 
 class ClientLoop(asyncio.SelectorEventLoop):
@@ -125,7 +119,7 @@ class _Call(Generic[Result]):
             coroutine.close()
         elif (task := self.task) is not None:
             task.get_loop().call_soon_threadsafe(task.cancel)
-            self.wait(_CANCEL_GRACE_S)
+            self.wait(CANCEL_GRACE_S)
 
     def _claim_coroutine(self) -> Coroutine[Any, Any, Result] | None:
         try:
@@ -191,7 +185,7 @@ class _RunningLoop:
         if self.is_stopping or process.is_grpc_inherited() or not self.submit(call):
             call.cancel()
         elif wait and threading.current_thread() is not self._thread:
-            call.wait(_CLEANUP_TIMEOUT_S)
+            call.wait(STOP_TIMEOUT_S)
 
     def wait_for_calls(self, timeout_s: float) -> None:
         """Wait until the application's running calls have finished, but at most for `timeout_s`."""
@@ -218,7 +212,7 @@ class _RunningLoop:
         self._request_stop()
         # Ctrl-C may have prevented the thread from starting.
         if self._thread.is_alive() and threading.current_thread() is not self._thread:
-            self._thread.join(_CLEANUP_TIMEOUT_S)
+            self._thread.join(STOP_TIMEOUT_S)
 
     def _request_stop(self) -> None:
         if self.is_stopping or process.is_grpc_inherited():
@@ -305,7 +299,7 @@ class LoopThread(ProcessLocal):
         with process.fork_lock:
             self._closed = True
         if self._running is not None:
-            self._running.wait_for_calls(_CLOSE_GRACE_S)
+            self._running.wait_for_calls(CANCEL_GRACE_S)
             self._running.release()
 
 

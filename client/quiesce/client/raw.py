@@ -9,7 +9,6 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection,
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from quiesce import clocks
-from quiesce.backoff import POLL_S
 from quiesce.client import schema
 from quiesce.client.calls import CallDispatcher, fetch_pages
 from quiesce.client.results import WriteResult, scan_batches
@@ -17,6 +16,7 @@ from quiesce.client.retries import LOST_ATTEMPT, RetryState
 from quiesce.client.sql.options import StatementOptions
 from quiesce.client.watch import RawWatchEvent, build_watch_request, stream_raw_events
 from quiesce.client.writes import SessionWriter, check_batch
+from quiesce.durations import POLL_S
 from quiesce.errors import (
     FailedAfterChange,
     InvalidRequest,

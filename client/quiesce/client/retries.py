@@ -15,7 +15,6 @@ from random import Random
 from typing import Generic, TypeVar
 
 from quiesce import clocks
-from quiesce.backoff import SLOW_POLL_S, choose_pause_s
 from quiesce.client.routing import (
     NodeFailed,
     NodeLeaderless,
@@ -24,6 +23,7 @@ from quiesce.client.routing import (
     NodeResponded,
     RoutingEvent,
 )
+from quiesce.durations import SLOW_POLL_S, choose_pause_s
 from quiesce.errors import (
     DeadlineExceeded,
     NoAnswer,

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 
 from quiesce import clocks
-from quiesce.backoff import POLL_S
 from quiesce.client.connections import ConnectionPool, cancel_tasks
 from quiesce.client.routing import Router
+from quiesce.durations import POLL_S
 from quiesce.errors import QuiesceError
 from quiesce.records.changes import ChangePosition
 from quiesce.rpc import methods_pb2 as rpc

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 from quiesce.errors import InvalidRequest, StandbyOutdated
 from quiesce.limits import HISTORY_NAMES
 from quiesce.records.identifiers import StructuredId
-from quiesce.text import clock_ms
+from quiesce.text import HOUR_MS, clock_ms
 from quiesce.v1 import changes_pb2
 
 if TYPE_CHECKING:
@@ -31,7 +31,6 @@ _ID_FACTOR = 0x9E3779B97F4A7C15
 _ID_PRIME = (1 << 64) - 59
 # The low 20 bits of a generated statement id store the hours since 1970.
 _ID_HOURS = 1 << 20
-_HOUR_MS = 3_600_000
 _POSITION = re.compile(r"([0-9]{1,20})(?:\.([0-9]{1,10}))?")
 _LISTED_IDS = 5
 _STATEMENT_ID = re.compile(r"[0-9a-fA-F]{16}")
@@ -135,7 +134,7 @@ class WatchToken(StructuredId[tuple[str, ChangePosition]]):
 def generate_statement_id() -> int:
     """Return a nonzero id for the writes of one statement: 44 random bits followed by the current hour."""
     random_bits = secrets.randbits(44)
-    hour = clock_ms() // _HOUR_MS % _ID_HOURS
+    hour = clock_ms() // HOUR_MS % _ID_HOURS
     return (random_bits * _ID_HOURS + hour) or 1
 
 
@@ -144,7 +143,7 @@ def get_statement_hour_ms(statement_id: int) -> int:
 
     The result is meaningless unless the id came from `generate_statement_id`.
     """
-    return statement_id % _ID_HOURS * _HOUR_MS
+    return statement_id % _ID_HOURS * HOUR_MS
 
 
 def derive_statement_id(log_index: int, number: int, time_ms: int = 0) -> int:

@@ -39,6 +39,7 @@ from quiesce.records.types import (
     Long,
     Short,
 )
+from quiesce.text import DAY_MS
 
 # Splits a document into the raw JSON of each field, because a decimal would lose digits if parsed as a float first.
 split_document = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
@@ -47,7 +48,6 @@ _decode_raw_items = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _decode_json = msgspec.json.Decoder().decode
 _decode_string = msgspec.json.Decoder(str).decode
 _NULL = b"null"
-_DAY_MS = 86_400_000
 # A test keeps these limits equal to the limits that the nodes enforce in core/native/src/record.rs.
 _MAX_NUMBER_CHARACTERS = 4_000
 _MAX_EXPONENT_DIGITS = 4
@@ -253,11 +253,11 @@ def _decode_datetime(text: bytes) -> datetime | Instant:
 
 def _decode_date(text: bytes) -> date | Instant:
     millis = _decode_millis(text)
-    if millis % _DAY_MS:
+    if millis % DAY_MS:
         # This is midnight in a time zone other than UTC. A `date` would be written back as a different instant.
         return _decode_datetime(b"%d" % millis)
     try:
-        return EPOCH.date() + timedelta(days=millis // _DAY_MS)
+        return EPOCH.date() + timedelta(days=millis // DAY_MS)
     except OverflowError:
         return Instant(millis)
 

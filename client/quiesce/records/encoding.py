@@ -34,10 +34,10 @@ from quiesce.records.types import (
     Short,
     is_string,
 )
+from quiesce.text import DAY_MS
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND = timedelta(milliseconds=1)
-_DAY_MS = 86_400_000
 
 _encode_json = msgspec.json.Encoder().encode
 
@@ -240,7 +240,7 @@ def _encode_datetime(value: datetime) -> bytes:
 
 
 def _encode_date(value: date) -> bytes:
-    return b"%d" % ((value - EPOCH.date()).days * _DAY_MS)
+    return b"%d" % ((value - EPOCH.date()).days * DAY_MS)
 
 
 def _encode_binary(value: bytes) -> bytes:

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import grpc.aio
 
+from quiesce.durations import CANCEL_GRACE_S
 from quiesce.limits import CHANNEL_OPTIONS
 from quiesce.rpc.credentials import Credentials, check_connection_allowed, resolve_credentials, uses_tls
 from quiesce.rpc.tls import DNS_NAME, TrustedAuthorities, read_system_authorities
 
-_FLUSH_TIMEOUT_S = 1.0
 # gRPC reads these settings once, when it first starts, and has no API for them.
 _unapplied_defaults = {
     # gRPC's fork handlers do not support `grpc.aio`. They can block the parent (grpc/grpc#31885), and they restart
@@ -92,5 +92,5 @@ async def wait_for_pending_results() -> None:
     async with grpc.aio.insecure_channel("127.0.0.1:1") as idle_channel:
         with contextlib.suppress(TimeoutError):
             # Before Python 3.12, `asyncio.wait_for` loses a cancellation that coincides with the result (gh-86296).
-            async with asyncio.timeout(_FLUSH_TIMEOUT_S):
+            async with asyncio.timeout(CANCEL_GRACE_S):
                 await idle_channel.wait_for_state_change(grpc.ChannelConnectivity.READY)

@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from quiesce.backoff import POLL_S, choose_pause_s
+from quiesce.durations import POLL_S, choose_pause_s
 from quiesce.errors import StaleVersion, UnfitValue, UnknownRecord
 from quiesce.records import RID, Document, create, delete, encode_document, update
 from quiesce.records.temporary_ids import find_temporary_links, is_generated_temporary_id

@@ -6,10 +6,9 @@ import time
 
 from quiesce.caching import load_in_task
 from quiesce.client.access import AsyncUsers
+from quiesce.limits import TOKEN_TRUST_S
 from quiesce_core.server.access import Caller, UserDirectory
 
-# A revoked token can call the methods that need no confirmed token, such as monitoring, until its cache entry expires.
-_TOKEN_CACHE_TTL_S = 10.0
 _MAX_CACHED_TOKENS = 1_000
 
 
@@ -52,5 +51,6 @@ class CallerCache(UserDirectory):
         caller = Caller.from_user(user.proto)
         if len(self._cache) >= _MAX_CACHED_TOKENS:
             self._cache.clear()
-        self._cache[token, confirmed] = caller, time.monotonic() + _TOKEN_CACHE_TTL_S
+        # Until the entry expires, a revoked token can call the methods that need no confirmed token.
+        self._cache[token, confirmed] = caller, time.monotonic() + TOKEN_TRUST_S
         return caller

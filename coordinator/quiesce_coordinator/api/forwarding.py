@@ -21,9 +21,9 @@ from typing import Any
 import grpc.aio
 import structlog
 
-from quiesce.backoff import POLL_S
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.client.retries import LOST_ATTEMPT
+from quiesce.durations import POLL_S, QUICK_TIMEOUT_S
 from quiesce.errors import (
     CoordinatorNotLeader,
     JobTakenOver,
@@ -58,8 +58,6 @@ _LEASE_STATES_OF_LIVE_LEADER = 4
 # The idle timeout of a forwarded stream. It is sized for uploads, which stay idle the longest. The handlers on the
 # leader enforce their own, shorter timeouts.
 _SILENCE_S = 2 * UPLOAD_S
-_PROBE_TIMEOUT_S = 2.0
-_PROGRESS_TIMEOUT_S = 2.0
 # The grace period in which a replaced leader can still respond. Without a response, the call's outcome is unknown.
 _LAST_RESPONSE_S = 3.0
 
@@ -215,7 +213,7 @@ class _IncomingCall:
         if leader is None or not _shows_running_job(response):
             return response
         try:
-            return await self._forwarder.connections.call(leader.address, self._build_call(), _PROGRESS_TIMEOUT_S)
+            return await self._forwarder.connections.call(leader.address, self._build_call(), QUICK_TIMEOUT_S)
         except QuiesceError as error:
             log.debug("answering with the stored state of a job", leader=leader.address, error=error.message())
             return response
@@ -260,7 +258,7 @@ class _IncomingCall:
         """Raise Unavailable unless the leader answers a health check."""
         remaining_s = self._context.time_remaining()
         # The caller must learn before its deadline that a retry is safe.
-        timeout_s = _PROBE_TIMEOUT_S if remaining_s is None else min(_PROBE_TIMEOUT_S, remaining_s / 2)
+        timeout_s = QUICK_TIMEOUT_S if remaining_s is None else min(QUICK_TIMEOUT_S, remaining_s / 2)
         if failure := await self._forwarder.connections.probe_leader(address, timeout_s):
             raise failure
 

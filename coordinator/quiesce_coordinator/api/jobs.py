@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from functools import partial
 
-from quiesce.backoff import FAST_POLL_S
+from quiesce.durations import FAST_POLL_S
 from quiesce.errors import DeadlineExceeded, InvalidRequest, NotAllowed, UnknownJob
 from quiesce.v1 import (
     backup_job_pb2,

@@ -13,6 +13,7 @@ import time
 from functools import partial
 from typing import Any
 
+from quiesce.durations import PROBE_TIMEOUT_S
 from quiesce.errors import QuiesceError
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
 from quiesce.v1.drills_pb2 import RunDrillRequest
@@ -24,8 +25,6 @@ from quiesce_coordinator.upkeep.queue import UpkeepContext
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.server.admission import RequestHook
 
-# Kept short, because snapshots must stay readable while the cluster is down or waiting for a restore.
-_READ_TIMEOUT_S = 1.0
 # A single query makes thousands of these calls after opening a snapshot, so they use the cached repository name.
 _PAGE_READS = {f"/quiesce.v1.SnapshotRecords/{name}" for name in ("ListPages", "ReadPages", "Get", "ReadSegments")}
 _PAGE_READ_MAX_AGE_S = 30.0
@@ -58,7 +57,7 @@ class MainRepository:
 
     async def _choose_name(self) -> str:
         try:
-            async with asyncio.timeout(_READ_TIMEOUT_S):
+            async with asyncio.timeout(PROBE_TIMEOUT_S):
                 policies = await self._context.policies.load_policies()
                 replication = await self._context.client.admin.get_replication()
         except (QuiesceError, TimeoutError):

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from quiesce.backoff import POLL_S
+from quiesce.durations import POLL_S
 from quiesce.errors import ImportExportFailed, QuiesceError, SpoolFull
 from quiesce.v1 import orientdb_files_pb2
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA

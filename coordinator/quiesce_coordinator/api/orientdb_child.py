@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from quiesce.durations import NODE_STATUS_TIMEOUT_S
 from quiesce.errors import DeadlineExceeded, QuiesceError, Unavailable
 from quiesce.v1.orientdb_files_pb2 import ExportResponse, ImportResponse
 from quiesce_coordinator.api.orientdb import CHUNK_BYTES, ExportTask, ImportTask
@@ -25,7 +26,6 @@ from quiesce_core.server.daemon_client import DaemonClient
 
 # Nobody can repeat a step of a long import, so its calls outlast an election or the restart of a node.
 _CALL_TIMEOUT_S = 120.0
-_PROBE_TIMEOUT_S = 5.0
 
 
 async def import_file(task: ImportTask, parent: Parent[ImportResponse]) -> None:
@@ -49,7 +49,7 @@ async def _run_import(task: ImportTask, options: ImportOptions, progress: Import
     database = task.header.database
     try:
         # Fail early if the cluster is down from the start.
-        async with DaemonClient(task.cluster, timeout=_PROBE_TIMEOUT_S) as probe:
+        async with DaemonClient(task.cluster, timeout=NODE_STATUS_TIMEOUT_S) as probe:
             await probe.raw.list_databases()
     except (Unavailable, DeadlineExceeded):
         if options.needs_cluster:

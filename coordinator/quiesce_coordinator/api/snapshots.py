@@ -16,6 +16,7 @@ import msgspec
 
 from quiesce.addresses import to_client_address
 from quiesce.client.retries import describe_failure
+from quiesce.durations import POLL_S
 from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
@@ -71,7 +72,6 @@ MAX_LISTED_OTHERS = 100
 MAX_LISTED_PINS = 20
 # The share of the caller's time for which Unpin waits for a repository check. A slower check finishes afterwards.
 _CHECK_SHARE = 0.25
-_VERIFY_REPORT_INTERVAL_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +157,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         def report_progress(step: VerifyProgress) -> None:
             # The worker thread calls this after each segment, so throttle the updates to the event loop.
             nonlocal reported_at, latest_step
-            if step.pages_done == step.pages_total or loop.time() - reported_at >= _VERIFY_REPORT_INTERVAL_S:
+            if step.pages_done == step.pages_total or loop.time() - reported_at >= POLL_S:
                 reported_at = loop.time()
                 latest_step = step
                 loop.call_soon_threadsafe(feed.publish, step)

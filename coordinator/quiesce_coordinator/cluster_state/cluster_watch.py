@@ -13,17 +13,14 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
-from quiesce.backoff import SLOW_POLL_S
 from quiesce.client import AsyncClient
+from quiesce.durations import NODE_STATUS_TIMEOUT_S, QUICK_TIMEOUT_S, SLOW_POLL_S
 from quiesce.errors import CoordinatorNotLeader, QuiesceError, WrongCluster
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
 
 log = structlog.get_logger()
-
-_MEMBERS_TIMEOUT_S = 5.0
-_STATUS_TIMEOUT_S = 2.0
 
 
 async def watch_cluster_members(
@@ -42,7 +39,7 @@ async def watch_cluster_members(
     last_logged_id = ""
     while True:
         with contextlib.suppress(QuiesceError, TimeoutError):
-            async with asyncio.timeout(_MEMBERS_TIMEOUT_S):
+            async with asyncio.timeout(NODE_STATUS_TIMEOUT_S):
                 member_addresses = {member.address for member in (await client.admin.list_recent_members()).members}
             # This is not `run_periodically`, because it ends when the cluster was replaced.
             await asyncio.sleep(SLOW_POLL_S)
@@ -60,7 +57,7 @@ async def watch_cluster_members(
                 error = WrongCluster(actual=last_logged_id, expected=old_id)
                 log.error("ignoring an unrelated cluster at the configured addresses", error=error.message())
         # This pause is longer, because the search asks every address.
-        await asyncio.sleep(_STATUS_TIMEOUT_S)
+        await asyncio.sleep(QUICK_TIMEOUT_S)
 
 
 async def translate_wrong_cluster(
@@ -105,7 +102,7 @@ async def _fetch_replacement_lineage(
 async def _fetch_lineage(client: AsyncClient, addresses: Sequence[str]) -> Lineage | None:
     # Use a new client, because the existing one is bound to the old cluster id and would be rejected.
     with contextlib.suppress(QuiesceError):
-        async with AsyncClient(addresses, timeout=_STATUS_TIMEOUT_S, **client.credentials) as new_client:
+        async with AsyncClient(addresses, timeout=QUICK_TIMEOUT_S, **client.credentials) as new_client:
             return Lineage.from_member_list((await new_client.admin.members()).proto)
     return None
 
@@ -113,7 +110,7 @@ async def _fetch_lineage(client: AsyncClient, addresses: Sequence[str]) -> Linea
 async def _fetch_statuses(client: AsyncClient, addresses: set[str]) -> list[NodeStatus]:
     async def fetch_status(address: str) -> NodeStatus | None:
         with contextlib.suppress(QuiesceError):
-            return (await client.admin.status(address, timeout=_STATUS_TIMEOUT_S)).proto
+            return (await client.admin.status(address, timeout=QUICK_TIMEOUT_S)).proto
         return None
 
     return [status for status in await asyncio.gather(*map(fetch_status, addresses)) if status is not None]

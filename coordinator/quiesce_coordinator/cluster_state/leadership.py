@@ -18,8 +18,8 @@ from typing import Any, TypeVar
 import msgspec
 import structlog
 
-from quiesce.backoff import SLOW_POLL_S
 from quiesce.client import AsyncClient
+from quiesce.durations import SLOW_POLL_S
 from quiesce.errors import CoordinatorNotLeader, DuplicateKey, QuiesceError, StaleVersion, UnknownRecord, WrongCluster
 from quiesce_coordinator.cluster_state.documents import DocumentClass, DocumentStore, JointUpdate, StoredDocument
 from quiesce_core.base.event_log import warn_on_error

@@ -15,7 +15,9 @@ from typing import NamedTuple
 import msgspec
 
 from quiesce import __version__
+from quiesce.durations import PROBE_TIMEOUT_S
 from quiesce.errors import QuiesceError
+from quiesce.limits import CLIENT_TIMEOUT_S
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.conditions_pb2 import CoordinatorStatus
 from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, define_json_class
@@ -28,8 +30,6 @@ from quiesce_core.server.system_cache import share_validation
 from quiesce_core.server.tls import read_certificate_expiry
 
 RENEW_INTERVAL_S = 5.0
-_RENEW_TIMEOUT_S = 10.0
-_STOP_TIMEOUT_S = 1.0
 _MAX_MISSED_RENEWALS = 4
 # If a peer's document is this old when first seen, the peer is down. Clocks differ by at most 5 minutes.
 _OLD_DOCUMENT_MS = 10 * 60_000
@@ -110,7 +110,7 @@ class CoordinatorRegistry:
 
         async def renew_once() -> None:
             with share_validation(RENEW_INTERVAL_S):
-                await await_result_or_error(self.renew(), "the cluster", _RENEW_TIMEOUT_S)
+                await await_result_or_error(self.renew(), "the cluster", CLIENT_TIMEOUT_S)
 
         await run_periodically(renew_once, RENEW_INTERVAL_S)
 
@@ -145,7 +145,7 @@ class CoordinatorRegistry:
         The document is not deleted, because a coordinator that stops without a replacement must raise an alarm.
         """
         with contextlib.suppress(QuiesceError, TimeoutError):
-            async with asyncio.timeout(_STOP_TIMEOUT_S):
+            async with asyncio.timeout(PROBE_TIMEOUT_S):
                 for entry in await self._store.load_all():
                     if entry.value.holder == self._holder:
                         await self._store.compare_and_set(entry, msgspec.structs.replace(entry.value, stopped=True))

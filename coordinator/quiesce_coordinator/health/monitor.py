@@ -18,7 +18,7 @@ from typing import Any
 
 import structlog
 
-from quiesce.backoff import POLL_S
+from quiesce.durations import POLL_S, PROBE_TIMEOUT_S
 from quiesce.errors import ClusterReplaced, QuiesceError, RepositoryBusy, UnknownDatabase
 from quiesce.text import clock_ms
 from quiesce.v1 import conditions_pb2
@@ -64,7 +64,6 @@ FULL_REFRESH_INTERVAL_S = 30.0
 # Buckets that receive change files are probed less often, because the uploads already prove that they work.
 ARCHIVE_PROBE_INTERVAL_S = 1_800.0
 _READ_TIMEOUT_S = 6.0
-_STATVFS_TIMEOUT_S = 1.0
 # The share of the caller's time for repository checks. The result of a slower check appears in a later report.
 _CHECK_SHARE = 0.1
 # While one of these conditions is present, change files may not be arriving, so all buckets are probed.
@@ -367,7 +366,7 @@ class FreeSpaceReader:
 
     async def _stat_file_system(self, path: Path, threads: BackgroundThreads) -> RepositorySpace | None:
         try:
-            async with asyncio.timeout(_STATVFS_TIMEOUT_S):
+            async with asyncio.timeout(PROBE_TIMEOUT_S):
                 disk = await threads.run(str(path), lambda: os.statvfs(path))
         except (OSError, RepositoryBusy):
             return None

@@ -30,7 +30,8 @@ from quiesce.errors import (
     WrongCluster,
     build_error_from_reason,
 )
-from quiesce.text import DAY_MS, format_age, format_duration, format_size, format_time
+from quiesce.limits import CLOCK_SKEW_S
+from quiesce.text import DAY_MS, HOUR_MS, format_age, format_duration, format_size, format_time
 from quiesce.v1.conditions_pb2 import CoordinatorStatus
 from quiesce.v1.jobs_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import NodeStatus, SpaceHolder, StateTransferStatus
@@ -70,13 +71,13 @@ from quiesce_coordinator.scheduling.timetable import MAX_COPY_DELAY_MS
 from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind
 from quiesce_core.base.leases import find_drain_lease, is_in_service
 from quiesce_core.repository.maintenance.recovery_kit import format_write_command
+from quiesce_core.repository.storage.waiting import MIN_REPORTED_OUTAGE_S
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS, CertificateExpiry
 
 _WAIT_FOR_RESTORE = "Wait for the restore to finish. The `quiesce restore` command that started it shows its progress."
 _TIE_FIRST = "resolve the tie between the other nodes first. See docs/runbooks/node-damaged.md"
 _ERROR = Severity.ERROR
 _WARNING = Severity.WARNING
-_HOUR_MS = 3_600_000
 _MAX_DRILL_DELAY_MS = DAY_MS
 # Longer than a coordinator failover. Even an idle archiver reports every five seconds.
 _ARCHIVE_DELAY_WARNING_MS = 30_000
@@ -86,16 +87,12 @@ _MAX_CHANGE_TIME_LEAD_MS = 10_000
 _MAX_DRILL_AGE_MS = 35 * DAY_MS
 # It is normal for a node to catch up briefly after a restart or a backup.
 _MAX_CATCH_UP_MS = 60_000
-_MAX_BACKUP_DRAIN_MS = 6 * _HOUR_MS
+_MAX_BACKUP_DRAIN_MS = 6 * HOUR_MS
 # Clocks synchronized with NTP differ by only milliseconds.
 _CLOCK_SKEW_WARNING_MS = 1_000
-# Above this skew, daemons reject each other's tokens.
-_CLOCK_SKEW_ERROR_MS = 300_000
 _MIN_FREE_FRACTION = 0.1
 # A node cannot respond to the leader during a disk write, so a write this slow explains why it appears unresponsive.
 _SILENCING_WRITE_MS = 500
-# Matches the timeout of the coordinator's own repository probe.
-_REPORTED_OUTAGE_MS = 15_000
 
 
 def find_conditions(state: HealthState) -> list[Condition]:
@@ -417,7 +414,7 @@ def _check_clocks(state: HealthState) -> Iterator[Condition]:
 def _check_clock(subject: str, machine: str, skew: ClockOffset) -> Iterator[Condition]:
     min_skew_ms = abs(skew.offset_ms) - skew.error_ms
     if min_skew_ms > _CLOCK_SKEW_WARNING_MS:
-        severity = _ERROR if min_skew_ms > _CLOCK_SKEW_ERROR_MS else _WARNING
+        severity = _ERROR if min_skew_ms > CLOCK_SKEW_S * 1000 else _WARNING
         duration = format_duration(abs(skew.offset_ms) / 1000)
         direction = "ahead" if skew.offset_ms > 0 else "behind"
         yield Condition(
@@ -749,7 +746,7 @@ def _check_backups(policy: BackupPolicy, jobs: Sequence[Job], now_ms: int) -> It
     # Count from the last success, so that pausing or rescheduling the policy does not clear the condition. Before
     # the first success, count from when the schedule started. After a restore, both times are 0.
     since_ms = backups.last_success_ms or backups.since_ms
-    if since_ms > now_ms + _CLOCK_SKEW_ERROR_MS:
+    if since_ms > now_ms + CLOCK_SKEW_S * 1000:
         # A timestamp in the future would suppress the alarm until then.
         yield Condition(
             Kind.SNAPSHOT_TOO_OLD,
@@ -956,7 +953,7 @@ def _check_waiting_backup(state: HealthState, status: RepositoryStatus) -> Itera
     """
     for job in state.backups:
         wait = job.progress.repository_wait
-        if job.repository == status.address and wait.problem and wait.elapsed_ms >= _REPORTED_OUTAGE_MS:
+        if job.repository == status.address and wait.problem and wait.elapsed_ms >= MIN_REPORTED_OUTAGE_S * 1000:
             summary = f"Backup {job.id} is waiting for repository {status.name}."
             remedy = f"The backup will continue if the repository recovers soon. Cause: {wait.problem}."
             yield Condition(Kind.REPOSITORY_UNUSABLE, status.name, _WARNING, summary, remedy)

@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from quiesce.backoff import POLL_S
 from quiesce.client.admin import AsyncAdmin
 from quiesce.client.discovery import HEAD_START_S
+from quiesce.durations import NODE_STATUS_TIMEOUT_S, POLL_S
 from quiesce.errors import (
     AwaitingRestore,
     ClusterAwaitsRestore,
@@ -48,8 +48,6 @@ Result = TypeVar("Result")
 NodeStatuses = Sequence[tuple[Member, NodeStatus | QuiesceError]]
 # A pseudo node id for the observer's own clock.
 OBSERVER = 0
-# A node that takes longer is considered down. `etcdctl endpoint health` uses the same timeout.
-NODE_STATUS_TIMEOUT_S = 5.0
 # A connection that fails within this time was refused. A slower failure is the one-second connect timeout.
 _MAX_REFUSAL_S = 0.5
 

@@ -19,6 +19,7 @@ import msgspec
 import structlog
 
 from quiesce.client import AsyncClient
+from quiesce.durations import choose_pause_s
 from quiesce.errors import QuiesceError
 from quiesce.text import format_rfc3339
 from quiesce_coordinator.cluster_state.documents import DocumentStore, StoredDocument, define_json_class
@@ -27,21 +28,19 @@ from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition, Con
 from quiesce_coordinator.health.monitor import HealthMonitor
 from quiesce_coordinator.health.receiver import AlarmReceiver
 from quiesce_coordinator.incidents import IncidentLog
-from quiesce_coordinator.scheduling.timetable import RunRetry
 from quiesce_core.base.waiting import run_periodically
 
 log = structlog.get_logger("webhook")
 
 _CHECK_INTERVAL_S = 3.0
-# An unreachable cluster delays an alert by at most this time.
+# An unreachable cluster delays an alert by at most this time, and an unreachable receiver delays a shutdown as much.
 SYNC_TIMEOUT_S = 3.0
-_STOP_TIMEOUT_S = 3.0
 # Followers wait this much longer, so that the leader normally sends the alert.
 FOLLOWER_DELAY_MS = 15_000
 # If an alert log is not updated for this long, its coordinator is assumed to have stopped.
 ORPHANED_AFTER_MS = 30_000
-# The pauses after failed requests. A request is repeated until it succeeds.
-_RETRY = RunRetry(first_ms=5_000, max_ms=60_000)
+# The longest pause after a failed request. A request is repeated until it succeeds.
+_MAX_PAUSE_S = 60.0
 # The maximum number of alerts per request. The rest are sent after the next check.
 _MAX_ALERTS = 50
 
@@ -65,8 +64,8 @@ class _RetryTimer:
         self._failures = 0
 
     def record_failure(self, now_ms: int) -> None:
+        self.retry_at_ms = now_ms + round(choose_pause_s(self._failures, _MAX_PAUSE_S) * 1000)
         self._failures += 1
-        self.retry_at_ms = now_ms + _RETRY.compute_backoff_ms(self._failures)
 
     def record_success(self) -> None:
         self._failures = 0
@@ -113,7 +112,7 @@ class Webhook:
             except asyncio.CancelledError:
                 # An alert that was sent but not stored in the alert log would never be resolved.
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_STOP_TIMEOUT_S):
+                    async with asyncio.timeout(SYNC_TIMEOUT_S):
                         await report
                 raise
 
@@ -201,12 +200,12 @@ class Webhook:
     async def report_stop(self) -> None:
         """Report the incidents and resolve `wrong-cluster` at shutdown, because the next process knows neither."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_STOP_TIMEOUT_S):
+            async with asyncio.timeout(SYNC_TIMEOUT_S):
                 await self._report_incidents(is_stopping=True)
         if alerts := self._tracker.find_alerts_ended_by_stop(self._clock().unix_ms):
             body = build_request_body(alerts, alerts[0].labels["cluster"], self._coordinator, is_blind=False)
             with contextlib.suppress(OSError):
-                async with asyncio.timeout(_STOP_TIMEOUT_S):
+                async with asyncio.timeout(SYNC_TIMEOUT_S):
                     await self._receiver.send(msgspec.json.encode(body))
 
     async def _try_sync_logs(self, client: AsyncClient, ended_keys: Collection[ConditionKey] = ()) -> bool:

@@ -23,8 +23,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 import structlog
 
-from quiesce.backoff import SLOW_POLL_S
 from quiesce.client.coordinator.jobs import is_unfinished
+from quiesce.durations import SLOW_POLL_S
 from quiesce.errors import (
     ClusterAwaitsRestore,
     InvalidRequest,

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from quiesce.backoff import FAST_POLL_S
+from quiesce.durations import FAST_POLL_S, NODE_STATUS_TIMEOUT_S
 from quiesce.errors import (
     InvalidRequest,
     NodeNotPrepared,
@@ -41,8 +41,6 @@ from quiesce_core.repository.snapshots.restore_plan import PlannedRestore
 from quiesce_core.server.daemon_client import DaemonAdmin
 from quiesce_core.snapshot.lineage import generate_cluster_id
 
-STATUS_TIMEOUT_S = 5.0
-_PREPARE_TIMEOUT_S = 60.0
 # How long to wait for a node to come back as a cluster member after its connection broke.
 CONFIRM_TIMEOUT_S = 15.0
 
@@ -93,7 +91,7 @@ async def survey_new_members(nodes: DaemonAdmin, members: Sequence[Member]) -> N
 
     async def ask_member(member: Member) -> NodeStatus | QuiesceError:
         try:
-            return (await nodes.status(member.address, timeout=STATUS_TIMEOUT_S)).proto
+            return (await nodes.status(member.address, timeout=NODE_STATUS_TIMEOUT_S)).proto
         except QuiesceError as error:
             return error
 
@@ -232,7 +230,7 @@ async def restore_waiting_nodes(
     if survey.earlier_request is None:
         # Record the new cluster id on every node before any node loads, so that an interrupted restore can be finished.
         for member in members:
-            await nodes.prepare_restore(member.address, request.cluster_id, timeout_s=_PREPARE_TIMEOUT_S)
+            await nodes.prepare_restore(member.address, request.cluster_id, timeout_s=idle_s)
 
     loads = _NodeLoads(nodes, request, idle_s)
     async with contextlib.aclosing(loads):
@@ -355,7 +353,7 @@ async def _fetch_restored_status(nodes: DaemonAdmin, member: Member, cluster_id:
     """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(CONFIRM_TIMEOUT_S):
-            fetch_status = partial(nodes.status, member.address, timeout=STATUS_TIMEOUT_S)
+            fetch_status = partial(nodes.status, member.address, timeout=NODE_STATUS_TIMEOUT_S)
             status = (await retry(fetch_status, QuiesceError, max_pause_s=FAST_POLL_S)).proto
             return status if status.cluster_id == cluster_id else None
     return None

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 import structlog
 
 from quiesce.client.coordinator.jobs import is_unfinished
+from quiesce.durations import OUTAGE_REPORT_INTERVAL_S, VISIBLE_PROBLEM_MS
 from quiesce.errors import DeadlineExceeded, JobTakenOver, QuiesceError, StaleVersion, UnknownRecord
 from quiesce.text import clock_ms
 from quiesce.v1.jobs_pb2 import Job, JobState, StepProgress
@@ -46,12 +47,8 @@ _SAVE_DELAY_S = 0.2
 _TICK_S = 0.5
 # Calls and leases that were broken by a suspension fail within this time after the process resumes.
 _AFTER_SUSPENSION_S = 3.0
-# A pending repository request is shown to watchers after this long if it has hit an error.
-_VISIBLE_PROBLEM_MS = 1_000
 # A request that is merely slow is shown after this long.
 _VISIBLE_WAIT_MS = 5_000
-# The initial interval between outage events. It doubles each time, so that an unreliable link does not fill the log.
-_FIRST_OUTAGE_EVENT_PAUSE_S = 30.0
 
 
 class JobCancelled(Exception):
@@ -83,7 +80,7 @@ class JobRunner:
         self._step_progress: StepProgress | None = None
         self._repository_wait: RepositoryWait | None = None
         # Repository outages are added to the job's events at doubling intervals.
-        self._outage_event_pause_s = _FIRST_OUTAGE_EVENT_PAUSE_S
+        self._outage_event_pause_s = OUTAGE_REPORT_INTERVAL_S
         self._next_outage_event_s = -math.inf
 
         self._store = store
@@ -160,7 +157,7 @@ class JobRunner:
         visible_wait = None
         if wait is not None:
             self._waiting_s = self._loop.time()
-            threshold_ms = _VISIBLE_PROBLEM_MS if wait.problem else _VISIBLE_WAIT_MS
+            threshold_ms = VISIBLE_PROBLEM_MS if wait.problem else _VISIBLE_WAIT_MS
             if wait.elapsed_ms >= threshold_ms:
                 visible_wait = wait
         if visible_wait == self._repository_wait:

@@ -17,6 +17,7 @@ from collections.abc import Mapping
 import msgspec
 import structlog
 
+from quiesce.durations import PROBE_TIMEOUT_S
 from quiesce.errors import QuiesceError
 from quiesce_coordinator.cluster_state.documents import (
     ConfirmedDocumentStore,
@@ -31,8 +32,6 @@ from quiesce_core.snapshot.manifest import MAX_KNOWN_REPOSITORIES, ProtectionDoc
 
 log = structlog.get_logger("repositories")
 
-# Readers wait only briefly for the cluster, because snapshots must stay readable while it is down or being restored.
-_REFRESH_TIMEOUT_S = 1.0
 _REFRESH_PAUSE_S = 10.0
 
 
@@ -89,7 +88,7 @@ class KnownRepositories:
         if time.monotonic() < self._refresh_after_s:
             return
         try:
-            async with asyncio.timeout(_REFRESH_TIMEOUT_S):
+            async with asyncio.timeout(PROBE_TIMEOUT_S):
                 await self.load()
         except (QuiesceError, TimeoutError):
             self._refresh_after_s = time.monotonic() + _REFRESH_PAUSE_S

@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from quiesce.backoff import POLL_S
+from quiesce.durations import POLL_S
 from quiesce.errors import (
     ArchiveBehind,
     ArchiveDiverged,

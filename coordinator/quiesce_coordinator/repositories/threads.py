@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
+from quiesce.durations import RETRY_LATER_MS
 from quiesce.errors import RepositoryBusy
 from quiesce_core.repository.storage.abandonment import ReadAbandoned, guard_reads, pass_read_guard
 from quiesce_core.repository.storage.waiting import start_in_thread
@@ -17,7 +18,6 @@ from quiesce_core.server.shares import PRINCIPAL, AdmissionController
 Result = TypeVar("Result")
 # A file system that hangs must not block an unlimited number of threads.
 MAX_THREADS = 16
-_RETRY_MS = 1_000
 
 
 class _ThreadCancelled(Exception):
@@ -55,7 +55,7 @@ class BackgroundThreads:
             RepositoryBusy: too many earlier calls are still running.
         """
         if (slot := self.slots.try_acquire(PRINCIPAL.get())) is None:
-            raise RepositoryBusy(repository=repository, running=self.slots.used, retry_ms=_RETRY_MS)
+            raise RepositoryBusy(repository=repository, running=self.slots.used, retry_ms=RETRY_LATER_MS)
         if not is_read_only_call():
             return await start_in_thread(pass_read_guard(call), on_end=slot.release)
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from cronsim import CronSim
 
 from quiesce.caching import cache_once
-from quiesce.text import DAY_MS
+from quiesce.text import DAY_MS, MINUTE_MS
 from quiesce.v1.policies_pb2 import Schedule
 from quiesce_coordinator.scheduling.retention import PERIOD_RULES
 from quiesce_coordinator.scheduling.timing import Cron
@@ -24,7 +24,6 @@ _CYCLE_START = datetime(2024, 1, 1, tzinfo=UTC)
 _CYCLE_END = datetime(2052, 1, 1, tzinfo=UTC)
 _CYCLE = _CYCLE_END - _CYCLE_START
 _CYCLE_MS = _CYCLE.days * DAY_MS
-_MINUTE_MS = 60_000
 
 
 class Cadence(NamedTuple):
@@ -59,7 +58,7 @@ def measure_cadence(schedule: Schedule) -> Cadence:
 def _measure_cron(expression: str) -> Cadence:
     # Days and times are measured separately, because a cycle can have 15 million runs.
     parsed = CronSim(expression, _CYCLE_START)
-    times_ms = sorted((60 * hour + minute) * _MINUTE_MS for hour in parsed.hours for minute in parsed.minutes)
+    times_ms = sorted((60 * hour + minute) * MINUTE_MS for hour in parsed.hours for minute in parsed.minutes)
     days = _measure_run_days(" ".join(expression.split()[2:]))
 
     gaps_ms = [later - earlier for earlier, later in pairwise(times_ms)]

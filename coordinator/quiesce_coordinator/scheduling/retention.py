@@ -14,7 +14,7 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, NamedTuple
 from zoneinfo import ZoneInfo
 
-from quiesce.limits import COPY_WAIT_DAYS
+from quiesce.limits import CLOCK_SKEW_S, COPY_WAIT_DAYS
 from quiesce.text import DAY_MS
 from quiesce.v1.policies_pb2 import PolicySpec, RetentionRules
 from quiesce.v1.retention_pb2 import RetentionDecision
@@ -33,8 +33,6 @@ class PeriodRule(NamedTuple):
     get_period: Callable[[datetime], object]
 
 
-# The tolerated clock skew between cluster and coordinator. Beyond it, a snapshot's time counts as being in the future.
-_CLOCK_SKEW_MS = 300_000
 PERIOD_RULES = (
     # When daylight saving time ends, the repeated hour counts as two periods.
     PeriodRule("hourly", lambda local_time: int(local_time.timestamp()) // 3600),
@@ -124,7 +122,7 @@ def plan_retention(
             snapshot_reasons.append("the policy has no retention rules")
         if not snapshot.intact:
             snapshot_reasons.append("it is damaged, so retention rules do not apply. Check it, then delete it manually")
-        elif snapshot.at_ms > now_ms + _CLOCK_SKEW_MS:
+        elif snapshot.at_ms > now_ms + CLOCK_SKEW_S * 1000:
             # As in restic: we cannot tell which clock is wrong, so the snapshot is kept and displaces no other.
             snapshot_reasons.append(
                 "its time is in the future, so retention rules do not apply. Check the clocks, then delete it manually"

@@ -10,17 +10,16 @@ from __future__ import annotations
 import zlib
 from dataclasses import dataclass, field, replace
 
-from quiesce.text import format_duration
+from quiesce.text import HOUR_MS, format_duration
 from quiesce.v1.policies_pb2 import MISSED_RUN_ONCE, MISSED_SKIP, OVERLAP_CANCEL, OVERLAP_SKIP, Missed, Overlap
 from quiesce_coordinator.scheduling.timing import Timing
 
-_HOUR_MS = 3_600_000
 # An overdue backup must be reported to the webhook within one schedule interval or this time, whichever is shorter.
-_MAX_BACKUP_DELAY_MS = 6 * _HOUR_MS
+_MAX_BACKUP_DELAY_MS = 6 * HOUR_MS
 # The condition is raised this much earlier, to leave time for the next refresh and the delivery.
 _DELIVERY_MARGIN_MS = 120_000
 # The copy of a snapshot is overdue after this time.
-MAX_COPY_DELAY_MS = 12 * _HOUR_MS
+MAX_COPY_DELAY_MS = 12 * HOUR_MS
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,10 +16,10 @@ from typing import TypeVar
 
 import msgspec
 
-from quiesce.backoff import SLOW_POLL_S
+from quiesce.durations import SLOW_POLL_S
 from quiesce.errors import StandbyStopped
 from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest
-from quiesce.limits import CHILD_MEMORY_BYTES, MEBIBYTE
+from quiesce.limits import CHILD_MEMORY_BYTES, DEFAULT_WAIT_S, MEBIBYTE
 from quiesce.records.changes import ChangePosition, check_known_fields
 from quiesce.v1.changes_pb2 import ArchiveCursor, Change, WatchResponse
 from quiesce_core.base.paths import resolve_shared_repository, strip_profile
@@ -41,7 +41,6 @@ _REQUEST_BYTES = MEBIBYTE // 2
 # request, most of them would go through the Raft log many times before they are applied.
 _VERTEX_BYTES_PER_REQUEST_BYTE = 16
 PART_BYTES = 8 * MEBIBYTE
-_CALL_TIMEOUT_S = 60.0
 # The timeout for a small operation on a directory. Bucket requests have their own timeouts.
 _HANG_S = 120.0
 
@@ -91,7 +90,7 @@ async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> No
     async def read(call: Callable[[], Result]) -> Result:
         return await wait_for_repositories(start_in_thread(call), [location], hang_s=_HANG_S, on_poll=report_wait)
 
-    async with DaemonClient(task.cluster, name="archive follower", timeout=_CALL_TIMEOUT_S) as client:
+    async with DaemonClient(task.cluster, name="archive follower", timeout=DEFAULT_WAIT_S) as client:
         replication = await client.admin.get_replication()
         repository = await read(partial(open_repository, address, expected=task.protection, retry_limit=RetryLimit.JOB))
         archive = Archive(repository, replication.source.timeline_id)

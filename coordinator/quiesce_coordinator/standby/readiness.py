@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import time
 
-from quiesce.backoff import POLL_S, SLOW_POLL_S
+from quiesce.durations import POLL_S, SLOW_POLL_S
 from quiesce.errors import QuiesceError, RoleChangeRefused, SwitchoverNotReady
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_age

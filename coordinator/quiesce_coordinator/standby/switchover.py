@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 
-from quiesce.backoff import POLL_S
+from quiesce.durations import POLL_S
 from quiesce.errors import InvalidRequest, QuiesceError, RoleChangeRefused, StandbyNotReady, StandbyWasPromoted
 from quiesce.indexing import plan_index
 from quiesce.internal.v1.change_log_pb2 import ChangeRoleRequest

@@ -23,6 +23,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass, field, replace
 from typing import NoReturn, TypeVar
 
+from quiesce.durations import REPORT_INTERVAL_S
 from quiesce.errors import ArchiveDiverged, ArchiverFailed, NoLeader, QuiesceError
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
@@ -51,7 +52,6 @@ from quiesce_core.repository.storage.waiting import describe_outage, start_in_th
 from quiesce_core.server.daemon_client import DaemonClient
 
 Result = TypeVar("Result")
-REPORT_INTERVAL_S = 5.0
 # While the cluster is idle, empty files record that time has passed. These are the pauses before the first, the
 # second and all later empty files.
 IDLE_PAUSES_S = (5.0, 55.0, IDLE_FILE_INTERVAL_S)

@@ -20,6 +20,7 @@ from typing import NamedTuple
 import msgspec
 import structlog
 
+from quiesce.durations import choose_pause_s
 from quiesce.errors import QuiesceError, RepositoryChanged, RepositoryUnreachable, RepositoryUnusable
 from quiesce.text import format_amount
 from quiesce.v1.policies_pb2 import PolicySpec
@@ -27,8 +28,7 @@ from quiesce_coordinator.incidents import Incident
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.scheduling.policies import BackupPolicy
 from quiesce_coordinator.scheduling.retention import RetentionCandidate, plan_retention
-from quiesce_coordinator.scheduling.timetable import RunRetry
-from quiesce_coordinator.upkeep.queue import PLAN_INTERVAL_S, UpkeepContext
+from quiesce_coordinator.upkeep.queue import UpkeepContext
 from quiesce_coordinator.upkeep.record_loss import format_pin_reason
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
@@ -122,7 +122,6 @@ class TamperWatch:
                 tasks.create_task(self._watch_repository(location))
 
     async def _watch_repository(self, location: str) -> None:
-        retry = RunRetry(first_ms=int(1000 * PLAN_INTERVAL_S), max_ms=int(1000 * self.interval_s))
         failures = 0
         while True:
             memory = self._memories.get(location)
@@ -141,9 +140,9 @@ class TamperWatch:
                 log.exception("comparing a repository failed unexpectedly", repository=location)
             else:
                 continue
+            # This is not `retry`, because a check may report the contents meanwhile, which makes the read unnecessary.
+            await asyncio.sleep(choose_pause_s(failures, self.interval_s))
             failures += 1
-            # The first retry comes sooner than with `retry`, because nothing is watched until a read succeeds.
-            await asyncio.sleep(retry.compute_backoff_ms(failures) / 1000)
 
     async def read_and_compare(self, location: str) -> None:
         """Read a repository and compare it. Raises QuiesceError if the cluster or the repository cannot be read."""

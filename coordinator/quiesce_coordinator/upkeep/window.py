@@ -19,9 +19,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from quiesce.text import MINUTE_MS
 from quiesce.v1.conditions_pb2 import ArchivePeriod, ArchiveStatus, ChangeHistogram
 from quiesce_coordinator.repositories.lineage import WindowMark
-from quiesce_core.repository.archive.archive_format import MINUTE_MS
 from quiesce_core.repository.archive.coverage import ArchiveCoverage
 from quiesce_core.repository.archive.lineage_rule import TimelineEnd
 from quiesce_core.repository.archive.window import Period, RecoveryBase, Timeline

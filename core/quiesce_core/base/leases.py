@@ -4,6 +4,8 @@ from quiesce.v1.node_pb2 import SERVING_STATE_BACKUPS_ONLY, SERVING_STATE_SERVIN
 
 # The cluster level from which a learner can be a backup replica, hold the backup lease, and be marked as diverged.
 LEARNER_BACKUP_LEVEL = 5
+# A longer lease could keep a replica drained for days. The state machine enforces this, so changing it needs a level.
+MAX_LEASE_MS = 24 * 3_600_000
 
 
 def is_in_service(status: NodeStatus) -> bool:

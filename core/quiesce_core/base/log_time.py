@@ -4,6 +4,8 @@ from quiesce.v1.node_pb2 import NodeStatus, ReplicaLease
 
 # Clock jumps and skew below this value are treated as noise. An idle leader proposes an entry every 2 s.
 CLOCK_TOLERANCE_MS = 5_000
+# The latest time that the store and the protocol can represent.
+MAX_LOG_TIME_MS = (1 << 63) - 1
 
 
 def compute_lease_end_ms(status: NodeStatus, lease: ReplicaLease) -> int:

@@ -25,9 +25,8 @@ class StoreTimeouts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     short_outage_s: float = 5.0
     # An attempt fails if no data arrives for this long. Uploads get extra time according to their size.
     silence_s: float = 30.0
-    # Bounds of the exponential backoff. The maximum is short, because after an outage the archive, its copies and the
+    # The longest pause between two attempts. It is short, because after an outage the archive, its copies and the
     # standbys keep lagging until the next attempt.
-    first_pause_s: float = 0.2
     max_pause_s: float = 5.0
     # How long a caller waits for a request to a directory, which can be neither cancelled nor retried.
     hang_s: float = 600.0

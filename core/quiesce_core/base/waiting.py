@@ -5,7 +5,7 @@
 * `run_periodically` runs a background task.
 * `subscribe` waits for a change in this process, so that an idle daemon does not poll.
 
-The first three share the backoff of `quiesce.backoff`. None of them interrupts a call, so a call that may hang needs
+The first three share the backoff of `quiesce.durations`. None of them interrupts a call, so a call that may hang needs
 its own timeout. `make lint` refuses any other loop that sleeps, unless a comment gives the reason.
 
 A notification carries no data. The task reads the current state again, so several notifications can count as one:
@@ -25,14 +25,11 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import NoReturn, TypeVar, cast
 
-from quiesce.backoff import SLOW_POLL_S, choose_pause_s
+from quiesce.durations import SLOW_POLL_S, WARNING_INTERVAL_S, choose_pause_s
 from quiesce_core.base import event_log
 
 Result = TypeVar("Result")
 Failure = TypeVar("Failure", bound=Exception)
-
-# A failure that lasts is logged again at this interval.
-WARNING_INTERVAL_S = 10.0
 
 
 async def retry(

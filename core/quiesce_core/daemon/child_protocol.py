@@ -21,9 +21,10 @@ from typing import Any, BinaryIO, Generic, TypeVar
 
 import msgspec
 
+from quiesce.durations import POLL_S
+
 Report = TypeVar("Report")
 Value = TypeVar("Value")
-_PROGRESS_INTERVAL_S = 0.2
 
 
 class ChildLaunch(msgspec.Struct, frozen=True):
@@ -127,10 +128,10 @@ class Parent(Generic[Report]):
         self.send(ChildReport(msgspec.Raw(encode_value(report))))
 
     def is_progress_due(self) -> bool:
-        """Return True at most five times per second, to keep progress reports cheap for the daemon."""
+        """Return True at most four times per second, to keep progress reports cheap for the daemon."""
         if (now_s := time.monotonic()) < self._next_progress_s:
             return False
-        self._next_progress_s = now_s + _PROGRESS_INTERVAL_S
+        self._next_progress_s = now_s + POLL_S
         return True
 
     def warn(self, text: str) -> None:

@@ -18,10 +18,11 @@ from dataclasses import dataclass
 
 import structlog
 
+from quiesce.durations import OUTAGE_REPORT_INTERVAL_S
+
 _log = structlog.get_logger(__name__)
 # A lookup that takes longer than this is logged, and the addresses from an earlier lookup are used meanwhile.
 _SLOW_LOOKUP_S = 1.0
-_WARNING_INTERVAL_S = 60.0
 
 
 @dataclass(slots=True)
@@ -101,6 +102,6 @@ def _look_up_addresses(host: _Host) -> list[str]:
 
 def _warn_about_host(host: _Host, event: str, **fields: str) -> None:
     now_s = time.monotonic()
-    if now_s - host.warned_at_s >= _WARNING_INTERVAL_S:
+    if now_s - host.warned_at_s >= OUTAGE_REPORT_INTERVAL_S:
         host.warned_at_s = now_s
         _log.warning(event, host=host.name, **fields)

@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 
 import structlog
 
-from quiesce.backoff import SLOW_POLL_S
+from quiesce.durations import SLOW_POLL_S
 from quiesce.text import escape_control_characters, escape_to_single_line
 from quiesce_core.base import event_log
 from quiesce_core.base.allocator import fix_mmap_threshold
@@ -93,17 +93,18 @@ def restart_process() -> NoReturn:
     os.execv(sys.executable, [sys.executable, "-P", "-m", "quiesce_cli", *sys.argv[1:]])  # noqa: S606
 
 
-# How long the process may take to exit after the daemon has stopped.
+# The deadline of a shutdown. It is shorter than systemd's `TimeoutStopSec`, so that the log shows what hangs.
 EXIT_TIMEOUT_S = 20.0
 
 
-def schedule_forced_exit() -> None:
-    """Force an exit with code 1 if the process is still alive after EXIT_TIMEOUT_S. Called when a daemon has stopped.
+def schedule_forced_exit(extra_s: float = 0.0) -> None:
+    """Start the deadline of the shutdown: force an exit with code 1 after EXIT_TIMEOUT_S and `extra_s`.
 
-    gRPC can hang while holding the GIL when its last connection closes (grpc/grpc#42247), and then no Python code can
-    run. faulthandler's timer does not need the GIL, and also dumps all thread stacks.
+    A daemon calls this once, when it gets a stop signal or has failed. gRPC can hang while holding the GIL when its
+    last connection closes (grpc/grpc#42247), and then no Python code can run. faulthandler's timer does not need the
+    GIL, and also dumps all thread stacks.
     """
-    faulthandler.dump_traceback_later(EXIT_TIMEOUT_S, exit=True)
+    faulthandler.dump_traceback_later(EXIT_TIMEOUT_S + extra_s, exit=True)
 
 
 def configure_logs(*, log_format: str, level: str, **fields: object) -> None:

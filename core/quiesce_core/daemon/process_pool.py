@@ -26,6 +26,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, NamedTuple, TypeVar
 
+from quiesce.durations import POLL_S
 from quiesce.errors import QuiesceError
 from quiesce_core.base import event_log
 from quiesce_core.base.allocator import keep_freed_memory
@@ -37,8 +38,6 @@ Result = TypeVar("Result")
 
 # A smaller task would spend much of its time on starting, and on waiting for its first input.
 MIN_TASK_BYTES = 8 << 20
-# How often the parent looks at its workers, and how often they send their progress.
-_POLL_INTERVAL_S = 0.5
 _MESSAGE_LENGTH = struct.Struct(">Q")
 _WORKER_PROGRAM = """
 from quiesce_core.base.imports import freeze_imports
@@ -224,13 +223,13 @@ class ProcessPool:
         # Count polls instead of using a deadline, so that time spent suspended does not cause a timeout.
         silent_polls = 0
         while unfinished:
-            finished, unfinished = wait(unfinished, _POLL_INTERVAL_S, FIRST_EXCEPTION)
+            finished, unfinished = wait(unfinished, POLL_S, FIRST_EXCEPTION)
             for future in finished:
                 future.result()
             if finished or self._unread_progress or self._requests_being_served:
                 silent_polls = 0
             silent_polls += 1
-            if silent_polls * _POLL_INTERVAL_S > self._timeout_s:
+            if silent_polls * POLL_S > self._timeout_s:
                 raise PoolProcessFailed(f"did not respond within {self._timeout_s} s")
             for _ in range(len(self._unread_progress)):
                 on_progress(self._unread_progress.popleft().items)
@@ -356,7 +355,7 @@ class _Worker:
 
     def _report(self, item: object) -> None:
         self._unsent_progress.append(item)
-        if time.monotonic() - self._progress_sent_s >= _POLL_INTERVAL_S:
+        if time.monotonic() - self._progress_sent_s >= POLL_S:
             self._send_progress()
 
     def _send_progress(self) -> None:

@@ -24,8 +24,8 @@ from itertools import chain
 from operator import attrgetter
 from typing import Any
 
-from quiesce.backoff import POLL_S, choose_pause_s
 from quiesce.client.watch import RawWatchEvent
+from quiesce.durations import POLL_S, choose_pause_s
 from quiesce.errors import (
     AtomicWriteContended,
     BatchTooLarge,

@@ -42,7 +42,7 @@ from quiesce.errors import (
     denies_change,
     wrap_errors_after_change,
 )
-from quiesce.limits import STREAM_GRACE_S
+from quiesce.limits import STREAM_GRACE_S, TOKEN_TRUST_S
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.text import clock_ms
 from quiesce.v1.access_pb2 import (
@@ -143,9 +143,6 @@ _UNPRIVILEGED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE}
 # token that a quorum confirmed recently. See docs/decisions/0061.
 _REPAIR_RIGHTS = {RIGHT_CONNECT, RIGHT_MONITOR, RIGHT_MEMBERS}
 _TOKEN_CACHE_SIZE = 1_000
-# Bounds how long a signed token keeps working after its certificate authority is removed. The token's own expiry is
-# not enough, because the signer chooses it.
-_TOKEN_CACHE_TTL_S = 10.0
 # How often to recheck the rights of callers with open streams.
 REAUTHORIZE_INTERVAL_S = 5.0
 # The event name of audit lines in the daemon's log. Only authorized callers can trigger them.
@@ -470,7 +467,8 @@ class Authorizer:
                 self._token_cache.clear()
             # Daemons get all rights, because their certificate already gives full access through the internal port.
             caller = Caller(name, ALL_RIGHTS, on_behalf_of=read_token_user(token))
-            cached = _VerifiedToken(caller, expires_s=min(expires_s, time.time() + _TOKEN_CACHE_TTL_S))
+            # The token's own expiry is not enough, because its signer chooses it, and its authority may be removed.
+            cached = _VerifiedToken(caller, expires_s=min(expires_s, time.time() + TOKEN_TRUST_S))
             self._token_cache[token] = cached
         return cached.caller
 

@@ -41,6 +41,7 @@ import grpc.aio
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
+from quiesce.durations import LOCAL_POLL_S
 from quiesce.errors import (
     DeadlineExceeded,
     InvalidRequest,
@@ -117,7 +118,6 @@ _HANDLER_CACHE_SIZE = 1_000
 STALL_S = 60.0
 # How long a denial waits for the request that its audit entry describes.
 _DENIED_REQUEST_S = 1.0
-_IDLE_POLL_S = 0.01
 # An allowance for the tag and length prefix of one protobuf field.
 _FIELD_OVERHEAD_BYTES = 5
 # A call with more headers than this has bypassed gRPC's limit, and the other calls that its connection may start could
@@ -256,7 +256,7 @@ class Intake:
         deadline_s = _clock() + timeout_s
         while self.calls.used and _clock() < deadline_s:  # noqa: ASYNC110
             # This polls, because a notification would slow down every call, for a wait that happens once.
-            await asyncio.sleep(_IDLE_POLL_S)
+            await asyncio.sleep(LOCAL_POLL_S)
         return not self.calls.used
 
     def wrap_with_limits(self, method: str, handler: Any) -> Any:

@@ -27,7 +27,7 @@ from urllib.parse import unquote
 import grpc.aio
 
 from quiesce.caching import cache_once
-from quiesce.limits import DEFAULT_WAIT_S, MEBIBYTE, METADATA_BYTES
+from quiesce.limits import DEFAULT_WAIT_S, MEBIBYTE, METADATA_BYTES, TOKEN_TRUST_S
 from quiesce.rpc.credentials import FORWARDED_FOR, Metadata
 from quiesce.rpc.method import SILENCE_KEY
 from quiesce_core.server.daemon_certificate import DaemonCertificate, get_process_certificate
@@ -35,9 +35,6 @@ from quiesce_core.server.daemon_certificate import DaemonCertificate, get_proces
 Context = grpc.aio.ServicerContext[Any, Any]
 PROOF_KEY = "quiesce-forwarded-proof"
 _PROOF_STATEMENT = "a daemon has forwarded this call"
-# Signing and verifying take about a millisecond, so their results are reused. A renewed or expired certificate is
-# noticed after this long.
-_PROOF_CACHE_S = 10
 _CACHED_PROOFS = 16
 # The longest chain: a browser calls `quiesce web`, which calls a daemon, which forwards the call to its leader.
 _MAX_FORWARDED_HOSTS = 2
@@ -339,8 +336,8 @@ def _has_valid_proof(context: Context) -> bool:
 
 
 def _get_cache_period() -> int:
-    """Return a number that changes every _PROOF_CACHE_S seconds. As part of a cache key, it makes entries expire."""
-    return int(time.monotonic() / _PROOF_CACHE_S)
+    """Return a number that changes every TOKEN_TRUST_S seconds. As part of a cache key, it makes entries expire."""
+    return int(time.monotonic() / TOKEN_TRUST_S)
 
 
 @cache_once(1)

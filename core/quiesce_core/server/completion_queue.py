@@ -34,7 +34,8 @@ import grpc
 import grpc.aio
 import structlog
 
-from quiesce.limits import METADATA_BYTES, METADATA_HEADERS
+from quiesce.durations import STOP_TIMEOUT_S
+from quiesce.limits import CLIENT_TIMEOUT_S, METADATA_BYTES, METADATA_HEADERS
 from quiesce.rpc.credentials import Metadata
 from quiesce_core.server.calls import measure_headers
 
@@ -45,8 +46,6 @@ _OTHER_CALLS_PER_ITERATION = 4
 # gRPC represents a missing deadline by the largest possible time, in Unix seconds.
 _NO_DEADLINE_S = 1e15
 _NO_FLAGS = 0
-_CHECK_TIMEOUT_S = 10.0
-_STOP_TIMEOUT_S = 5.0
 _log = structlog.get_logger("server")
 
 
@@ -108,7 +107,7 @@ class CompletionQueueServer:
         """Wait for the handlers that the stopped server has cancelled, and then release the queue."""
         self._is_stopping = True
         self._shut_down_if_idle()
-        await asyncio.wait([self._shut_down], timeout=_STOP_TIMEOUT_S)
+        await asyncio.wait([self._shut_down], timeout=STOP_TIMEOUT_S)
         if not self._shut_down.done():
             _log.warning("cancelled calls are still running", running=len(self._open_calls))
 
@@ -361,10 +360,10 @@ async def _make_test_call() -> None:
     try:
         async with grpc.aio.insecure_channel(address, options=[("grpc.enable_http_proxy", 0)]) as channel:  # noqa: TID251
             call_echo: Any = channel.unary_unary(method)
-            call = call_echo(request, metadata=(header,), timeout=_CHECK_TIMEOUT_S)
+            call = call_echo(request, metadata=(header,), timeout=CLIENT_TIMEOUT_S)
             if await call != request or header not in tuple(await call.trailing_metadata()):
                 raise ValueError("the request, its metadata or its deadline was not passed on correctly")
     finally:
-        async with asyncio.timeout(_CHECK_TIMEOUT_S):
+        async with asyncio.timeout(CLIENT_TIMEOUT_S):
             await server.stop(None)
             await queue_server.stop()

@@ -37,7 +37,8 @@ KEY = "tls.key"
 CERTIFICATES_VARIABLE = "QUIESCE_CERTIFICATES"
 # The user on whose behalf a coordinator's child process acts.
 ON_BEHALF_OF_VARIABLE = "QUIESCE_ON_BEHALF_OF"
-_TOKEN_REFRESH_S = 300.0
+# A signed token is valid for ten minutes.
+TOKEN_REFRESH_S = 300
 _PROTOCOLS: tuple[int, ...] = (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
 # OpenSSL's reasons for refusing to load a certificate and its key.
 _MISMATCH_REASONS = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
@@ -93,13 +94,13 @@ class DaemonCertificate:
         key_pair = self.load_key_pair()
         try:
             # Token expiry uses the wall clock, so also renew the token if that clock jumps in either direction.
-            is_fresh = 0 <= refresh_at_s - time.time() <= _TOKEN_REFRESH_S
+            is_fresh = 0 <= refresh_at_s - time.time() <= TOKEN_REFRESH_S
             if not is_fresh or key_pair != signer:
                 # Imported lazily, because it takes 100 ms and most commands have no certificate.
                 from quiesce_core.server.signed_tokens import sign_token_with_pair
 
                 token = sign_token_with_pair(key_pair, on_behalf_of=os.environ.get(ON_BEHALF_OF_VARIABLE, ""))
-                refresh_at_s = time.time() + _TOKEN_REFRESH_S
+                refresh_at_s = time.time() + TOKEN_REFRESH_S
                 signer = key_pair
         except FileUnusable as error:
             if not token:

@@ -32,6 +32,8 @@ from quiesce_core.server.shares import AdmissionController, Pool
 
 _PUBLIC_METHOD = re.compile(r"/(?P<service>quiesce\.v1\.[A-Za-z]{1,40})/\w+")
 _NOT_LOCAL_ERRNOS = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+# How long the running calls get to finish when a server stops.
+CALL_GRACE_S = 0.5
 _log = structlog.get_logger("server")
 
 
@@ -239,7 +241,7 @@ class RpcServer:
             self._reauthorize_task = asyncio.create_task(self.authorizer.reauthorize_streams())
         return port
 
-    async def stop(self, grace_s: float) -> None:
+    async def stop(self, grace_s: float = CALL_GRACE_S) -> None:
         """Stop accepting calls, and cancel any that are still running after `grace_s` seconds."""
         if self._reauthorize_task is not None:
             self._reauthorize_task.cancel()

@@ -24,6 +24,7 @@ from contextvars import ContextVar
 from enum import IntEnum
 from typing import Any, NamedTuple, Self, TypeVar
 
+from quiesce.durations import RETRY_SOON_MS
 from quiesce.errors import QuiesceError, ServerOverloaded
 from quiesce.limits import UNAUTHENTICATED_CPU_PERCENT
 from quiesce_core.base.throttle import Throttle
@@ -40,7 +41,6 @@ _UNAUTHENTICATED_SHARE = 1 / 8
 # How many principals per class get their own refusal counter. This is bounded because each becomes a time series.
 _NAMED_REFUSALS = 20
 _OTHER_PRINCIPALS = "(others)"
-_RETRY_MS = 100
 # The most expensive turn, which rejects a forged daemon token, takes about 2 ms.
 _TURNS_PER_ITERATION = 16
 _MICROSECONDS_PER_S = 1_000_000
@@ -544,4 +544,4 @@ class AdmissionController:
         return iter(self._pools)
 
     def _build_overload_error(self, _pool: Pool, detail: str) -> QuiesceError:
-        return ServerOverloaded(address=self._address, detail=detail, retry_ms=_RETRY_MS)
+        return ServerOverloaded(address=self._address, detail=detail, retry_ms=RETRY_SOON_MS)

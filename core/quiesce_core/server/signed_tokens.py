@@ -23,14 +23,12 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from OpenSSL import crypto
 
 from quiesce.errors import CertificateRejected, FileUnusable, NotAuthenticated
-from quiesce.limits import DAEMON_TOKEN_BYTES, DAEMON_TOKEN_INTERMEDIATES
+from quiesce.limits import CLOCK_SKEW_S, DAEMON_TOKEN_BYTES, DAEMON_TOKEN_INTERMEDIATES
 from quiesce.rpc.tls import read_file
 from quiesce_core.server.certificate_chains import get_common_name, is_root, verify_chain
 from quiesce_core.server.key_pair import KeyPair, read_key_pair
 
 _TOKEN_TTL_S = 600
-# The clock skew tolerated between daemons.
-_LEEWAY_S = 300
 _ALGORITHMS = ("ES256", "ES384", "RS256")
 _INTERMEDIATES_FIELD = "intermediates"
 # The largest token that version 0.6.0 always accepts. That version keeps gRPC's default limit of 8 KiB of metadata, and
@@ -167,7 +165,7 @@ def verify_token(token: str, authorities: bytes) -> tuple[str, float]:
         NotAuthenticated: the token is malformed, too large, or was not signed with the certificate's key.
     """
     verified = _verify_claims(token, authorities, required="exp")
-    return verified.signer, min(verified.claims["exp"] + _LEEWAY_S, verified.chain_expires_s)
+    return verified.signer, min(verified.claims["exp"] + CLOCK_SKEW_S, verified.chain_expires_s)
 
 
 def diagnose_key_pair(key_pair: KeyPair, authorities: bytes) -> str:
@@ -185,7 +183,7 @@ def _verify_claims(token: str, authorities: bytes, *, required: str) -> _Verifie
         certificate, *intermediates = _read_chain(token)
         path = verify_chain(certificate, intermediates, authorities)
         key: Any = certificate.public_key()
-        claims = jwt.decode(token, key, algorithms=_ALGORITHMS, leeway=_LEEWAY_S, options={"require": [required]})
+        claims = jwt.decode(token, key, algorithms=_ALGORITHMS, leeway=CLOCK_SKEW_S, options={"require": [required]})
     except NotAuthenticated:
         raise
     except jwt.ExpiredSignatureError:

@@ -20,6 +20,7 @@ from typing import NamedTuple, TypeVar
 
 import structlog
 
+from quiesce.durations import ELECTION_WAIT_S, FAST_POLL_S, SLOW_POLL_S
 from quiesce.errors import (
     ClusterReplaced,
     DamagedStore,
@@ -64,13 +65,11 @@ from quiesce_node.store.store import Store
 
 Result = TypeVar("Result")
 # Watches poll for new changes, so that one message carries many small writes.
-_POLL_INTERVAL_S = 0.05
 # The archiver buffers changes for seconds anyway, and each message takes CPU time away from writes. If it is
 # in a hurry, it calls `FlushWatches`.
 ARCHIVER_POLL_INTERVAL_S = 0.2
 # How often an idle watch confirms that its node still has a leader, and reports its progress.
 PROGRESS_INTERVAL_S = 1.0
-_CONSENSUS_TIMEOUT_S = 5.0
 # A read of the change log stops after the change that reaches this size.
 _READ_BYTES = MEBIBYTE // 2
 # Only a few watches at a time may hold a larger response in memory.
@@ -78,8 +77,6 @@ _LARGE_RESPONSE_BYTES = MEBIBYTE
 # The protobuf tags and length around a fragment.
 _FRAGMENT_OVERHEAD_BYTES = 8
 _MIN_RESPONSE_BYTES = 1 << 10
-# How often the leader checks whether to trim the change log. On an idle cluster, it also advances the log time.
-_MAINTENANCE_INTERVAL_S = 1.0
 # Each trim causes a compaction, so trims should be rare. A trim by age waits until the oldest change is this overdue.
 _TRIM_DELAY_MS = 300_000
 # For the same reason, a trim by size shrinks the change log to this fraction of its limit.
@@ -316,7 +313,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
                     await self._wait_for_change(watch, flush_requests)
                 if time.monotonic() >= barrier_due_s:
                     # Without this check, a partitioned node would keep reporting that there are no changes.
-                    await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
+                    await self._consensus.await_read_barrier(timeout_s=ELECTION_WAIT_S)
                     barrier_due_s = time.monotonic() + PROGRESS_INTERVAL_S
 
     def _check_cluster_not_replaced(self, watch: _Watch) -> None:
@@ -336,7 +333,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
     async def _wait_for_change(self, watch: _Watch, flush_requests: Subscription) -> None:
         """Wait until there is a change after the position of a watch, or until its next progress message is due."""
         while True:
-            await flush_requests.wait(ARCHIVER_POLL_INTERVAL_S if watch.is_archiver else _POLL_INTERVAL_S)
+            await flush_requests.wait(ARCHIVER_POLL_INTERVAL_S if watch.is_archiver else FAST_POLL_S)
             self._check_may_serve()
             change_log = self._state.store.state.change_log
             if change_log is None or change_log.last > watch.position or self._is_progress_due(watch):
@@ -544,7 +541,7 @@ class ChangeLogTrimmer:
                     await changes.wait()
                     self._accepted_writes_at_s = time.monotonic()
                 # A notification does not end this pause, because the log is trimmed by age.
-                await asyncio.sleep(_MAINTENANCE_INTERVAL_S)
+                await asyncio.sleep(SLOW_POLL_S)
                 if not self._refuses_writes():
                     self._accepted_writes_at_s = time.monotonic()
                 try:
@@ -577,12 +574,12 @@ class ChangeLogTrimmer:
                 _log.warning("trimming changes that are not archived", through=str(through), limit=limit_bytes)
             command = TrimChanges(through=through.to_message(), limit_bytes=limit_bytes)
             hit_failpoint("node.changes.trim.before")
-            await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, trim_changes=command)
+            await self._proposals.propose(timeout_s=ELECTION_WAIT_S, trim_changes=command)
             hit_failpoint("node.changes.trim.after")
         elif state.time_ms == self._last_time_ms:
             # The log's clock has not moved since the previous round. Advance it, because a point in time becomes
             # restorable only when the archive shows that the log has passed it.
-            await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, advance_clock=AdvanceClock())
+            await self._proposals.propose(timeout_s=ELECTION_WAIT_S, advance_clock=AdvanceClock())
         self._last_time_ms = (self._store.state.change_log or state).time_ms
 
     def _plan_trim(self, limit_bytes: int) -> ChangePosition:

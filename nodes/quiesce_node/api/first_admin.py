@@ -10,6 +10,7 @@ import structlog
 
 from quiesce.errors import QuiesceError
 from quiesce.internal.v1.peer_pb2 import Account, ChangeAccount
+from quiesce.limits import CLIENT_TIMEOUT_S
 from quiesce.text import clock_ms
 from quiesce.v1.users_pb2 import TokenInfo, User
 from quiesce_core.base.waiting import retry, subscribe
@@ -18,7 +19,6 @@ from quiesce_node.raft import Consensus
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
 
-_TIMEOUT_S = 10.0
 _log = structlog.get_logger("users")
 
 
@@ -29,7 +29,7 @@ async def create_first_admin(
 
     async def create_if_leader() -> None:
         if consensus.is_leader and not state.store.state.is_first_admin_closed:
-            await proposals.propose(timeout_s=_TIMEOUT_S, change_account=_build_creation(token_hash))
+            await proposals.propose(timeout_s=CLIENT_TIMEOUT_S, change_account=_build_creation(token_hash))
             _log.info("created the first administrator", user=FIRST_ADMIN)
 
     with subscribe(state.changed, consensus.leader_changed) as changes:

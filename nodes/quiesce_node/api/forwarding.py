@@ -17,9 +17,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from quiesce.backoff import FAST_POLL_S
 from quiesce.client.connections import NODE_ID_KEY, Connection, cancel_tasks
 from quiesce.client.retries import LOST_ATTEMPT, describe_failure, is_outcome_ambiguous
+from quiesce.durations import FAST_POLL_S
 from quiesce.errors import (
     DeadlineExceeded,
     InvalidRequest,

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from prometheus_client import Metric
 
 from quiesce import __version__
-from quiesce.backoff import FAST_POLL_S, choose_pause_s
+from quiesce.durations import FAST_POLL_S, PROBE_TIMEOUT_S, choose_pause_s
 from quiesce.errors import ClusterDegraded, DamagedStore, InvalidRequest, NotAwaitingRestore, ReplicaDiverged
 from quiesce.internal.v1 import checkpoints_pb2, checkpoints_pb2_grpc, node_restore_pb2, node_restore_pb2_grpc
 from quiesce.text import clock_ms
@@ -48,7 +48,6 @@ from quiesce_node.store.change_log import build_change_log_status
 from quiesce_node.worker.repository_check import RepositoryWriteChecks
 from quiesce_node.worker.runner import CheckpointWorkers
 
-_DRAIN_CHECK_TIMEOUT_S = 1.0
 # A third of the time that the coordinator allows for a backup's checkpoint step.
 _PREPARATION_TIMEOUT_S = 5.0
 _MAX_LISTED_HOLDERS = 10
@@ -411,7 +410,7 @@ class NodeService(
                 unready=self.serving_control.readiness.find_unready_members(),
             )
 
-        timeout_s = min(call_timeout_s / 2, _DRAIN_CHECK_TIMEOUT_S)
+        timeout_s = min(call_timeout_s / 2, PROBE_TIMEOUT_S)
         await retry(check_grantable, ClusterDegraded, max_pause_s=FAST_POLL_S, timeout_s=timeout_s)
 
 

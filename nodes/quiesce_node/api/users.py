@@ -19,6 +19,7 @@ from typing import TypeVar
 from cryptography.exceptions import InvalidKey
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
+from quiesce.durations import QUICK_TIMEOUT_S
 from quiesce.errors import (
     InvalidRequest,
     LogInFailed,
@@ -34,7 +35,7 @@ from quiesce.errors import (
     UserExists,
 )
 from quiesce.internal.v1.peer_pb2 import Account, ChangeAccount
-from quiesce.limits import LOG_INS, PASSWORD_HASHES, TOKENS, USER_DATABASES
+from quiesce.limits import LOG_INS, PASSWORD_HASHES, TOKEN_TRUST_S, TOKENS, USER_DATABASES
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.text import clock_ms
 from quiesce.v1 import records_pb2, users_pb2, users_pb2_grpc
@@ -80,10 +81,6 @@ _MEMORY_KIB = 64 << 10
 _PASSES = 3
 # How long a login waits for a free hashing slot.
 _HASH_WAIT_S = 10.0
-# An unknown token may have just been created, so the node spends up to this long catching up with the leader.
-_TOKEN_REFRESH_TIMEOUT_S = 2.0
-# A partitioned node misses revocations, so it trusts its tokens only for this long after its last read barrier.
-TOKEN_TRUST_S = 10.0
 
 
 class UserTokens(LocalUserDirectory):
@@ -119,7 +116,7 @@ class UserTokens(LocalUserDirectory):
     async def authenticate_after_barrier(self, token: str) -> Caller:
         """Like `authenticate`, but the result reflects every revocation that was acknowledged before this call."""
         try:
-            view = await self._reads.open_view(records_pb2.READ_CONSISTENCY_LINEARIZABLE, _TOKEN_REFRESH_TIMEOUT_S)
+            view = await self._reads.open_view(records_pb2.READ_CONSISTENCY_LINEARIZABLE, QUICK_TIMEOUT_S)
         except QuiesceError:
             # Do not reject the token, because another node may accept it.
             raise NoLeader from None

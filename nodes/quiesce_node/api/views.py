@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import Executor, Future
 from typing import Any, NoReturn, TypeVar
 
+from quiesce.durations import LOCAL_POLL_S
 from quiesce.errors import (
     ClusterReplaced,
     DatabaseImporting,
@@ -71,8 +72,6 @@ READ_THREADS = 4
 _INLINE_S = 0.02
 # This much CPU time per read is not charged to the caller, because receiving the request takes about as long.
 _ORDINARY_READ_S = 0.0002
-# How often one task polls the applied index for all waiting readers. An entry takes longer to pass through the log.
-_POLL_INTERVAL_S = 0.005
 
 
 class ViewProvider:
@@ -204,7 +203,7 @@ class AppliedIndexWaiter:
     async def _wake_waiting_readers(self) -> None:
         while self._waiting:
             # This polls, because a notification for each applied entry would cost the applier more.
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            await asyncio.sleep(LOCAL_POLL_S)
             applied = self._applied()
             while self._waiting and self._waiting[0][0] <= applied:
                 _, _, reader = heapq.heappop(self._waiting)

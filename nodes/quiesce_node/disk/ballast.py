@@ -19,12 +19,11 @@ from pathlib import Path
 
 import structlog
 
-from quiesce.backoff import SLOW_POLL_S
+from quiesce.durations import SLOW_POLL_S, WARNING_INTERVAL_S
 from quiesce.errors import QuiesceError
 from quiesce.limits import MEBIBYTE
 from quiesce_core.base.durable_files import remove_tree
 from quiesce_core.base.paths import read_free_bytes
-from quiesce_core.base.waiting import WARNING_INTERVAL_S
 from quiesce_node.data_directory import DataDirectory
 from quiesce_node.disk.watermark import compute_floor_bytes
 from quiesce_node.store.engine import Engine

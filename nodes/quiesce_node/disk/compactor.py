@@ -18,7 +18,7 @@ from pathlib import Path
 
 import structlog
 
-from quiesce.backoff import SLOW_POLL_S
+from quiesce.durations import SLOW_POLL_S
 from quiesce.errors import QuiesceError
 from quiesce.limits import MEBIBYTE
 from quiesce.v1.node_pb2 import SpaceHolder

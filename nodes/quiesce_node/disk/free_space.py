@@ -16,7 +16,7 @@ from pathlib import Path
 
 import structlog
 
-from quiesce.backoff import SLOW_POLL_S
+from quiesce.durations import QUICK_TIMEOUT_S, RETRY_LATER_MS, SLOW_POLL_S
 from quiesce.errors import DiskFull, NotApplied
 from quiesce.text import format_node_ids, format_size
 from quiesce_core.base.waiting import Notifier, subscribe
@@ -29,8 +29,6 @@ from quiesce_node.serving.leadership import NodeLeadership
 _FAST_INTERVAL_S = 0.1
 # The fast interval applies when the free space is within this distance of the write threshold.
 _NEAR_BYTES = 1 << 30
-_CONSENSUS_TIMEOUT_S = 2.0
-_RETRY_MS = 500
 _log = structlog.get_logger("disk")
 
 
@@ -187,7 +185,7 @@ class FreeSpaceMonitor:
                 while not self._watermark.full:
                     await measurements.wait()
                 if not await self._release_state_transfers():
-                    await self._leadership.step_down(_CONSENSUS_TIMEOUT_S)
+                    await self._leadership.step_down(QUICK_TIMEOUT_S)
                 # A measurement does not end this pause, because each leadership transfer delays writes.
                 await asyncio.sleep(SLOW_POLL_S)
 
@@ -238,7 +236,7 @@ class FreeSpaceMonitor:
             path=location,
             free="too little" if free_bytes is None else format_size(free_bytes),
             reserve=format_size(self._watermark.write_threshold),
-            retry_ms=_RETRY_MS,
+            retry_ms=RETRY_LATER_MS,
         )
 
     def _log_disk_state(self) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import structlog
 
+from quiesce.durations import ELECTION_WAIT_S
 from quiesce.v1.node_pb2 import DiskLatency
 from quiesce_core.base.waiting import subscribe
 from quiesce_node.raft import Consensus
@@ -38,7 +39,6 @@ _LAG_FACTOR = 3
 _PROBE_INTERVAL_S = 1.0
 # A leadership transfer delays writes, so a failed one is not retried immediately.
 _STEP_DOWN_PAUSE_S = 5.0
-_STEP_DOWN_TIMEOUT_S = 5.0
 _log = structlog.get_logger("disk")
 
 
@@ -173,7 +173,7 @@ class DiskLatencyMonitor:
         return ""
 
     async def _step_down(self) -> None:
-        await self._leadership.step_down(_STEP_DOWN_TIMEOUT_S)
+        await self._leadership.step_down(ELECTION_WAIT_S)
         await asyncio.sleep(_STEP_DOWN_PAUSE_S)
 
 

@@ -17,6 +17,7 @@ import structlog
 
 from quiesce.errors import DamagedStore, DiskFailed, DiskFull, IndexNotBuilt, QuiesceError, ReadOnlyCluster
 from quiesce.internal.v1.peer_pb2 import BuildIndex
+from quiesce.limits import CLIENT_TIMEOUT_S
 from quiesce_core.base.durable_files import remove_tree
 from quiesce_core.base.waiting import retry, subscribe
 from quiesce_core.daemon.children import URGENT_NICE, ChildFailed, ChildProgram, run_child
@@ -36,7 +37,6 @@ SORTER = ChildProgram(
 # Without a retry limit, a sort that fills the disk would keep interrupting client writes.
 MAX_FAILED_SORTS = 3
 ERROR_BACKOFF_S = 1.0
-_PROPOSE_TIMEOUT_S = 10.0
 # The sorter is considered hung if it sends no report for this long.
 _SILENCE_S = 600.0
 _log = structlog.get_logger("indexes")
@@ -140,7 +140,7 @@ class IndexBuilder:
         """
         propose = partial(
             self._proposals.propose,
-            timeout_s=_PROPOSE_TIMEOUT_S,
+            timeout_s=CLIENT_TIMEOUT_S,
             frees_space=step.HasField("failure"),
             build_index=step,
         )

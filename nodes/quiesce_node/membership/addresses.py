@@ -16,8 +16,8 @@ from pathlib import Path
 import structlog
 
 from quiesce.addresses import format_members
-from quiesce.backoff import POLL_S
 from quiesce.client.connections import ConnectionPool
+from quiesce.durations import POLL_S, QUICK_TIMEOUT_S
 from quiesce.errors import DeadlineExceeded, InvalidConfiguration, NodeRemoved, OutcomeUnknown, QuiesceError
 from quiesce.internal.v1.peer_pb2 import Membership
 from quiesce.limits import NAME_LOOKUP_S
@@ -29,7 +29,6 @@ from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
 
 _log = structlog.get_logger("members")
-_PROPOSAL_TIMEOUT_S = 2.0
 # Retry slowly after a rejection, because every attempt will fail until an operator intervenes.
 _REFUSAL_PAUSE_S = 10.0
 Addresses = Mapping[int, str]
@@ -153,19 +152,19 @@ class AddressReconciler:
 
     async def _propose_initial_members(self, proposals: Proposer) -> None:
         nodes = [Membership.Node(node_id=node, address=address) for node, address in self.initial_members.items()]
-        await proposals.propose(timeout_s=_PROPOSAL_TIMEOUT_S, adopt_membership=Membership(nodes=nodes))
+        await proposals.propose(timeout_s=QUICK_TIMEOUT_S, adopt_membership=Membership(nodes=nodes))
         _log.info("initial members recorded", members=format_members(self.initial_members))
 
     async def _propose_new_addresses(self, proposals: Proposer) -> None:
         nodes = [Membership.Node(node_id=node, address=address) for node, address in self.new_addresses.items()]
-        await proposals.propose(timeout_s=_PROPOSAL_TIMEOUT_S, change_addresses=Membership(nodes=nodes))
+        await proposals.propose(timeout_s=QUICK_TIMEOUT_S, change_addresses=Membership(nodes=nodes))
 
     async def _request_address_changes(self, leader_address: str) -> None:
         """Ask the leader to change the addresses, because its own configuration may not contain them."""
         async with ConnectionPool(get_daemon_credentials(), cluster_id=self._identity.cluster_id) as connections:
             for node, address in self.new_addresses.items():
                 call = rpc.Node.ChangeNodeAddress(node_id=node, address=address)
-                await connections.call(leader_address, call, NAME_LOOKUP_S + _PROPOSAL_TIMEOUT_S)
+                await connections.call(leader_address, call, NAME_LOOKUP_S + QUICK_TIMEOUT_S)
 
     def _persist_configured_members(self, members: Addresses) -> None:
         if self._configured and members != self._identity.configured:

@@ -22,7 +22,7 @@ import structlog
 
 from quiesce import __version__
 from quiesce.addresses import format_members, to_client_address, to_internal_address
-from quiesce.backoff import FAST_POLL_S
+from quiesce.durations import FAST_POLL_S, QUICK_TIMEOUT_S, WARNING_INTERVAL_S
 from quiesce.errors import (
     DirectoryLost,
     DiskFailed,
@@ -38,7 +38,6 @@ from quiesce.errors import (
 from quiesce.internal.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce_core.base.durable_files import sync_directory
-from quiesce_core.base.waiting import WARNING_INTERVAL_S
 from quiesce_core.server.calls import Context
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.lineage import Lineage, generate_cluster_id
@@ -61,9 +60,6 @@ from quiesce_node.serving.calls import start_rejecting_server
 from quiesce_node.state.membership import MAX_VOTERS
 
 _log = structlog.get_logger("new cluster")
-_REQUEST_TIMEOUT_S = 2.0
-# How long in-flight calls may take to finish when the server stops.
-_GRACE_S = 0.5
 
 
 def check_bootstrap_config(config: NodeConfig) -> None:
@@ -204,7 +200,7 @@ async def agree_on_cluster_id(
         for task in (poll_task, stop_task, responder.failed):
             task.cancel()
         await asyncio.gather(poll_task, stop_task, return_exceptions=True)
-        await server.stop(_GRACE_S)
+        await server.stop()
 
 
 async def _poll_initial_members(identity: NodeIdentity, bootstrap: Bootstrap, require_within_s: float) -> None:
@@ -250,7 +246,7 @@ async def _send_bootstrap_request(identity: NodeIdentity, node: int) -> MeetResp
     request = MeetRequest(initial_member_ids=sorted(identity.members))
     try:
         return await call_peer(
-            node, address, PeerHello.METHOD_MEET, caller, request, MeetResponse, timeout_s=_REQUEST_TIMEOUT_S
+            node, address, PeerHello.METHOD_MEET, caller, request, MeetResponse, timeout_s=QUICK_TIMEOUT_S
         )
     except QuiesceError as error:
         return error

@@ -14,11 +14,11 @@ from quiesce.errors import (
 )
 from quiesce.limits import PEER_DOWN_S
 from quiesce.v1 import node_pb2
+from quiesce_core.base.leases import MAX_LEASE_MS
 from quiesce_node.raft import PeerProgress
 
 # A shorter lease could expire during an election, before its owner learns that it was granted.
 MIN_TTL_MS = 1_000
-MAX_TTL_MS = 24 * 3_600_000
 
 
 def check_ttl(ttl_ms: int) -> None:
@@ -27,8 +27,8 @@ def check_ttl(ttl_ms: int) -> None:
     Raises:
         InvalidRequest: the duration is too short or too long.
     """
-    if not MIN_TTL_MS <= ttl_ms <= MAX_TTL_MS:
-        raise InvalidRequest(detail=f"ttl_ms is {ttl_ms}, but must be between {MIN_TTL_MS} and {MAX_TTL_MS}")
+    if not MIN_TTL_MS <= ttl_ms <= MAX_LEASE_MS:
+        raise InvalidRequest(detail=f"ttl_ms is {ttl_ms}, but must be between {MIN_TTL_MS} and {MAX_LEASE_MS}")
 
 
 def check_can_drain(

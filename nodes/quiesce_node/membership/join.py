@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable
 import structlog
 
 from quiesce.addresses import format_members, parse_node_address, to_client_address
-from quiesce.backoff import POLL_S, SLOW_POLL_S
 from quiesce.client.connections import ConnectionPool
+from quiesce.durations import POLL_S, QUICK_TIMEOUT_S, SLOW_POLL_S, WARNING_INTERVAL_S
 from quiesce.errors import (
     DirectoryLost,
     InvalidConfiguration,
@@ -27,7 +27,7 @@ from quiesce.errors import (
 from quiesce.limits import NAME_LOOKUP_S
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1 import node_pb2
-from quiesce_core.base.waiting import WARNING_INTERVAL_S, poll_until, subscribe
+from quiesce_core.base.waiting import poll_until, subscribe
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
@@ -37,7 +37,6 @@ from quiesce_node.levels import check_level_supported
 from quiesce_node.raft import initialise_log
 from quiesce_node.state import ReplicatedState, membership
 
-_REQUEST_TIMEOUT_S = 2.0
 _log = structlog.get_logger("join")
 
 
@@ -197,7 +196,7 @@ async def fetch_member_lists(
 
     A caller that polls need not wait for a slow DNS lookup, because the lookup continues until the next round.
     """
-    timeout_s = _REQUEST_TIMEOUT_S if is_polling else NAME_LOOKUP_S + _REQUEST_TIMEOUT_S
+    timeout_s = QUICK_TIMEOUT_S if is_polling else NAME_LOOKUP_S + QUICK_TIMEOUT_S
 
     async def fetch_member_list(address: str) -> node_pb2.MemberList | QuiesceError:
         try:

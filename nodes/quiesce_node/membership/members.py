@@ -15,7 +15,7 @@ import structlog
 
 from quiesce import __version__
 from quiesce.addresses import split_address, to_client_address, to_internal_address
-from quiesce.backoff import FAST_POLL_S, POLL_S
+from quiesce.durations import FAST_POLL_S, POLL_S, PROBE_TIMEOUT_S
 from quiesce.errors import ClusterDegraded, InvalidRequest, MembershipChangeRefused, QuiesceError
 from quiesce.internal.v1.peer_pb2 import Command, Membership, MembershipChange
 from quiesce.v1 import node_pb2
@@ -37,7 +37,6 @@ from quiesce_node.serving.leadership import NodeLeadership
 from quiesce_node.serving.proposals import Proposer, raise_on_failure
 from quiesce_node.state import ReplicatedState, membership
 
-_TIMEOUT_S = 1.0
 _log = structlog.get_logger("members")
 
 
@@ -284,7 +283,7 @@ class ClusterMembers:
 
     async def _raise_level(self, level: node_pb2.ClusterLevel) -> None:
         try:
-            await self._proposals.propose(timeout_s=_TIMEOUT_S, raise_level=level)
+            await self._proposals.propose(timeout_s=PROBE_TIMEOUT_S, raise_level=level)
             _log.info("raised the cluster level", to=level.level)
         except QuiesceError as error:
             _log.info("could not raise the cluster level yet", error=str(error))
@@ -385,7 +384,7 @@ class ClusterMembers:
         raise self._consensus.build_not_leader_error()
 
     async def _retry_check(self, check: Callable[[Mapping[int, PeerProgress], bool], None]) -> None:
-        """Retry a membership check until it passes, for up to _TIMEOUT_S. If it never does, raise its last error.
+        """Retry a membership check until it passes, for up to PROBE_TIMEOUT_S. If it never does, raise its last error.
 
         The check only sees a node as active if the node has sent a message since this call began. Normally a dead
         node appears active for up to an election timeout, which is too stale for an irreversible change. Retrying
@@ -396,7 +395,7 @@ class ClusterMembers:
                 MembershipChangeRefused to fail.
         """
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + _TIMEOUT_S
+        deadline = loop.time() + PROBE_TIMEOUT_S
         start_tick = self._consensus.get_status().tick
         is_last_attempt = False
 

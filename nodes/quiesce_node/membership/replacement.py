@@ -21,8 +21,8 @@ from typing import NoReturn
 import structlog
 
 from quiesce.addresses import is_same_or_successor, to_client_address
-from quiesce.backoff import POLL_S
 from quiesce.client.connections import ConnectionPool
+from quiesce.durations import POLL_S, STOP_TIMEOUT_S
 from quiesce.errors import (
     AwaitingReplacement,
     AwaitingRestore,
@@ -48,8 +48,6 @@ from quiesce_node.serving.calls import start_rejecting_server
 # later start tries the data again, for example after an operator has mounted the right disk.
 _CAUSE_VARIABLE = "QUIESCE_REPLACEMENT_CAUSE"
 _CAUSES = (DamagedStore, DamagedLog, LogRolledBack, WritesLost, DirectoryLost)
-_GRACE_S = 0.5
-_RESTART_TIMEOUT_S = 10.0
 _log = structlog.get_logger("replacement")
 
 
@@ -92,7 +90,7 @@ def restart_after_fatal_error(config: NodeConfig, loop: asyncio.AbstractEventLoo
     if threading.current_thread() is threading.main_thread():
         restart_to_await_replacement(error)
     loop.call_soon_threadsafe(restart_to_await_replacement, error)
-    time.sleep(_RESTART_TIMEOUT_S)
+    time.sleep(STOP_TIMEOUT_S)
 
 
 def take_replacement_cause() -> QuiesceError | None:
@@ -121,7 +119,7 @@ async def serve_until_replaced(config: NodeConfig, data: DataDirectory, server: 
     try:
         identity = await wait_for_successor(config, may_restore=isinstance(cause, DirectoryLost))
     finally:
-        await server.stop(_GRACE_S)
+        await server.stop()
     if identity is None:
         return
     if (old_data := data.set_aside_contents(identity.node_id)) is not None:

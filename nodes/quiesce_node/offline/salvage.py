@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 
 from quiesce.addresses import to_client_address
 from quiesce.client.connections import ConnectionPool
+from quiesce.durations import QUICK_TIMEOUT_S
 from quiesce.errors import ClusterAlive, DamagedLog, QuiesceError, WritesLost, build_disk_error
 from quiesce.internal.v1.peer_pb2 import LogEntry, Membership
 from quiesce.rpc import methods_pb2 as rpc
@@ -48,7 +49,6 @@ _BATCH_ENTRIES = 1_000
 _REPORT_EVERY = 10_000
 # The log is replayed under an id that no node uses, so that leases in the log do not cause checkpoints to be created.
 _UNUSED_NODE_ID = 0
-_STATUS_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -300,6 +300,6 @@ async def _fetch_status(cluster_id: str, address: str) -> NodeStatus | QuiesceEr
         # This is outside the `try`, because PlainTextRefused does not prove that the node is down. It must abort.
         connections.get_connection(address)
         try:
-            return await connections.call(address, rpc.Node.GetStatus(), _STATUS_TIMEOUT_S)
+            return await connections.call(address, rpc.Node.GetStatus(), QUICK_TIMEOUT_S)
         except QuiesceError as error:
             return error

@@ -17,6 +17,7 @@ from typing import NamedTuple, Protocol
 import structlog
 from msgspec import Struct
 
+from quiesce.durations import STOP_TIMEOUT_S
 from quiesce.errors import DamagedStore
 from quiesce.internal.v1.peer_pb2 import Membership, Outcome, TermHistory
 from quiesce_node.raft.timing import OperationTimer
@@ -97,7 +98,6 @@ OnMembership = Callable[[int, Membership | None, Outcomes], None]
 _NEVER = 1 << 64
 # Queued batches are merged up to this size, because the fixed cost of a store write outweighs its cost per byte.
 MERGED_BYTES = 1 << 20
-_STOP_TIMEOUT_S = 10.0
 _log = structlog.get_logger("raft")
 
 
@@ -172,7 +172,7 @@ class Applier:
         """Apply everything that was submitted, then stop the thread. Gives up after a timeout if the store hangs."""
         self._queue.put(None)
         if self._thread is not None:
-            self._thread.join(_STOP_TIMEOUT_S)
+            self._thread.join(STOP_TIMEOUT_S)
 
     def can_accept_entries(self) -> bool:
         """Return whether more entries may be submitted. If not, `wake` is called as soon as they may."""

@@ -18,6 +18,7 @@ from typing import NamedTuple, TypeVar
 
 import structlog
 
+from quiesce.durations import RETRY_LATER_MS
 from quiesce.errors import (
     DamagedStore,
     DiskFailed,
@@ -38,7 +39,6 @@ from quiesce_node.raft.options import DEFAULT_CHECKPOINT_RATE, ConsensusOptions,
 _log = structlog.get_logger(__name__)
 _BUSY = "it is busy with another state transfer"
 _SPACE_CHECK_TTL_S = 300.0
-_RETRY_MS = 1000
 WATCH_INTERVAL_S = 1.0
 # The weight of the last interval in the average rate, which therefore covers about ten intervals.
 _RATE_WEIGHT = 0.1
@@ -234,7 +234,7 @@ class CheckpointReceiver:
         finally:
             receiving.cancel()
         if self._receiving is not receiving or receiving.cancelled():
-            raise NodeOverloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
+            raise NodeOverloaded(node_id=self._node_id, detail=_BUSY, retry_ms=RETRY_LATER_MS)
         self._receiving = None
         try:
             receiving.result()
@@ -271,7 +271,7 @@ class CheckpointReceiver:
 
     def _check_not_installing(self) -> None:
         if self._installing is not None:
-            raise NodeOverloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
+            raise NodeOverloaded(node_id=self._node_id, detail=_BUSY, retry_ms=RETRY_LATER_MS)
 
     def _cancel_receiving(self) -> None:
         """Cancel the running attempt. Its work on the checkpoint thread still runs before any new work."""

@@ -31,6 +31,7 @@ from typing import TypeVar, cast
 
 import structlog
 
+from quiesce.durations import RETRY_SOON_MS
 from quiesce.errors import (
     BatchTooLarge,
     DeadlineExceeded,
@@ -72,7 +73,6 @@ from quiesce_node.raft.transport import PeerHandlers
 _log = structlog.get_logger(__name__)
 Result = TypeVar("Result")
 _PROPOSAL_ID_MODULUS = 1 << 64
-_RETRY_MS = 100
 # An entry that is too large for a message would block every follower forever.
 _MAX_COMMAND_BYTES = MESSAGE_BYTES - 2 * MEBIBYTE
 # Uniquely identifies a read barrier: node id, a random number chosen at startup, and a counter.
@@ -138,7 +138,7 @@ class Consensus:
         self.proposal_bytes = Pool(
             "proposal_bytes",
             self._options.waiting_bytes,
-            lambda _, detail: NodeOverloaded(node_id=node_id, detail=detail, retry_ms=_RETRY_MS),
+            lambda _, detail: NodeOverloaded(node_id=node_id, detail=detail, retry_ms=RETRY_SOON_MS),
         )
         self._min_command_bytes = self._options.waiting_bytes // self._options.waiting_proposals
         # Pool slots whose callers timed out or were cancelled, each with `_enqueued_commands` at that moment.
@@ -504,7 +504,7 @@ class Consensus:
             raise NoLeader
         if len(self._readers) >= self._options.waiting_readers:
             raise NodeOverloaded(
-                node_id=self.node_id, detail=f"{len(self._readers)} reads are waiting", retry_ms=_RETRY_MS
+                node_id=self.node_id, detail=f"{len(self._readers)} reads are waiting", retry_ms=RETRY_SOON_MS
             )
 
         reader: asyncio.Future[int] = self._loop.create_future()

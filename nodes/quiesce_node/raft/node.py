@@ -22,6 +22,7 @@ from typing import NamedTuple, cast
 import structlog
 from msgspec.structs import replace
 
+from quiesce.durations import STOP_TIMEOUT_S
 from quiesce.errors import MembershipChanging, NodeOverloaded, OutcomeUnknown, QuiesceError
 from quiesce.internal.v1.peer_pb2 import Membership, ReplicaReport
 from quiesce.limits import MEBIBYTE
@@ -784,7 +785,6 @@ class AppendedProposals:
 
 # The maximum number of events per batch, so that ticks are not delayed.
 _MAX_EVENTS = 4096
-_STOP_TIMEOUT_S = 10.0
 # A healthy node copies and syncs entries at least this fast, even on a busy machine.
 _MIN_ENTRY_BYTES_PER_S = 4 * MEBIBYTE
 
@@ -815,7 +815,7 @@ class RaftThread:
         self._stopping = True
         self.wake()
         if self._thread is not None:
-            self._thread.join(_STOP_TIMEOUT_S)
+            self._thread.join(STOP_TIMEOUT_S)
 
     def wake(self) -> None:
         """Make the node run once, even without an event. Any thread may call it."""

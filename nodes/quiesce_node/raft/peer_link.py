@@ -16,6 +16,7 @@ from typing import NoReturn
 import structlog
 
 from quiesce.addresses import to_internal_address
+from quiesce.durations import FAST_POLL_S, SLOW_POLL_S, WARNING_INTERVAL_S, choose_pause_s
 from quiesce.errors import NodeRemoved, QuiesceError
 from quiesce.internal.v1.peer_pb2 import PeerHello, RaftBatch, ReplicaReport
 from quiesce.limits import MEBIBYTE, PEER_DOWN_S
@@ -29,10 +30,6 @@ _BATCH_BYTES = MEBIBYTE
 _MAX_SMALL_MESSAGE_BYTES = 4 << 10
 # The first bytes of an encoded eraftpb.Message of type MsgHeartbeat, and of type MsgHeartbeatResponse.
 _HEARTBEAT_MESSAGES = (b"\x08\x08", b"\x08\x09")
-_MIN_BACKOFF_S = 0.1
-_MAX_BACKOFF_S = 1.0
-# A warning is logged after this long without a working connection.
-_WARN_AFTER_S = 10.0
 
 
 def needs_append_connection(message: bytes) -> bool:
@@ -263,14 +260,14 @@ class _Backoff:
         self._peer_id = peer_id
         self._warning = warning
         self._clock = asyncio.get_running_loop().time
-        self._delay_s = _MIN_BACKOFF_S
+        self._pauses = 0
         self._connected_at: float | None = None
         self._healthy_at = self._clock()
         self._has_warned = False
 
     def record_connection(self) -> None:
         self._connected_at = self._clock()
-        self._delay_s = _MIN_BACKOFF_S
+        self._pauses = 0
 
     def record_failure(self, error: Exception) -> None:
         if not isinstance(error, QuiesceError):
@@ -278,14 +275,15 @@ class _Backoff:
         _log.debug("peer lost", peer=self._peer_id, error=str(error))
         now = self._clock()
         # A connection that failed soon does not end an outage.
-        if self._connected_at is not None and now - self._connected_at > _WARN_AFTER_S:
+        if self._connected_at is not None and now - self._connected_at > WARNING_INTERVAL_S:
             self._healthy_at = now
             self._has_warned = False
-        elif now - self._healthy_at > _WARN_AFTER_S and not self._has_warned:
+        elif now - self._healthy_at > WARNING_INTERVAL_S and not self._has_warned:
             self._has_warned = True
             _log.warning(self._warning, peer=self._peer_id, error=str(error))
         self._connected_at = None
 
     async def sleep(self) -> None:
-        await asyncio.sleep(self._delay_s)
-        self._delay_s = min(2 * self._delay_s, _MAX_BACKOFF_S)
+        # A peer may accept a connection and then refuse it, so the pauses have a minimum.
+        await asyncio.sleep(FAST_POLL_S + choose_pause_s(self._pauses, SLOW_POLL_S))
+        self._pauses += 1

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import structlog
 
 from quiesce.addresses import to_client_address, to_internal_address
-from quiesce.backoff import SLOW_POLL_S
+from quiesce.durations import LOCAL_POLL_S, NODE_STATUS_TIMEOUT_S, SLOW_POLL_S
 from quiesce.errors import InvalidRequest, NodeRemoved, QuiesceError, WrongCluster
 from quiesce.internal.v1.peer_pb2 import (
     GetAcknowledgedRequest,
@@ -45,9 +45,6 @@ _log = structlog.get_logger(__name__)
 REMOVED_LINK_GRACE_S = 10.0
 # Maximum number of links to nodes that are not known as members. The oldest is closed first.
 _MAX_NON_MEMBERS = 8
-# The timeout for asking a leader what this node has acknowledged.
-_QUERY_TIMEOUT_S = 5.0
-_BACKPRESSURE_POLL_S = 0.005
 
 
 class DiskState(NamedTuple):
@@ -319,7 +316,7 @@ class Peers:
             self.hello,
             GetAcknowledgedRequest(),
             GetAcknowledgedResponse,
-            timeout_s=_QUERY_TIMEOUT_S,
+            timeout_s=NODE_STATUS_TIMEOUT_S,
         )
 
     def _open_missing_links(self) -> None:
@@ -495,7 +492,7 @@ class PeerService:
         self._thread.inbox.put(event)
         while self._received_bytes - self._thread.peer_bytes_dequeued > max_bytes:  # noqa: ASYNC110
             # Poll, because the limit is rarely reached: a notification from the Raft thread would cost more.
-            await asyncio.sleep(_BACKPRESSURE_POLL_S)
+            await asyncio.sleep(LOCAL_POLL_S)
 
     async def _receive_offer(self, call: IncomingCall) -> ReceivedState:
         """Return the parts of the offered checkpoint that this node has already received."""

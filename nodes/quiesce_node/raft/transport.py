@@ -23,7 +23,7 @@ import structlog
 from google.protobuf.message import DecodeError, Message
 
 from quiesce.addresses import is_same_or_successor, join_address, split_address
-from quiesce.backoff import POLL_S
+from quiesce.durations import POLL_S
 from quiesce.errors import (
     DeadlineExceeded,
     InvalidRequest,

@@ -16,7 +16,7 @@ from functools import partial
 
 import structlog
 
-from quiesce.backoff import POLL_S, SLOW_POLL_S
+from quiesce.durations import ELECTION_WAIT_S, POLL_S, SLOW_POLL_S
 from quiesce.errors import NotTied, QuiesceError, StateTransferRefused
 from quiesce.internal.v1.checkpoints_pb2 import RecordVerificationRequest
 from quiesce.internal.v1.peer_pb2 import Command, CompareReplicas, ReplicaReport
@@ -36,7 +36,6 @@ from quiesce_node.state.divergence import list_diverged_members
 COMPARISON_INTERVAL_S = 60.0
 _MAX_LOG_SCRUB_INTERVAL_S = 600.0
 _OLD_STORE_POLL_INTERVAL_S = 5.0
-_PROPOSAL_TIMEOUT_S = 5.0
 _OUTVOTED = "its rolling checksums differ from the majority"
 _OVERRULED = "it was in a tie, and an operator named another node as correct"
 _FAILED_VERIFICATION = "a verification found that it differs from the majority"
@@ -256,7 +255,7 @@ class ReplicaMonitor:
                     continue
                 comparison = Command(compare_replicas=CompareReplicas())
                 try:
-                    await self.consensus.propose(comparison, timeout_s=_PROPOSAL_TIMEOUT_S)
+                    await self.consensus.propose(comparison, timeout_s=ELECTION_WAIT_S)
                     due_at_s = time.monotonic() + COMPARISON_INTERVAL_S
                 except QuiesceError as error:
                     _log.info("could not compare the replicas", error=error.message())

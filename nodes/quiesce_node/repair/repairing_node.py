@@ -15,7 +15,7 @@ from typing import NoReturn
 
 import structlog
 
-from quiesce.backoff import FAST_POLL_S
+from quiesce.durations import FAST_POLL_S
 from quiesce.errors import DamagedStore, NodeRemoved, NodeRepairing, QuiesceError
 from quiesce.internal.v1.peer_pb2 import ReplicaReport, TermHistory
 from quiesce.text import format_size
@@ -34,7 +34,6 @@ from quiesce_node.store.store import StoreFileSystem, replace_damaged_store
 from quiesce_node.store.verification import verify_store_file
 from quiesce_node.worker.trimming import trim_checkpoint
 
-_STOP_GRACE_S = 0.5
 _log = structlog.get_logger("repair")
 
 
@@ -146,7 +145,7 @@ class RepairingNode:
                 with report_ready_to_systemd(self._consensus.await_progress):
                     await self._wait_for_store(stop)
             finally:
-                await server.stop(_STOP_GRACE_S)
+                await server.stop()
                 await peer_server.stop()
         finally:
             await self._consensus.stop()

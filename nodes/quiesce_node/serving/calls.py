@@ -18,6 +18,7 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from quiesce.client.connections import CLUSTER_ID_KEY
+from quiesce.durations import RETRY_SOON_MS
 from quiesce.errors import DamagedStore, DiskFailed, NodeOverloaded, NoLeader, OutOfService, QuiesceError, WrongCluster
 from quiesce_core.server.calls import Context, get_remaining_timeout_s
 from quiesce_core.server.server import RpcServer
@@ -29,7 +30,6 @@ NODE = "quiesce.v1.Node"
 RECORDS = "quiesce.v1.Records"
 # The gRPC health status of these services shows whether the node is serving clients.
 CLIENT_SERVICES = (RECORDS, "quiesce.v1.Databases")
-_RETRY_MS = 100
 # A scan or view is considered long-running after this time. Backups prefer to drain a node that has none.
 _LONG_READ_S = 0.2
 
@@ -140,7 +140,7 @@ class ClientCalls:
         return self.admission.create_pool(
             name,
             capacity,
-            lambda _, detail: NodeOverloaded(node_id=self._node_id, detail=detail, retry_ms=_RETRY_MS),
+            lambda _, detail: NodeOverloaded(node_id=self._node_id, detail=detail, retry_ms=RETRY_SOON_MS),
         )
 
     def build_not_serving_error(self, reason: str = "") -> QuiesceError:

@@ -16,7 +16,7 @@ from typing import Literal
 
 import structlog
 
-from quiesce.backoff import FAST_POLL_S, POLL_S
+from quiesce.durations import FAST_POLL_S, POLL_S, QUICK_TIMEOUT_S
 from quiesce.errors import QuiesceError
 from quiesce.internal.v1 import peer_pb2
 from quiesce.v1.node_pb2 import ReleaseLeaseRequest
@@ -46,7 +46,6 @@ from quiesce_node.store.metadata import NO_LEASES
 
 _ADVANCE_S = 1.0
 _MIN_ADVANCE_S = 0.02
-_CONSENSUS_TIMEOUT_S = 2.0
 # A placeholder lease epoch, used while this node is drained because it has diverged.
 _DIVERGED_EPOCH = -1
 _DIVERGED_REASON = "it has diverged from the other replicas: see `quiesce status`"
@@ -245,7 +244,7 @@ class ServingControl:
 
     async def _catch_up(self, attempt: int) -> None:
         """Wait until no obstacle remains and a read barrier succeeds, then report `CaughtUp` to the gate."""
-        pass_barrier = partial(self._consensus.await_read_barrier, timeout_s=_CONSENSUS_TIMEOUT_S)
+        pass_barrier = partial(self._consensus.await_read_barrier, timeout_s=QUICK_TIMEOUT_S)
         with subscribe(self._obstacles_changed) as changes:
             while True:
                 if any(self._obstacles.values()):
@@ -277,7 +276,7 @@ class ServingControl:
 
     async def _advance_log_time(self) -> None:
         try:
-            await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, advance_clock=peer_pb2.AdvanceClock())
+            await self._proposals.propose(timeout_s=QUICK_TIMEOUT_S, advance_clock=peer_pb2.AdvanceClock())
             await self._end_backup_drain_if_degraded()
         except QuiesceError as error:
             _log.info("could not update the leases", error=str(error))
@@ -291,7 +290,7 @@ class ServingControl:
         if unready := self.readiness.find_unready_members() & other_voters:
             _log.warning("ending the drain for a backup, because other nodes are not ready", nodes=sorted(unready))
             release = ReleaseLeaseRequest(epoch=lease.epoch)
-            await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, release_lease=release)
+            await self._proposals.propose(timeout_s=QUICK_TIMEOUT_S, release_lease=release)
 
     def _compute_next_advance_delay_s(self) -> float:
         """Return the seconds until the next advance, shortened if necessary so that a lease expires on time."""
@@ -307,6 +306,6 @@ class ServingControl:
             while True:
                 while self._drain is None:
                     await changes.wait()
-                await self._leadership.step_down(_CONSENSUS_TIMEOUT_S)
+                await self._leadership.step_down(QUICK_TIMEOUT_S)
                 # Pause, because `step_down` returns at once if no other node can take over.
                 await asyncio.sleep(POLL_S)

@@ -17,6 +17,7 @@ from typing import TypeVar
 from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily
 
+from quiesce.durations import RETRY_LATER_MS
 from quiesce.errors import DeadlineExceeded, ServerOverloaded, UserThrottled
 from quiesce.limits import APPLY_DELAY_S, MEBIBYTE
 
@@ -36,7 +37,6 @@ _CONTENTION_S = 10.0
 MAX_OUTCOME_WAIT_S = 600.0
 # The maximum total size of one user's delayed proposals, which the Raft log's limits do not cover yet.
 _MAX_WAITING_BYTES = 16 * MEBIBYTE
-_RETRY_MS = 500
 
 
 @dataclass(slots=True)
@@ -224,7 +224,7 @@ class ProposalPacer:
 
 def _count_and_build_refusal(account: _ApplyAccount) -> ServerOverloaded:
     account.refusals += 1
-    return UserThrottled(retry_ms=_RETRY_MS)
+    return UserThrottled(retry_ms=RETRY_LATER_MS)
 
 
 async def wait_for_proposal(proposal: asyncio.Future[Result], timeout_s: float) -> None:

@@ -20,7 +20,7 @@ from quiesce.records.changes import ChangePosition, derive_statement_id
 from quiesce.v1.changes_pb2 import AccountChange, Change, LogEvent
 from quiesce.v1.databases_pb2 import Database
 from quiesce_core._native import encode_change
-from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
+from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS, MAX_LOG_TIME_MS
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.schema.write_budget import WriteBudget
@@ -31,7 +31,6 @@ from quiesce_node.store import keys
 from quiesce_node.store.change_log import CHANGE_KEY, KEYS_END, ChangeKey, ChangeLogState, get_key_after
 from quiesce_node.store.engine import CHANGES, META, RECORDS
 
-_MAX_TIME_MS = (1 << 63) - 1
 # The maximum encoding overhead of a `KeyOwnerChange`, in addition to the length of the stored key.
 _KEY_OWNER_BYTES = 24
 
@@ -115,7 +114,7 @@ def _trim_changes(working: WorkingState, request: TrimChanges) -> None:
 
 def _get_calendar_ms(command: Command) -> int:
     """Return when a command was proposed, in Unix milliseconds, according to the clocks of a majority of the nodes."""
-    return min(max(command.time_ms - command.clock_lead_ms, 0), _MAX_TIME_MS)
+    return min(max(command.time_ms - command.clock_lead_ms, 0), MAX_LOG_TIME_MS)
 
 
 def advance_time(working: WorkingState, command: Command, log_index: int, number: int) -> None:

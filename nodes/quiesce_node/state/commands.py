@@ -45,6 +45,7 @@ from quiesce.limits import USERS
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel
 from quiesce.v1.records_pb2 import WriteRequest
+from quiesce_core.base.log_time import MAX_LOG_TIME_MS
 from quiesce_core.schema.accounts import is_administrator
 from quiesce_core.schema.write_budget import WriteBudget, price_repeated_outcome
 from quiesce_node import levels
@@ -54,7 +55,6 @@ from quiesce_node.state.working import WorkingState, WriteSet
 from quiesce_node.state.writes.applier import apply_write_request
 from quiesce_node.store.engine import INDEXES
 
-_MAX_LOG_TIME_MS = (1 << 63) - 1
 # Error fields are truncated, because requests can contain arbitrarily long names and sessions store the outcomes.
 _MAX_ERROR_FIELD_LENGTH = 2_000
 # Exceptions that indicate a bug, and that a given input triggers on every replica alike (docs/decisions/0005).
@@ -462,7 +462,7 @@ def _apply_membership_command(working: WorkingState, command: Command, kind: str
 def _advance_log_time(working: WorkingState, time_ms: int) -> None:
     """Move the log time forward to `time_ms`, and expire the leases and any idle sessions that are due."""
     state = working.state
-    now_ms = min(time_ms, _MAX_LOG_TIME_MS)
+    now_ms = min(time_ms, MAX_LOG_TIME_MS)
     if now_ms <= state.log_time_ms:
         return
     working.set_log_time(now_ms)

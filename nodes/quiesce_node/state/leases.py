@@ -18,9 +18,8 @@ from quiesce.errors import InvalidRequest, LeaseInUse, LeaseLost
 from quiesce.internal.v1.checkpoints_pb2 import AcquireBackupLeaseRequest, RenewBackupLeaseRequest
 from quiesce.text import format_exact_duration, format_time
 from quiesce.v1.node_pb2 import AcquireLeaseRequest, RenewLeaseRequest, ReplicaLease
+from quiesce_core.base.leases import MAX_LEASE_MS
 from quiesce_node.store.metadata import Leases
-
-MAX_TTL_MS = 24 * 3_600_000
 
 
 def grant_maintenance_lease(leases: Leases, request: AcquireLeaseRequest, *, epoch: int, now_ms: int) -> Leases:
@@ -140,7 +139,7 @@ def _has_epoch(lease: ReplicaLease | None, epoch: int) -> bool:
 
 
 def _validate_ttl(ttl_ms: int) -> int:
-    if not 0 < ttl_ms <= MAX_TTL_MS:
+    if not 0 < ttl_ms <= MAX_LEASE_MS:
         duration = format_exact_duration(ttl_ms)
         raise InvalidRequest(detail=f"the lease duration must be between 1 ms and one day, not {duration}")
     return ttl_ms

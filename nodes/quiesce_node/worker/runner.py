@@ -20,7 +20,7 @@ from typing import Any
 import structlog
 
 from quiesce import __version__
-from quiesce.backoff import SLOW_POLL_S
+from quiesce.durations import SLOW_POLL_S
 from quiesce.errors import (
     DamagedStore,
     InvalidRequest,

@@ -101,7 +101,6 @@ class Plan:
             "outage_s": OUTAGE_LIMIT_S,
             "short_outage_s": CALL_OUTAGE_LIMIT_S,
             "silence_s": self.silence_s,
-            "first_pause_s": 0.05,
             "max_pause_s": 0.5,
             "min_bytes_per_s": self.data_bytes / SLOWEST_TRANSFER_S,
             "in_flight_s": 2 * SILENCE_S,

@@ -25,7 +25,7 @@ def no_power_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def fast_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    set_store_timeouts(monkeypatch, outage_s=1, first_pause_s=0.001, max_pause_s=0.2)
+    set_store_timeouts(monkeypatch, outage_s=1, max_pause_s=0.2)
 
 
 @pytest.fixture

@@ -34,6 +34,7 @@ from quiesce.addresses import (
     to_internal_address,
 )
 from quiesce.caching import cache_once
+from quiesce.durations import QUICK_TIMEOUT_S
 from quiesce.errors import (
     AddressInUse,
     AddressNotLocal,
@@ -65,7 +66,6 @@ from quiesce_core.server.signed_tokens import sign_token, verify_token
 from quiesce_node.config import parse_node_config
 from quiesce_node.data_directory import IDENTITY_FILE, REPLACED_DIRECTORY
 
-_CONNECT_TIMEOUT_S = 2.0
 # Each write waits for an fsync on a majority of the nodes.
 _SLOW_FSYNC_S = 0.02
 _FSYNC_SAMPLES = 20
@@ -242,7 +242,7 @@ def check_connections(daemon: HostedDaemon) -> Iterator[Problem]:
 def _try_connect(address: str) -> OSError | None:
     host, port = split_address(address)
     try:
-        socket.create_connection((host, port), _CONNECT_TIMEOUT_S).close()
+        socket.create_connection((host, port), QUICK_TIMEOUT_S).close()
     except OSError as error:
         return error
     return None
@@ -442,7 +442,7 @@ def _check_certificate(daemon: HostedDaemon, directory: Path) -> Iterator[Proble
         yield make_warning(f"{path} expires at {format_time(expiry.certificate_expires_ms)}", remedy)
 
     peers = sorted({to_client_address(address) for address in daemon.peer_addresses})
-    for address, rejection in asyncio.run(find_rejecting_nodes(certificate, peers, _CONNECT_TIMEOUT_S)).items():
+    for address, rejection in asyncio.run(find_rejecting_nodes(certificate, peers, QUICK_TIMEOUT_S)).items():
         text = f"The certificates of {daemon.name} and {address} do not work together: {rejection.fields['detail']}"
         yield make_error(text, _COMMON_AUTHORITY_REMEDY)
 

@@ -29,6 +29,7 @@ import click
 from quiesce.client import AsyncCoordinator
 from quiesce.contexts import read_contexts
 from quiesce.errors import FileUnusable, QuiesceError
+from quiesce.limits import CLIENT_TIMEOUT_S
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms, format_rfc3339, format_size
 from quiesce.v1.jobs_pb2 import Job
@@ -43,7 +44,6 @@ from quiesce_core.base.durable_files import write_user_file
 # Longer parts are truncated. Logs keep their end, and all other parts keep their beginning.
 MAX_TEXT_BYTES = 4 << 20
 MAX_BUNDLE_BYTES = 32 << 20
-_METRICS_TIMEOUT_S = 5.0
 _JOURNAL_TIMEOUT_S = 20.0
 _SYSTEMD_UNITS = ("quiesce-node", "quiesce-coordinator")
 _HOST_FILES = ("/etc/os-release", "/proc/loadavg", "/proc/meminfo", "/proc/pressure/io", "/proc/self/mountinfo")
@@ -214,7 +214,7 @@ def _collect_host_info() -> str:
 
 
 def _fetch_metrics(address: str) -> str:
-    with urllib.request.urlopen(f"http://{address}/metrics", timeout=_METRICS_TIMEOUT_S) as response:
+    with urllib.request.urlopen(f"http://{address}/metrics", timeout=CLIENT_TIMEOUT_S) as response:
         return str(response.read(MAX_TEXT_BYTES).decode())
 
 

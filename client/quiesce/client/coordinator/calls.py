@@ -17,10 +17,10 @@ from random import Random
 from typing import Any, BinaryIO, TypeVar
 
 from quiesce import clocks
-from quiesce.backoff import POLL_S
 from quiesce.client.connections import ConnectionPool, build_selector
 from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_server_lost
 from quiesce.client.watchdog import HEALTH_CHECK, Watchdog
+from quiesce.durations import OUTAGE_REPORT_INTERVAL_S, POLL_S
 from quiesce.errors import (
     CoordinatorNotLeader,
     DeadlineExceeded,
@@ -43,7 +43,6 @@ from quiesce.text import format_duration
 ModelT = TypeVar("ModelT", bound=Model[Any])
 _log = logging.getLogger(__name__)
 
-_OUTAGE_REPORT_INTERVAL_S = 30.0
 _CHUNK_BYTES = 1 << 20
 # These errors suggest that another coordinator may now be the leader.
 COORDINATOR_LOST = (CoordinatorNotLeader, JobTakenOver, Unavailable, DeadlineExceeded)
@@ -61,7 +60,7 @@ class _RepositoryOutage:
         now_s = clocks.monotonic()
         if now_s >= self._deadline_s:
             return False
-        if now_s - self._reported_s >= _OUTAGE_REPORT_INTERVAL_S:
+        if now_s - self._reported_s >= OUTAGE_REPORT_INTERVAL_S:
             self._reported_s = now_s
             _log.warning("%s Retrying for another %s.", error.message(), format_duration(self._deadline_s - now_s))
         await asyncio.sleep(POLL_S)

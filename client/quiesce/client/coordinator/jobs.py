@@ -9,10 +9,10 @@ import uuid
 from collections.abc import AsyncGenerator, AsyncIterator
 
 from quiesce import clocks, models
-from quiesce.backoff import POLL_S
 from quiesce.client.calls import fetch_pages
 from quiesce.client.coordinator.calls import COORDINATOR_LOST, ServiceClient
 from quiesce.client.retries import is_unanswered
+from quiesce.durations import POLL_S
 from quiesce.errors import InvalidRequest, JobStillRunning, QuiesceError, wrap_errors_after_change
 from quiesce.records import arguments
 from quiesce.records.arguments import Duration

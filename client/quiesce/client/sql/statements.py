@@ -26,6 +26,7 @@ from quiesce.client.results import WriteResult
 from quiesce.client.sql.options import DEFAULT_OPTIONS, StatementOptions
 from quiesce.client.sql.single_reads import KnownDefinition, SingleRead
 from quiesce.client.sql.views import NodeView
+from quiesce.durations import CANCEL_GRACE_S
 from quiesce.errors import (
     ClusterReplaced,
     DatabaseReplaced,
@@ -54,8 +55,6 @@ _RANGE_REQUEST_BYTES = 512 << 10
 # The worker thread delivers rows in batches. A batch is complete after _STEP_ROWS rows or _STEP_S seconds.
 _STEP_ROWS = 250
 _STEP_S = 0.01
-# A cancelled statement stops at its next read. If it is busy computing instead, it is interrupted after this time.
-_CANCEL_GRACE_S = 1.0
 Result = TypeVar("Result")
 
 
@@ -218,7 +217,8 @@ class StatementThread:
                 self._cancelled = True
                 if self._running is not None:
                     self._running.cancel()
-            self._loop.call_later(_CANCEL_GRACE_S, self._interrupt_step)
+            # A cancelled statement stops at its next read. If it is busy computing instead, interrupt it.
+            self._loop.call_later(CANCEL_GRACE_S, self._interrupt_step)
             if self.has_sent_change:
                 for note in await self._fetch_notes_of_cancelled_step():
                     cancellation.add_note(note)
@@ -229,7 +229,7 @@ class StatementThread:
         stopped = asyncio.Event()
         self.call_when_idle(stopped.set)
         with suppress(TimeoutError):
-            async with asyncio.timeout(_CANCEL_GRACE_S):
+            async with asyncio.timeout(CANCEL_GRACE_S):
                 await stopped.wait()
         step = self._last_step
         error = step.exception() if step is not None and step.done() and not step.cancelled() else None

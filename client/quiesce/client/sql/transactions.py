@@ -16,7 +16,6 @@ from dataclasses import replace
 from typing import Any, Self, TypeVar, cast
 
 from quiesce import clocks
-from quiesce.backoff import POLL_S, choose_pause_s
 from quiesce.client.results import WrittenRecord
 from quiesce.client.sql.statements import (
     ClientDatabase,
@@ -27,6 +26,7 @@ from quiesce.client.sql.statements import (
     split_parameters,
 )
 from quiesce.client.writes import check_batch
+from quiesce.durations import POLL_S, choose_pause_s
 from quiesce.errors import DuplicateKey, InvalidRequest, InvalidTransaction, NotApplied, TransactionAborted
 from quiesce.records import RID, CommandResult, Record, Row, arguments
 from quiesce.records.arguments import SqlParameters

@@ -59,6 +59,7 @@ from quiesce.sql.syntax import (
     Subscript,
     walk_expression,
 )
+from quiesce.text import DAY_MS
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import IndexField
 
@@ -95,7 +96,6 @@ _INDEXED_BY = {
 }
 # Functions that give the same result for each row of a statement, if their arguments do.
 _STABLE_FUNCTIONS = frozenset(("abs", "coalesce", "date", "if", "ifnull", "sysdate"))
-_DAY_MS = 86_400_000
 # Stands in for a constant that EXPLAIN cannot compute without reading records.
 _UNKNOWN = object()
 
@@ -448,7 +448,7 @@ def _locate_time(key_field: KeyField, value: Any, schema: Schema) -> _Bounds:
     utc_ms = to_milliseconds(value) if get_type(value) is ValueType.DATE else time_ms
     low, high = sorted((time_ms, utc_ms))
     bounds = _locate_integers(key_field, low, high, is_exact=low == high)
-    midnights = [(time_ms // _DAY_MS + days) * _DAY_MS for days in (0, 1)]
+    midnights = [(time_ms // DAY_MS + days) * DAY_MS for days in (0, 1)]
     exceptions = [_locate_integers(key_field, midnight, midnight, is_exact=True).equal for midnight in midnights]
     return bounds._replace(exceptions=exceptions)
 

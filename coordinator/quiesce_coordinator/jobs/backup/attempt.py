@@ -37,8 +37,8 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, TypeVar
 
 from quiesce import errors
-from quiesce.backoff import POLL_S, SLOW_POLL_S
 from quiesce.client.coordinator.jobs import is_unfinished
+from quiesce.durations import NODE_STATUS_TIMEOUT_S, POLL_S, SLOW_POLL_S
 from quiesce.errors import (
     BackupCancelled,
     BackupFailed,
@@ -116,7 +116,6 @@ _NOT_PUBLISHED_ERRORS = (
 )
 # After the upload, the replicas usually confirm within this time. The fence's renewal then also ends the drain.
 _CONFIRMATION_S = 0.1
-_REPLICA_STATUS_TIMEOUT_S = 5.0
 _NOT_SETTLED = (
     "it is unknown whether the snapshot was published, because the repository is not responding. "
     "Run `quiesce snapshots` later to find out"
@@ -703,7 +702,7 @@ class BackupAttempt:
         job = self._job
         backup = self._backup
         with contextlib.suppress(QuiesceError):
-            self._replica_status = (await self._nodes.status(backup.node_id, timeout=_REPLICA_STATUS_TIMEOUT_S)).proto
+            self._replica_status = (await self._nodes.status(backup.node_id, timeout=NODE_STATUS_TIMEOUT_S)).proto
         impact = build_manifest_impact(job, self._replica_status)
 
         # If a takeover happens after this commit, the new leader sees that it must check for the manifest. If one has

@@ -15,8 +15,8 @@ from statistics import median_low
 
 import structlog
 
-from quiesce.backoff import POLL_S
 from quiesce.client.admin import to_status_protos
+from quiesce.durations import NODE_STATUS_TIMEOUT_S, POLL_S
 from quiesce.errors import (
     ChecksumMismatch,
     DamagedStore,
@@ -267,11 +267,6 @@ async def await_serving(nodes: DaemonAdmin, node_id: int) -> NodeStatus:
     return await poll_for(fetch_status_if_returned, POLL_S)
 
 
-# Once a majority has confirmed a snapshot, the other nodes have this long to begin their response. A healthy node needs
-# milliseconds, and the health check reports a node as down after the same time.
-STRAGGLER_GRACE_S = 5.0
-
-
 class ReplicaVerification:
     """Collects the digests and content ids that the other replicas have at a snapshot's log position.
 
@@ -326,7 +321,7 @@ class ReplicaVerification:
     async def _ask_nodes(self, snapshot: ReplicaContentId, timeout_s: float) -> tuple[ReplicaContentId, ...]:
         """Query all nodes concurrently. Nodes that do not finish within `timeout_s` get a partial result.
 
-        Nodes that have not responded at all get only STRAGGLER_GRACE_S once a majority has confirmed `snapshot`.
+        Nodes that have not responded at all get only NODE_STATUS_TIMEOUT_S once a majority has confirmed `snapshot`.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
@@ -342,7 +337,7 @@ class ReplicaVerification:
                     self._on_progress()
                 if not self._is_confirmed_by_majority(snapshot, tasks):
                     continue
-                grace_deadline = min(grace_deadline, loop.time() + STRAGGLER_GRACE_S)
+                grace_deadline = min(grace_deadline, loop.time() + NODE_STATUS_TIMEOUT_S)
                 is_any_working = any(node in self._progress for node, task in tasks.items() if task in pending)
                 if loop.time() >= grace_deadline and not is_any_working:
                     break

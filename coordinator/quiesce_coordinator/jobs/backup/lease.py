@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 from collections.abc import Iterator
 
-from quiesce.backoff import POLL_S, SLOW_POLL_S
+from quiesce.durations import POLL_S, SLOW_POLL_S
 from quiesce.errors import DeadlineExceeded, LeaseInUse, LeaseLost, OutcomeUnknown, QuiesceError
 from quiesce.internal.v1.checkpoints_pb2 import SnapshotProgress
 from quiesce.text import format_duration

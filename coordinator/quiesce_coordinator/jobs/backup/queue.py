@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 
 from quiesce.client.coordinator.jobs import is_unfinished
+from quiesce.durations import REPORT_INTERVAL_S
 from quiesce.errors import BackupQueueFull, BackupRunning
 from quiesce.limits import REQUESTED_BACKUPS, REQUESTED_BACKUPS_PER_USER
 from quiesce.text import clock_ms
@@ -23,9 +24,6 @@ from quiesce.v1.backup_job_pb2 import TRIGGER_REQUEST
 from quiesce.v1.jobs_pb2 import JOB_STATE_QUEUED, JOB_STATE_RUNNING, Job, StepProgress
 from quiesce_coordinator.jobs.backup.steps import BackupStep
 from quiesce_coordinator.jobs.runner import JobCancelled, JobRunner
-
-# A waiting job repeats its state at this interval, because clients give up on a silent stream.
-_REPORT_INTERVAL_S = 5.0
 
 
 def is_requested(job: Job) -> bool:
@@ -119,8 +117,9 @@ class BackupQueue:
         while not turn.done():
             if can_leave and runner.cancellation.done():
                 raise JobCancelled(runner.cancellation.result())
+            # The state is repeated, because clients give up on a silent stream.
             runner.publish_progress(self._places[runner])
-            await asyncio.wait(awaited, timeout=_REPORT_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(awaited, timeout=REPORT_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
 
     def _advance(self) -> None:
         """Give the turn to the next job if it is free, and tell the other jobs what they are waiting for."""

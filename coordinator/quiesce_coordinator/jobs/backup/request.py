@@ -15,8 +15,9 @@ from quiesce.text import format_exact_duration
 from quiesce.v1.backup_job_pb2 import TRIGGER_COORDINATOR, TRIGGER_SCHEDULE, CreateBackupRequest, Drain
 from quiesce.v1.jobs_pb2 import Job
 from quiesce.v1.policies_pb2 import PolicySpec
-from quiesce_coordinator.jobs.backup.steps import MAX_LEASE_MS, MIN_LEASE_MS
+from quiesce_coordinator.jobs.backup.steps import MIN_LEASE_MS
 from quiesce_coordinator.repositories.access import Repositories
+from quiesce_core.base.leases import MAX_LEASE_MS
 from quiesce_core.repository.snapshots.names import check_name
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.manifest import SCHEDULE_REQUESTER

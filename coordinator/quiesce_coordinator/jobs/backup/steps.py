@@ -9,8 +9,6 @@ import msgspec
 
 # A shorter lease would expire during every leader election.
 MIN_LEASE_MS = 3_000
-# A longer lease could keep a replica drained for days.
-MAX_LEASE_MS = 24 * 3_600_000
 
 
 class BackupStep(StrEnum):

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from quiesce.backoff import SLOW_POLL_S
+from quiesce.durations import SLOW_POLL_S
 from quiesce.errors import ChangesDoNotFit, QuiesceError
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import RepositoryWait

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from quiesce.addresses import join_address
-from quiesce.backoff import FAST_POLL_S, POLL_S
+from quiesce.durations import CANCEL_GRACE_S, FAST_POLL_S, POLL_S
 from quiesce.errors import AddressInUse, DeadlineExceeded, NoSpaceForDrill, Unavailable, build_disk_error
 from quiesce.limits import ASSERTION_S
 from quiesce.text import format_size
@@ -48,7 +48,6 @@ _STORE_SIZE_FACTOR = 2
 _MAX_RESTORE_WORKERS = 4
 _NODE_ID = 1
 _MAX_PORT_ATTEMPTS = 3
-_EXIT_GRACE_S = 1.0
 # A child's idle timeout is longer than the step's timeout, because the step's error is more informative.
 _SILENCE_FACTOR = 2
 
@@ -255,7 +254,7 @@ class TemporaryCluster:
             await asyncio.wait([node_end, work_task], return_when=asyncio.FIRST_COMPLETED)
             if work_task.done() and isinstance(work_task.exception(), Unavailable):
                 # If the node crashed, its exit is reported shortly after the connection closes.
-                await asyncio.wait([node_end], timeout=_EXIT_GRACE_S)
+                await asyncio.wait([node_end], timeout=CANCEL_GRACE_S)
             if node_end.done() and (not work_task.done() or work_task.exception() is not None):
                 raise node_end.exception() or ChildFailed("the temporary node was stopped")
             return work_task.result()

@@ -10,8 +10,8 @@ import asyncio
 from itertools import chain
 from pathlib import Path
 
-from quiesce.backoff import FAST_POLL_S
 from quiesce.client.coordinator.jobs import is_unfinished
+from quiesce.durations import FAST_POLL_S
 from quiesce.errors import (
     InvalidDocument,
     JobTakenOver,
@@ -20,7 +20,7 @@ from quiesce.errors import (
     RecoveryTooLarge,
     UnknownSnapshot,
 )
-from quiesce.limits import RECOVERY_MEMORY_BYTES
+from quiesce.limits import DEFAULT_WAIT_S, RECOVERY_MEMORY_BYTES
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_size
@@ -48,9 +48,6 @@ from quiesce_core.schema.bodies import validate_and_read_class
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.manifest import LATEST
-
-# Long enough that a leader election does not fail the attempt.
-_CALL_TIMEOUT_S = 60.0
 
 
 class _SupervisedAttempt(RecoveryAttempt):
@@ -147,7 +144,7 @@ def _validate_documents(point: RecoveryPoint, name: str, attempt: RecoveryAttemp
 async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[JobProgress]) -> RecoveryReport:
     """Open the recovery point, and run the engine for an undo, a partial recovery or a whole database."""
     request = job.recovery.request
-    async with DaemonClient(task.cluster, name="recovery", timeout=_CALL_TIMEOUT_S) as client:
+    async with DaemonClient(task.cluster, name="recovery", timeout=DEFAULT_WAIT_S) as client:
         attempt = _SupervisedAttempt(job, task, client, parent)
         attempt.report_progress("open")
         with report_bucket_waits(task.source.repository, attempt.report_repository_wait):

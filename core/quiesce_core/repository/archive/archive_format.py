@@ -21,6 +21,7 @@ import msgspec
 from google.protobuf.message import DecodeError
 
 from quiesce.records.changes import ChangePosition, remove_secret
+from quiesce.text import MINUTE_MS
 from quiesce.v1.changes_pb2 import Change
 from quiesce_core.repository.archive.clocks import ClockJump
 from quiesce_core.repository.storage import storage
@@ -40,7 +41,6 @@ FLUSH_INTERVAL_S = 2.0
 IDLE_FILE_INTERVAL_S = 120.0
 # The archive of a running cluster advances within this time, even in a copy of the repository.
 MAX_QUIET_MS = 300_000
-MINUTE_MS = 60_000
 _MAX_HEADER_BYTES = 16 << 20
 _MAGIC = b"QCF\x01"
 # Magic, header length, header digest.

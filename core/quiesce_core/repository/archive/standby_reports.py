@@ -13,6 +13,7 @@ import msgspec
 
 from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce.records.changes import ChangePosition
+from quiesce.text import HOUR_MS
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.repository.archive.archive_format import format_archive_folder
 from quiesce_core.repository.markers import MarkerStore
@@ -23,7 +24,6 @@ from quiesce_core.snapshot.containers import seal_json
 
 MAX_STANDBYS = 8
 MAX_ERROR_CHARACTERS = 500
-_HOUR_MS = 3_600_000
 
 
 class StandbyReport(msgspec.Struct, frozen=True):
@@ -92,7 +92,7 @@ class StandbyReports:
         subject = format_archive_folder(report.cluster_id)
         # A versioned bucket keeps every overwritten report. Changing the name hourly limits the versions per object,
         # while a new name for each report would fill the listings with delete markers.
-        name = f"{self._prefix}/{subject}.{report.written_ms // _HOUR_MS}.json"
+        name = f"{self._prefix}/{subject}.{report.written_ms // HOUR_MS}.json"
         self._repository.reload_rotated_keys()
         self._objects.replace(name, seal_json(report))
         if name != self._written_name:

@@ -18,13 +18,13 @@ import msgspec
 from quiesce.caching import cached_attribute
 from quiesce.errors import DamagedObject
 from quiesce.records.changes import ChangePosition
+from quiesce.text import MINUTE_MS
 from quiesce.v1.recovery_target_pb2 import RestorePoint
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive.archive_format import (
     MAX_QUIET_MS,
-    MINUTE_MS,
     ArchivedRestorePoint,
     ArchiveSpan,
     ChangeFileHeader,

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Any, NamedTuple
 
-from quiesce.backoff import SLOW_POLL_S
+from quiesce.durations import SLOW_POLL_S
 from quiesce.errors import (
     DamagedObject,
     InvalidRequest,

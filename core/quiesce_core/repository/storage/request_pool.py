@@ -11,7 +11,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Generic, TypeVar
 
-from quiesce.backoff import SLOW_POLL_S
+from quiesce.durations import SLOW_POLL_S
 from quiesce_core.repository.storage.abandonment import pass_read_guard
 from quiesce_core.repository.storage.link import HangDetector
 

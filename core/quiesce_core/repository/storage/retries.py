@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import random
 import sys
 import time
 from collections.abc import Callable
@@ -20,6 +19,7 @@ from dataclasses import dataclass
 from time import sleep
 from typing import TypeVar
 
+from quiesce.durations import OUTAGE_REPORT_INTERVAL_S, choose_pause_s
 from quiesce.errors import RepositoryUnreachable
 from quiesce.text import format_duration
 from quiesce_core.base import event_log
@@ -34,7 +34,6 @@ log = logging.getLogger("quiesce.repository")
 
 # Most failures are resolved by the next attempt, and are not worth logging.
 _FIRST_REPORT_S = 2.0
-_REPORT_INTERVAL_S = 30.0
 # An upload may take this many times longer than expected, because a backup, a copy and the archiver share one link.
 _UPLOAD_MARGIN = 3.0
 
@@ -137,7 +136,8 @@ class Retrier:
         )
         self._report_outage(failure, limit_s)
 
-        pause_s = min(self._choose_pause_s(failure), max(limit_s - self._outage_s, 0.0))
+        backoff_s = choose_pause_s(self._failure_count - 1, self._timeouts.max_pause_s)
+        pause_s = min(max(backoff_s, failure.retry_after_s), max(limit_s - self._outage_s, 0.0))
         event_log.debug("retrying a request", operation=self.operation, pause_s=f"{pause_s:.1f}", error=failure.problem)
         sleep(pause_s)
         self._outage_s += pause_s
@@ -166,18 +166,12 @@ class Retrier:
             self._outage_s += min(now_s - self._attempt_began_s, self._timeouts.silence_s)
         self._failure_count += 1
 
-    def _choose_pause_s(self, failure: TransientFailure) -> float:
-        """Return a pause with "equal jitter", as in Brooker, "Exponential Backoff and Jitter" (2015)."""
-        doublings = min(self._failure_count - 1, 32)
-        backoff_s = min(self._timeouts.first_pause_s * 2.0**doublings, self._timeouts.max_pause_s)
-        return max(random.uniform(backoff_s / 2, backoff_s), failure.retry_after_s)  # noqa: S311 - not a secret
-
     def _report_outage(self, failure: TransientFailure, limit_s: float) -> None:
         now_s = time.monotonic()
         # With the short retry limit of a call, the caller receives the error soon anyway.
         if self._limit is RetryLimit.CALL or self._outage_s < _FIRST_REPORT_S:
             return
-        if now_s - self._link.reported_s < _REPORT_INTERVAL_S:
+        if now_s - self._link.reported_s < OUTAGE_REPORT_INTERVAL_S:
             return
         self._link.reported_s = now_s
         self._has_reported = True

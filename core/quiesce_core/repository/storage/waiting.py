@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import TypeVar
 
-from quiesce.backoff import SLOW_POLL_S
+from quiesce.durations import SLOW_POLL_S
 from quiesce.errors import RepositoryStalled
 from quiesce_core.repository.storage.link import HangDetector, get_link
 

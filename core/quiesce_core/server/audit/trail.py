@@ -19,10 +19,11 @@ from dataclasses import dataclass
 
 import structlog
 
+from quiesce.durations import PROBE_TIMEOUT_S
 from quiesce.errors import DeadlineExceeded, OutcomeUnknown
 from quiesce.internal.v1.audit_log_pb2 import AppendAuditEntriesRequest
 from quiesce.limits import AUDIT_PENDING_ENTRIES, AUDIT_REPEAT_S, AUDIT_SOURCES
-from quiesce.text import clock_ms
+from quiesce.text import MINUTE_MS, clock_ms
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AuditEntry
 from quiesce_core.base.waiting import Notifier, retry, run_periodically
 
@@ -30,10 +31,7 @@ from quiesce_core.base.waiting import Notifier, retry, run_periodically
 NOT_RECORDED = "NOT_RECORDED"
 REFUSED = "REFUSED"
 _REQUEST_BYTES = 64 << 10
-_MINUTE_MS = 60_000
 _POLL_S = 5.0
-# How long to keep trying to send the remaining entries at shutdown.
-_SHUTDOWN_FLUSH_S = 1.0
 # Drop a request that the cluster keeps rejecting for this long, because it blocks all later entries. A leader that
 # runs an older version rejects all requests until it is upgraded.
 _MAX_REFUSED_S = 3_600.0
@@ -127,7 +125,7 @@ class AuditTrail:
 
     def pop_batch(self) -> list[AuditEntry]:
         """Remove and return the next entries to send."""
-        self._enqueue(self._pop_due_refusals(self._now_ms() // _MINUTE_MS))
+        self._enqueue(self._pop_due_refusals(self._now_ms() // MINUTE_MS))
         batch = list[AuditEntry]()
         batch_bytes = 0
         while self._entries and batch_bytes < _REQUEST_BYTES:
@@ -158,7 +156,7 @@ class AuditTrail:
             # No group was sent in minute -1, so this flushes all pending refusals.
             self._enqueue(self._pop_due_refusals(minute=-1))
             with suppress(TimeoutError):
-                async with asyncio.timeout(_SHUTDOWN_FLUSH_S):
+                async with asyncio.timeout(PROBE_TIMEOUT_S):
                     await self._flush_entries(send)
 
     async def _flush_entries(self, send: Callable[[AppendAuditEntriesRequest], Awaitable[object]]) -> None:

@@ -532,7 +532,7 @@ async def test_write_with_longer_timeout_outlasts_slow_session_opening(cluster: 
 @pytest.mark.extended
 async def test_reported_write_outcomes_are_correct_under_random_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     # A leader that hangs is asked again soon enough for a write that may take less than a second.
-    monkeypatch.setattr(discovery, "MIN_PROBE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(discovery, "POLL_S", 0.01)
     monkeypatch.setattr(writes, "SETTLE_TIME_FRACTION", 0.5)
     # Most of the time is timeouts, so all seeds run at once.
     clusters = [ScriptedServers() for _ in range(6)]

@@ -28,7 +28,7 @@ TIMEOUTS = replace(POLICY, lease_ms=30_000, check_ms=STEP_MS, stall_ms=STEP_MS, 
 
 @pytest.fixture
 def bucket(s3: S3Server, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> str:
-    set_store_timeouts(monkeypatch, outage_s=60, short_outage_s=0.1, first_pause_s=0.05, max_pause_s=0.2)
+    set_store_timeouts(monkeypatch, outage_s=60, short_outage_s=0.1, max_pause_s=0.2)
     return s3.address(os.urandom(8).hex(), proxy.endpoint)
 
 

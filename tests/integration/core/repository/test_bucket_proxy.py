@@ -69,7 +69,7 @@ def test_default_size_limit_is_named(s3: S3Server, tmp_path: Path) -> None:
 def test_answer_of_the_proxy_is_explained(
     s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: str, error: type[QuiesceError], message: str
 ) -> None:
-    set_store_timeouts(monkeypatch, outage_s=0.1, short_outage_s=0.1, first_pause_s=0.01)
+    set_store_timeouts(monkeypatch, outage_s=0.1, short_outage_s=0.1)
     with open_store_behind_nginx(s3, tmp_path, f"{answer};") as store:
         with pytest.raises(error, match=message):
             store.get("format.json")
@@ -89,7 +89,7 @@ def test_missing_object_is_recognized_if_the_proxy_replaces_error_pages(s3: S3Se
 
 
 def test_redirect_of_every_request_is_explained(s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    set_store_timeouts(monkeypatch, outage_s=0.1, short_outage_s=0.1, first_pause_s=0.01)
+    set_store_timeouts(monkeypatch, outage_s=0.1, short_outage_s=0.1)
     with open_store_behind_nginx(s3, tmp_path, "return 301 /login;") as store:
         with pytest.raises(RepositoryUnusable, match=r"proxy.* in a loop"):
             store.get("format.json")

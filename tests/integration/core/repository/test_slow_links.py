@@ -60,7 +60,6 @@ def scaled_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
         outage_s=100,
         short_outage_s=0.2,
         silence_s=SILENCE_S,
-        first_pause_s=0.01,
         max_pause_s=0.2,
         min_bytes_per_s=100_000,
     )

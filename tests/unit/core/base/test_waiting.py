@@ -8,8 +8,8 @@ from itertools import pairwise
 
 import pytest
 
-from quiesce.backoff import choose_pause_s
-from quiesce_core.base.waiting import WARNING_INTERVAL_S, Notifier, poll_for, poll_until, retry, run_periodically
+from quiesce.durations import WARNING_INTERVAL_S, choose_pause_s
+from quiesce_core.base.waiting import Notifier, poll_for, poll_until, retry, run_periodically
 from tests.support.virtual_time import in_virtual_time
 
 

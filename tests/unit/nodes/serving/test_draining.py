@@ -6,7 +6,8 @@ from hypothesis import strategies as st
 
 from quiesce.errors import ClusterDegraded, InvalidRequest, LeaseInUse, UnknownNode
 from quiesce.v1 import node_pb2
-from quiesce_node.membership.checks import MAX_TTL_MS, check_can_drain, check_ttl
+from quiesce_core.base.leases import MAX_LEASE_MS
+from quiesce_node.membership.checks import check_can_drain, check_ttl
 from quiesce_node.raft import PeerProgress
 from quiesce_node.serving.gate import (
     BackupMarkReported,
@@ -313,7 +314,7 @@ def test_only_node_cannot_be_drained():
         check(1, {1: PeerProgress(100, True)})
 
 
-@pytest.mark.parametrize("ttl_ms", [0, 999, MAX_TTL_MS + 1])
+@pytest.mark.parametrize("ttl_ms", [0, 999, MAX_LEASE_MS + 1])
 def test_lease_ttl_is_bounded(ttl_ms):
     with pytest.raises(InvalidRequest):
         check_ttl(ttl_ms)

@@ -11,7 +11,7 @@ import time
 
 import click
 
-from quiesce.backoff import POLL_S
+from quiesce.durations import POLL_S
 from quiesce.errors import ProtectionNotStarted, QuiesceError, Unavailable, wrap_errors_after_change
 from quiesce.records.changes import ChangePosition
 from quiesce.text import escape_to_single_line, format_duration, format_exact_time

@@ -12,9 +12,9 @@ from typing import NamedTuple
 import click
 
 from quiesce.addresses import parse_node_address
-from quiesce.backoff import POLL_S
 from quiesce.client import Client
 from quiesce.client.admin import to_status_protos
+from quiesce.durations import POLL_S, WARNING_INTERVAL_S
 from quiesce.errors import (
     AwaitingReplacement,
     InvalidConfiguration,
@@ -321,10 +321,6 @@ def transfer_leader(output: Output, node_id: int, cluster: str) -> None:
     output.print_result({"leader_id": leader}, f"Node {leader} is the leader.")
 
 
-# After this long without progress, `add --promote` reports what it is waiting for.
-_STALLED_S = 10.0
-
-
 def _parse_node_id_and_address(text: str) -> tuple[int, str]:
     """Parse a node's id and its address, such as `4=host:port`. Raises ValueError."""
     node, equals, address = text.partition("=")
@@ -444,7 +440,7 @@ def _iter_promotion_attempts(
             previous_done = step.done
             if now_s - progressed_at_s >= patience_s:
                 raise
-            if now_s - max(progressed_at_s, explained_at_s) >= _STALLED_S:
+            if now_s - max(progressed_at_s, explained_at_s) >= WARNING_INTERVAL_S:
                 output.print_message(f"Still waiting: {step.detail}.")
                 explained_at_s = now_s
         else:

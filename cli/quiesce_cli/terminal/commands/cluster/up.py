@@ -24,10 +24,10 @@ import msgspec
 from click.core import ParameterSource
 
 from quiesce.addresses import join_address, split_address, to_client_address, to_internal_address
-from quiesce.backoff import POLL_S
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.admin import to_status_protos
 from quiesce.contexts import LOCAL, ClusterContext, find_context_by_address, read_contexts
+from quiesce.durations import POLL_S, QUICK_TIMEOUT_S
 from quiesce.errors import (
     AddressInUse,
     AwaitingReplacement,
@@ -442,7 +442,6 @@ def build_metrics_address(layout: ClusterLayout, metrics_port: int, node_id: int
 
 
 READY_TIMEOUT_S = 60.0
-_POLL_TIMEOUT_S = 2.0
 
 
 async def wait_until_ready(layout: ClusterLayout) -> int:
@@ -462,7 +461,7 @@ async def wait_until_ready(layout: ClusterLayout) -> int:
 
 async def _wait_for_nodes(layout: ClusterLayout) -> int:
     """Poll until there is a leader and all nodes are ready, except removed or damaged ones. Return the leader's id."""
-    async with _connect_nodes(layout, _POLL_TIMEOUT_S) as client:
+    async with _connect_nodes(layout, QUICK_TIMEOUT_S) as client:
         return await poll_until(lambda: _find_leader_once_ready(client, layout), POLL_S)
 
 
@@ -496,7 +495,7 @@ def _is_node_ready(status: NodeStatus) -> bool:
 
 
 async def _wait_for_coordinator(layout: ClusterLayout) -> None:
-    async with AsyncCoordinator(layout.coordinator, timeout=_POLL_TIMEOUT_S, **get_daemon_credentials()) as coordinator:
+    async with AsyncCoordinator(layout.coordinator, timeout=QUICK_TIMEOUT_S, **get_daemon_credentials()) as coordinator:
         await retry(lambda: coordinator.backups.list(limit=1), QuiesceError, max_pause_s=POLL_S)
 
 
