@@ -12,7 +12,7 @@ import yaml
 from quiesce.errors import FileUnusable, InvalidRequest
 from quiesce.records.recovery_target import END
 from quiesce_cli.host_directories import CERTIFICATE_DAYS, CERTIFICATES_DIRECTORY, KEY_FILE, ClusterPlan
-from quiesce_coordinator.scheduling.policies import SUGGESTED_NAME
+from quiesce_coordinator.scheduling.policies import build_suggested_policy
 from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, Bucket, parse_repository_address
 from quiesce_core.server.certificates import issue_certificate
@@ -123,24 +123,12 @@ def write_release_files(directory: Path, plan: ClusterPlan, source_repository: s
         values["bootstrap"] = {"recovery": recovery}
     else:
         # A restored cluster gets no default, which would overwrite the policy that it has from its backup.
-        values.setdefault("policies", [_build_suggested_policy(list(other_repositories))])
+        values.setdefault("policies", [build_suggested_policy() | {"copy_to": list(other_repositories)}])
 
     secrets_text = yaml.safe_dump_all(secrets, sort_keys=False)
     write_user_file(directory / SECRETS_FILE, secrets_text.encode(), secret=True, replace=True)
     heading = f"# Cluster {plan.name}, from `quiesce init`. All values: deploy/helm/quiesce/values.yaml\n"
     write_user_file(directory / VALUES_FILE, (heading + _format_values(values)).encode(), replace=True)
-
-
-def _build_suggested_policy(copy_to: list[str]) -> dict[str, object]:
-    """Return the policy of `format_suggested_policy` as a policy file contains it."""
-    return {
-        "name": SUGGESTED_NAME,
-        "schedule": {"cron": "30 2 * * *"},
-        "continuous": "7d",
-        "retention": {"daily": 14, "monthly": 12},
-        "drill": {"schedule": {"cron": "0 5 * * 0"}},
-        "copy_to": copy_to,
-    }
 
 
 def _build_alarm_variables(plan: ClusterPlan) -> dict[str, str]:

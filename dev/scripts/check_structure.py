@@ -55,9 +55,9 @@ def repeated_classes(trees: Trees) -> Iterator[str]:
         for node in ast.walk(tree):
             if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
                 places[node.name].append(f"{path}:{node.lineno}")
-    for name, found in places.items():
-        if len(found) > 1:
-            yield f"{found[1]}: class {name} is also in {found[0]}: give each the name of what it is, or use one class"
+    for name, paths in places.items():
+        if len(paths) > 1:
+            yield f"{paths[1]}: class {name} is also in {paths[0]}: give each the name of what it is, or use one class"
 
 
 def find_unused_functions(trees: Trees) -> Iterator[str]:
@@ -203,10 +203,10 @@ def main() -> int:
         for top in (*PACKAGE_DIRECTORIES, ROOT / "tests", ROOT / "dev")
         for path in sorted(top.rglob("*.py"))
     )
-    found = complaints({path: (ROOT / path).read_text() for path in paths if not str(path).startswith(GENERATED)})
-    for text in found:
+    problems = complaints({path: (ROOT / path).read_text() for path in paths if not str(path).startswith(GENERATED)})
+    for text in problems:
         print(text, file=sys.stderr)
-    return 1 if found else 0
+    return 1 if problems else 0
 
 
 if __name__ == "__main__":

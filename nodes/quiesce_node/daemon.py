@@ -12,12 +12,11 @@ import os
 import shutil
 import signal
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import structlog
 from prometheus_client import Metric
@@ -45,7 +44,7 @@ from quiesce.v1 import (
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, Replication
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
-from quiesce_core.base.waiting import subscribe
+from quiesce_core.base.waiting import run_until_first_completes, subscribe
 from quiesce_core.daemon.log_stream import flush_logs
 from quiesce_core.daemon.metrics import build_completion_queue_metrics, build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import (
@@ -904,19 +903,6 @@ class RunningNode:
     async def _set_health(self, serving: bool) -> None:
         for service in CLIENT_SERVICES:
             await self._server.set_serving(service, serving)
-
-
-async def run_until_first_completes(*coroutines: Coroutine[Any, Any, Any]) -> None:
-    """Run coroutines until the first one finishes, and cancel the others. If it failed, raise its error."""
-    tasks = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-    for task in done:
-        task.result()
 
 
 async def warn_while_leaderless(

@@ -34,9 +34,11 @@ from quiesce.errors import (
 )
 from quiesce.internal.v1 import node_restore_pb2, node_restore_pb2_grpc
 from quiesce.records.changes import ChangePosition
+from quiesce.tasks import ask_all
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce_core.base.paths import parse_repository_address, resolve_shared_repository, strip_profile
+from quiesce_core.base.waiting import run_until_first_completes
 from quiesce_core.server.access import Authorizer
 from quiesce_core.server.calls import Context
 from quiesce_core.server.daemon_client import DaemonClient
@@ -108,10 +110,9 @@ async def _check_no_member_runs(config: NodeConfig, prepared_cluster_ids: Collec
     if not addresses:
         return
     async with DaemonClient(addresses) as client:
-        requests = (client.admin.status(address, timeout=QUICK_TIMEOUT_S) for address in addresses)
-        statuses = await asyncio.gather(*requests, return_exceptions=True)
-    for status in statuses:
-        if isinstance(status, BaseException) or not status.cluster_id or status.cluster_id in prepared_cluster_ids:
+        statuses = await ask_all(addresses, lambda address: client.admin.status(address, timeout=QUICK_TIMEOUT_S))
+    for status in statuses.values():
+        if isinstance(status, QuiesceError) or not status.cluster_id or status.cluster_id in prepared_cluster_ids:
             continue
         if status.cluster_name == config.cluster_name:
             raise DirectoryLost(
@@ -135,15 +136,10 @@ async def serve_until_restored(
     await start_rejecting_server(server, service.build_refusal)
     _log.info("waiting for a snapshot to be restored", address=server.address)
 
-    stopped = asyncio.ensure_future(stop.wait())
     # Watch whether the other members add a successor for this node. Keep watching even if they await a restore too.
-    replaced = asyncio.ensure_future(wait_for_successor(config, may_restore=False))
-    stop_conditions: list[asyncio.Future[Any]] = [stopped, replaced, service.restored]
-    await asyncio.wait(stop_conditions, return_when=asyncio.FIRST_COMPLETED)
-    successor = replaced.result() if replaced.done() else None
-    stopped.cancel()
-    replaced.cancel()
-    await asyncio.wait([replaced])
+    successor = await run_until_first_completes(
+        wait_for_successor(config, may_restore=False), stop.wait(), asyncio.shield(service.restored)
+    )
     await server.stop(_GRACE_S)
 
     if successor is not None:

@@ -10,6 +10,7 @@ from quiesce.client import AsyncCoordinator
 from quiesce.client.connections import split_addresses
 from quiesce.errors import NotAllowed, QuiesceError, UnknownRepository
 from quiesce.rpc.credentials import Credentials
+from quiesce.tasks import ask_all
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,21 +39,20 @@ async def look_up_repository(
     if quick_timeout_s is None:
         return await _ask_coordinator(name, addresses, credentials, timeout_s, quick_timeout_s)
 
+    async def ask_one_coordinator(address: str) -> NamedRepository | TimeoutError | None:
+        try:
+            return await _ask_coordinator(name, address, credentials, timeout_s, quick_timeout_s)
+        except TimeoutError as error:
+            return error
+
     # A client with several addresses would retry until one of them answers, so give each address its own client.
-    requests = [
-        asyncio.create_task(_ask_coordinator(name, address, credentials, timeout_s, quick_timeout_s))
-        for address in split_addresses(addresses)
-    ]
-    try:
-        for request in asyncio.as_completed(requests):
-            with suppress(QuiesceError, TimeoutError):
-                return await request
-        # All requests have failed, so this raises the error of the first one.
-        return requests[0].result()
-    finally:
-        for task in requests:
-            task.cancel()
-        await asyncio.gather(*requests, return_exceptions=True)
+    answers = await ask_all(
+        split_addresses(addresses), ask_one_coordinator, until=lambda answer: not isinstance(answer, Exception)
+    )
+    answer = min(answers.values(), key=lambda answer: isinstance(answer, Exception))
+    if isinstance(answer, Exception):
+        raise answer
+    return answer
 
 
 async def _ask_coordinator(

@@ -7,6 +7,7 @@ import math
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Generic, TypeVar, cast
 
 from google.protobuf.message import Message
@@ -14,7 +15,7 @@ from google.protobuf.message import Message
 from quiesce import clocks, models
 from quiesce.addresses import to_client_address
 from quiesce.client.calls import CallDispatcher
-from quiesce.client.connections import NODE_ID_KEY, build_selector, cancel_tasks
+from quiesce.client.connections import NODE_ID_KEY, build_selector
 from quiesce.client.discovery import HEAD_START_S
 from quiesce.client.retries import describe_failure, is_unanswered
 from quiesce.errors import NodeUnreachable, NoRouteToNode, QuiesceError, Unavailable, UnknownNode
@@ -23,6 +24,7 @@ from quiesce.records.arguments import Duration
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_duration_ms
 from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
+from quiesce.tasks import ask_all, cancel_tasks
 from quiesce.v1.node_pb2 import Member, MemberList, NodeStatus
 
 _SentT = TypeVar("_SentT", bound=Message)
@@ -267,14 +269,8 @@ class AsyncAdmin:
         timeout_s = self._to_timeout_s(timeout)
         members = sorted((await self.members()).members, key=lambda member: member.node_id)
 
-        async def fetch_status(member: models.Member) -> models.NodeStatus | QuiesceError:
-            try:
-                return await self.status(member.node_id, timeout=timeout_s)
-            except QuiesceError as error:
-                return error
-
-        statuses = await asyncio.gather(*map(fetch_status, members))
-        return list(zip(members, statuses, strict=True))
+        statuses = await ask_all((member.node_id for member in members), partial(self.status, timeout=timeout_s))
+        return [(member, statuses[member.node_id]) for member in members]
 
     async def request_rate(
         self, node_id: int, period: Duration = 60, *, timeout: Duration | None = None

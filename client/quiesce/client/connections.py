@@ -132,14 +132,6 @@ class Connection:
         return send_request(method, request, timeout_s, metadata, self._on_leader)
 
 
-async def cancel_tasks(*tasks: asyncio.Task[Any] | None) -> None:
-    """Cancel the given background tasks and wait for them to finish."""
-    started = [task for task in tasks if task is not None]
-    for task in started:
-        task.cancel()
-    await asyncio.gather(*started, return_exceptions=True)
-
-
 def build_selector(call: RpcCall[Any]) -> Callable[[Connection], Any]:
     """Return a `select_method` function, which binds the call's gRPC method to a connection."""
     return lambda connection: call.method.bind(connection.channel)

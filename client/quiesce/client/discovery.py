@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
-from typing import Any, TypeVar
+from collections.abc import Iterable, Sequence
 
 from quiesce import clocks
-from quiesce.client.connections import ConnectionPool, ServerAffinity, build_selector, cancel_tasks
+from quiesce.client.connections import ConnectionPool, ServerAffinity, build_selector
 from quiesce.client.retries import RetryState, is_outcome_ambiguous
 from quiesce.client.routing import (
     DrainReported,
@@ -30,9 +29,8 @@ from quiesce.errors import (
 )
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.connect_errors import extract_cause
+from quiesce.tasks import ask_all, cancel_tasks
 from quiesce.v1 import node_pb2
-
-Answer = TypeVar("Answer")
 
 # Probe intervals start short, so that a recovered node is used again quickly. They then grow up to this limit, so
 # that a large number of clients does not overload a node that is down.
@@ -49,21 +47,7 @@ IDLE_S = 30.0
 HEAD_START_S = 0.25
 # If a proxy chooses among three nodes at random, this many probes all reach a single node once in 2,187 times (3^7),
 # and all reach the one node that is down once in 6,561 times (3^8).
-_CONCURRENT_PROBES = 8
-
-
-async def probe_concurrently(send_probe: Callable[[], Coroutine[Any, Any, Answer]]) -> AsyncGenerator[Answer, None]:
-    """Send enough probes at once to reach several nodes behind a proxy, and yield the answers as they arrive.
-
-    Probes that fail are skipped. Closing the generator cancels the probes that are still waiting.
-    """
-    probes = [asyncio.create_task(send_probe()) for _ in range(_CONCURRENT_PROBES)]
-    try:
-        for probe in asyncio.as_completed(probes):
-            with contextlib.suppress(QuiesceError):
-                yield await probe
-    finally:
-        await cancel_tasks(*probes)
+PROBES_PER_PROXY = 8
 
 
 class Discovery:
@@ -250,8 +234,7 @@ class Discovery:
         call = rpc.Node.GetStatus()
         timeout_s = self._connections.compute_probe_timeout_s(address)
 
-        async def probe_with_new_key() -> ServerAffinity | None:
-            affinity = ServerAffinity()
+        async def probe_with_key(affinity: ServerAffinity) -> bool:
             status = await self._connections.send_unary(
                 self._connections.get_connection(address),
                 build_selector(call),
@@ -260,13 +243,12 @@ class Discovery:
                 timeout_s,
                 affinity=affinity,
             )
-            return affinity if self.is_usable(status) else None
+            if is_usable := self.is_usable(status):
+                self._connections.get_connection(address).affinity = affinity
+            return is_usable
 
-        async with contextlib.aclosing(probe_concurrently(probe_with_new_key)) as affinities:
-            async for affinity in affinities:
-                if affinity:
-                    self._connections.get_connection(address).affinity = affinity
-                    return
+        affinities = [ServerAffinity() for _ in range(PROBES_PER_PROXY)]
+        await ask_all(affinities, probe_with_key, until=lambda is_usable: is_usable is True)
 
     def check_slow_node(self, address: str) -> None:
         """After a slow read, ask its node in the background whether it lags. The read may simply have been large."""
@@ -310,23 +292,10 @@ class Discovery:
         return None
 
     async def _discover_members(self, addresses: Iterable[str]) -> QuiesceError | None:
-        """Update the member list from whichever address responds first. Return an error if none responds.
-
-        All addresses are queried concurrently, so a node that hangs causes no delay.
-        """
-        tasks = [asyncio.create_task(self._fetch_members(address)) for address in dict.fromkeys(addresses)]
-        errors: list[QuiesceError] = []
-        try:
-            for response in asyncio.as_completed(tasks):
-                try:
-                    self.update_members(await response)
-                except QuiesceError as error:
-                    errors.append(error)
-                else:
-                    return None
-        finally:
-            await cancel_tasks(*tasks)
-        return self._merge_discovery_errors(errors)
+        """Update the member list from whichever address responds first. Return an error if none responds."""
+        answers = await ask_all(addresses, self._refresh_members_from, until=lambda error: error is None)
+        errors = [error for error in answers.values() if error is not None]
+        return self._merge_discovery_errors(errors) if len(errors) == len(answers) else None
 
     def _merge_discovery_errors(self, errors: Sequence[QuiesceError]) -> QuiesceError:
         """Reduce the errors of all addresses to one, preferring an explicit rejection over connection failures."""
@@ -344,12 +313,12 @@ class Discovery:
         merged.failed_handshake = any(isinstance(error, Unavailable) and error.failed_handshake for error in errors)
         return merged
 
-    async def _fetch_members(self, address: str) -> node_pb2.MemberList:
+    async def _refresh_members_from(self, address: str) -> None:
         timeout_s = self._connections.compute_probe_timeout_s(address)
         member_list = await self._connections.call(address, rpc.Node.ListMembers(), timeout_s)
         if address in self._seeds and member_list.cluster_id == self.cluster_id:
             self._router.confirm_route(address)
-        return member_list
+        self.update_members(member_list)
 
     def update_members(self, member_list: node_pb2.MemberList) -> None:
         """Update the router with the member list that a node reported.
@@ -393,7 +362,7 @@ class Discovery:
             previously_blocked = blocked
             # The pauses have a minimum, because many clients probe the same node that is down.
             await asyncio.sleep(max(choose_pause_s(pauses, MAX_PROBE_INTERVAL_S, self._random.uniform), POLL_S))
-            await asyncio.gather(*map(self._probe_node, blocked))
+            await ask_all(blocked, self._probe_node)
             # An unreachable node may have been removed from the cluster.
             await self._discover_members(
                 self._choose_serving_address() if self._router.leader else self._list_known_addresses()

@@ -14,12 +14,13 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 
 from quiesce import clocks
-from quiesce.client.connections import ConnectionPool, cancel_tasks
+from quiesce.client.connections import ConnectionPool
 from quiesce.client.routing import Router
 from quiesce.durations import POLL_S
 from quiesce.errors import QuiesceError
 from quiesce.records.changes import ChangePosition
 from quiesce.rpc import methods_pb2 as rpc
+from quiesce.tasks import ask_all, cancel_tasks
 from quiesce.v1.node_pb2 import MemberList
 
 # An old primary that is not fenced keeps accepting calls, so only a periodic search can discover its successor.
@@ -155,22 +156,15 @@ class PrimaryTracker:
                 self._cluster_ids[address] = answer.cluster_id
                 if answer.leader_id:
                     pending_addresses.difference_update(_collect_addresses(answer))
+                if grace.when() is None:
+                    grace_s = min(self._connections.compute_probe_timeout_s(address), timeout_s / 4)
+                    grace.reschedule(asyncio.get_running_loop().time() + grace_s)
             pending_addresses.discard(address)
 
-        tasks = [asyncio.create_task(query_address(address)) for address in self._router.seeds]
-        try:
-            with contextlib.suppress(TimeoutError):
-                # There is no deadline until the first response starts the grace period.
-                async with asyncio.timeout(None) as grace:
-                    for finished in asyncio.as_completed(tasks):
-                        await finished
-                        if not pending_addresses:
-                            break
-                        if answers and grace.when() is None:
-                            probe_timeout_s = self._connections.compute_probe_timeout_s(next(iter(answers)))
-                            grace.reschedule(asyncio.get_running_loop().time() + min(probe_timeout_s, timeout_s / 4))
-        finally:
-            await cancel_tasks(*tasks)
+        with contextlib.suppress(TimeoutError):
+            # There is no deadline until the first response starts the grace period.
+            async with asyncio.timeout(None) as grace:
+                await ask_all(self._router.seeds, query_address, until=lambda _: not pending_addresses)
         survey.clusters = _keep_newest([answers[address] for address in self._router.seeds if address in answers])
         return survey
 

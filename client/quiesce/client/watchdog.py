@@ -2,7 +2,7 @@
 
 An attempt may use all of its call's remaining time, because a timeout cannot tell a frozen server from a large request
 on a slow link, and restarting such a request only adds another copy to that link. Instead, the client probes the server
-while an attempt is waiting.
+while an attempt is waiting. The daemons send the same probes before they forward a call (`Watchdog.probe_server`).
 """
 
 from __future__ import annotations
@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from google.protobuf.message import Message
 
 from quiesce import clocks
-from quiesce.client.connections import Connection, ConnectionPool, Request, Response, ServerAffinity, cancel_tasks
+from quiesce.client.connections import Connection, ConnectionPool, Request, Response, ServerAffinity
 from quiesce.client.retries import RetryState, SharedTimer
 from quiesce.errors import DeadlineExceeded, QuiesceError, Unavailable
 from quiesce.rpc.credentials import Metadata
 from quiesce.rpc.method import Idempotency
+from quiesce.tasks import cancel_tasks
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryUnaryMultiCallable
@@ -36,6 +37,7 @@ _PATIENCE_GROWTH = 1.5
 _CONGESTION_BYTES = 64 << 10
 # A probe may then take a third of the call's timeout, but no more than this.
 _MAX_CONGESTED_PROBE_S = 6.0
+NO_ANSWER_TO_PROBE = "it did not answer a health check"
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,6 +166,16 @@ class Watchdog(Generic[Status]):
             attempt.affinity.running_attempts -= 1
             await responses.aclose()
 
+    async def probe_server(self, address: str, timeout_s: float) -> str:
+        """Return "" if a server answers a probe within `timeout_s`, or else the reason why it is considered dead."""
+        connection = self._connections.get_connection(address)
+        probe = self._share_probe(connection, connection.affinity, timeout_s, max_age_s=0)
+        await asyncio.wait([probe], timeout=timeout_s)
+        if not probe.done() or probe.cancelled() or isinstance(probe.result(), DeadlineExceeded):
+            return NO_ANSWER_TO_PROBE
+        answer = probe.result()
+        return answer.fields["detail"] if isinstance(answer, Unavailable) and not answer.is_remote else ""
+
     async def _open_attempt(
         self, address: str, attempts: RetryState, request: Any, is_suitable: Callable[[Status], bool] | None
     ) -> _Attempt[Status]:
@@ -232,14 +244,16 @@ class Watchdog(Generic[Status]):
             return ""
         started_s = clocks.monotonic()
         timeout_s = self._connections.compute_probe_timeout_s(attempt.address) * _compute_patience(attempt.call)
-        probes = {self._share_probe(attempt, attempt.connection)}
+        max_age_s = PROBE_INTERVAL_S * _compute_patience(attempt.call) / 2
+        probes = {self._share_probe(attempt.connection, attempt.affinity, attempt.call.timeout_s, max_age_s)}
         await asyncio.wait(probes, timeout=timeout_s)
 
         is_congested = self._overdue_bytes >= _CONGESTION_BYTES
         if is_congested and not self._connections.is_closed and not any(probe.done() for probe in probes):
             # The probe may be queued behind our own requests. Another connection has its own queue.
             self._spare_connections = self._spare_connections or ConnectionPool(self._connections.credentials)
-            probes.add(self._share_probe(attempt, self._spare_connections.get_connection(attempt.address)))
+            spare_connection = self._spare_connections.get_connection(attempt.address)
+            probes.add(self._share_probe(spare_connection, attempt.affinity, attempt.call.timeout_s, max_age_s))
             congested_timeout_s = min(attempt.call.timeout_s / 3, _MAX_CONGESTED_PROBE_S)
             await asyncio.wait(probes, timeout=congested_timeout_s, return_when=asyncio.FIRST_COMPLETED)
 
@@ -256,32 +270,34 @@ class Watchdog(Generic[Status]):
             return ""
         return "timed out, and the server does not answer a health check"
 
-    def _share_probe(self, attempt: _Attempt[Status], connection: Connection) -> asyncio.Task[Status | QuiesceError]:
-        """Return the probe that is on its way or was answered a moment ago, or else start a new one."""
+    def _share_probe(
+        self, connection: Connection, affinity: ServerAffinity, timeout_s: float, max_age_s: float
+    ) -> asyncio.Task[Status | QuiesceError]:
+        """Return the probe that is on its way or was sent less than `max_age_s` ago, or else start a new one."""
         now_s = clocks.monotonic()
-        fresh_since_s = now_s - PROBE_INTERVAL_S * _compute_patience(attempt.call) / 2
         self._latest_probes = {
             probed: probe
             for probed, probe in self._latest_probes.items()
-            if not probe.answer.done() or probe.sent_s > fresh_since_s
+            if not probe.answer.done() or probe.sent_s > now_s - max_age_s
         }
-        server = (connection, attempt.affinity)
+        server = (connection, affinity)
         if server not in self._latest_probes:
-            answer = asyncio.create_task(self._send_probe(attempt, connection))
+            answer = asyncio.create_task(self._send_probe(connection, affinity, timeout_s))
             self._latest_probes[server] = _SentProbe(answer, now_s)
         return self._latest_probes[server].answer
 
-    async def _send_probe(self, attempt: _Attempt[Status], connection: Connection) -> Status | QuiesceError:
-        # Each attempt decides for itself how long it waits for the probe.
-        timeout_s = max(attempt.call.timeout_s, _SHORT_TIMEOUT_S)
+    async def _send_probe(
+        self, connection: Connection, affinity: ServerAffinity, timeout_s: float
+    ) -> Status | QuiesceError:
         try:
             return await self._connections.send_unary(
-                self._connections.get_connection(attempt.address),
+                self._connections.get_connection(connection.address),
                 lambda _: self._probe.select_method(connection),
                 self._probe.request,
                 "the probe",
-                timeout_s,
-                affinity=attempt.affinity,
+                # A more patient caller may join this probe. Each decides for itself how long it waits.
+                max(timeout_s, _SHORT_TIMEOUT_S),
+                affinity=affinity,
             )
         except QuiesceError as error:
             return error

@@ -22,7 +22,6 @@ from typing import cast
 
 from quiesce import clocks
 from quiesce.client.calls import CallDispatcher
-from quiesce.client.connections import cancel_tasks
 from quiesce.client.retries import LOST_ATTEMPT, RetryState, describe_failure, is_outcome_ambiguous
 from quiesce.client.routing import RoutingTarget
 from quiesce.errors import (
@@ -47,6 +46,7 @@ from quiesce.errors import (
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, count_operations
 from quiesce.records import arguments
 from quiesce.rpc.method import Idempotency
+from quiesce.tasks import cancel_tasks
 from quiesce.v1.changes_pb2 import StatementPeriod
 from quiesce.v1.records_pb2 import OpenSessionRequest, Operation, WriteRequest, WriteResponse
 

@@ -16,6 +16,7 @@ import inspect
 import math
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from functools import partial
 from typing import Any
 
 import grpc.aio
@@ -43,8 +44,9 @@ from quiesce.v1.jobs_pb2 import Job, JobProgress, ListJobsResponse
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.restore_points_pb2 import CreateRestorePointRequest
 from quiesce_coordinator.api.jobs import stream_job
-from quiesce_coordinator.cluster_state.leadership import TTL_MS, CoordinatorLease, Leadership
+from quiesce_coordinator.cluster_state.leadership import CoordinatorLease, Leadership
 from quiesce_coordinator.jobs.manager import JobManager
+from quiesce_core.base.waiting import run_until_first_completes
 from quiesce_core.server.calls import Context, get_remaining_timeout_s, read_silence_limit_s
 from quiesce_core.server.forwarding import LeaderConnections, build_forwarded_call, find_public_method, is_forwarded
 
@@ -58,8 +60,6 @@ _LEASE_STATES_OF_LIVE_LEADER = 4
 # The idle timeout of a forwarded stream. It is sized for uploads, which stay idle the longest. The handlers on the
 # leader enforce their own, shorter timeouts.
 _SILENCE_S = 2 * UPLOAD_S
-# The grace period in which a replaced leader can still respond. Without a response, the call's outcome is unknown.
-_LAST_RESPONSE_S = 3.0
 
 
 class LeaderForwarder:
@@ -74,7 +74,7 @@ class LeaderForwarder:
     def __init__(self, leadership: Leadership, jobs: JobManager, credentials: Credentials) -> None:
         self.leadership = leadership
         self.jobs = jobs
-        self.connections = LeaderConnections(credentials)
+        self.connections = LeaderConnections(credentials, QUICK_TIMEOUT_S)
 
     def wrap_handler(self, path: str, handler: Handler) -> Handler:
         """Add forwarding to a handler. `path` has the form `/package.Service/Method`."""
@@ -125,7 +125,8 @@ class _IncomingCall:
         self._can_start_again = True
         # True if an attempt whose connection was lost may have changed something.
         self._may_be_applied = False
-        self._upload_error: QuiesceError | None = None
+        # Receives the error if the caller's upload breaks off.
+        self._upload_failure: asyncio.Future[None] = self._loop.create_future()
 
     async def answer(self) -> AsyncGenerator[Any, None]:
         """Yield the responses to the call, from the local handler or from the leader.
@@ -221,9 +222,19 @@ class _IncomingCall:
     async def _forward(self, leader: CoordinatorLease) -> AsyncGenerator[Any, None]:
         """Forward the call and yield the leader's responses. Raises the leader's error, or _ConnectionLost."""
         log.debug("forwarding a call", call=self._call.method.operation, leader=leader.address)
+        connections = self._forwarder.connections
+        # A new leader at the same address does not count, because it may be the process that received the call.
+        is_replaced = partial(self._leadership.has_successor, leader)
         try:
+            if self._call.method.is_upload or self._call.idempotency is Idempotency.NOT_IDEMPOTENT:
+                # The caller must learn before its deadline that a retry is safe.
+                timeout_s = get_remaining_timeout_s(self._context) / 2
+                await connections.check_leader_responds(leader.address, timeout_s, is_replaced)
             async with contextlib.aclosing(self._send(leader.address)) as responses:
-                while (response := await self._read_response(responses, leader)) is not None:
+                while True:
+                    reading = run_until_first_completes(anext(responses, None), asyncio.shield(self._upload_failure))
+                    if (response := await connections.wait_for_response(reading, leader.address, is_replaced)) is None:
+                        return
                     yield response
         except Unavailable as error:
             if error.is_from_server:
@@ -234,8 +245,6 @@ class _IncomingCall:
     async def _send(self, address: str) -> AsyncGenerator[Any, None]:
         connections = self._forwarder.connections
         call = self._build_call()
-        if call.method.is_upload or call.idempotency is Idempotency.NOT_IDEMPOTENT:
-            await self._probe_leader(address)
         if not call.method.is_stream:
             yield await connections.call(address, call, get_remaining_timeout_s(self._context))
             return
@@ -254,48 +263,15 @@ class _IncomingCall:
                 if not is_keepalive:
                     yield response
 
-    async def _probe_leader(self, address: str) -> None:
-        """Raise Unavailable unless the leader answers a health check."""
-        remaining_s = self._context.time_remaining()
-        # The caller must learn before its deadline that a retry is safe.
-        timeout_s = QUICK_TIMEOUT_S if remaining_s is None else min(QUICK_TIMEOUT_S, remaining_s / 2)
-        if failure := await self._forwarder.connections.probe_leader(address, timeout_s):
-            raise failure
-
     async def _read_upload(self) -> AsyncIterator[Any]:
         try:
             while (message := await self._context.read()) is not grpc.aio.EOF:
                 yield message
         except QuiesceError as error:
-            self._upload_error = error
-            # Block until `_read_response` cancels the call. Returning would close the stream normally, and the leader
-            # would mistake the truncated upload for a complete file.
+            self._upload_failure.set_exception(error)
+            # Block until `_forward` cancels the call. Returning would close the stream normally, and the leader would
+            # mistake the truncated upload for a complete file.
             await self._loop.create_future()
-
-    async def _read_response(self, responses: AsyncIterator[Any], leader: CoordinatorLease) -> Any:
-        """Wait for the leader's next response, and return it. Return None at the end of the stream.
-
-        A suspended leader keeps its connections open, so the read could hang. This method therefore polls for a
-        takeover, and raises Unavailable after one. A new leader at the same address is ignored, because it may be the
-        process that received the call.
-        """
-        reading = asyncio.ensure_future(anext(responses, None))
-        try:
-            while True:
-                await asyncio.wait([reading], timeout=POLL_S)
-                if reading.done():
-                    return reading.result()
-                if self._upload_error is not None:
-                    raise self._upload_error
-                if self._leadership.has_successor(leader):
-                    done, _ = await asyncio.wait([reading], timeout=_LAST_RESPONSE_S)
-                    if done:
-                        return reading.result()
-                    detail = "another coordinator has taken over"
-                    raise Unavailable(addresses=leader.address, seconds=f"{TTL_MS / 1000:g}", detail=detail)
-        finally:
-            if reading.cancel():
-                await asyncio.wait([reading])
 
     def _build_call(self) -> RpcCall[Any]:
         return build_forwarded_call(self._call, self._context, self._forwarder.connections.credentials)

@@ -209,7 +209,7 @@ class PoliciesService(PoliciesServicer):
     ) -> policies_pb2.DeletePolicyResponse:
         """Delete a policy."""
         self._scheduler.check_can_wake()
-        await self._policies.delete_policy(request.name, confirm=request.confirm)
+        await self._editor.delete(request.name, confirm=request.confirm)
         return policies_pb2.DeletePolicyResponse()
 
     async def ListNextRuns(

@@ -1,4 +1,4 @@
-"""Validates and saves policy settings. `Policies.Create`, `Update` and `Apply` all make their changes here.
+"""Validates and saves policy settings. `Policies.Create`, `Update`, `Apply` and `Delete` make their changes here.
 
 So every way of changing a policy accepts the same settings, and needs the same confirmations.
 """
@@ -122,6 +122,22 @@ class PolicyEditor:
             edits = await retry_on_conflict(lambda: self._try_save(edit, options))
         self._scheduler.wake()
         return edits
+
+    async def delete(self, name: str, *, confirm: bool) -> None:
+        """Delete a policy, whatever its state.
+
+        Raises:
+            UnknownPolicy: no policy has this name.
+            RetentionNotConfirmed: the policy uses continuous backup, and `confirm` is not set.
+        """
+
+        async def try_delete() -> None:
+            entry = await self._policies.find_policy(name)
+            if entry.value.spec.continuous_ms and not confirm:
+                raise RetentionNotConfirmed(loss=f"Deleting policy `{name}` turns off continuous backup.")
+            await self._policies.remove(entry)
+
+        await retry_on_conflict(try_delete)
 
     async def _try_save(
         self, edit: Callable[[Mapping[str, PolicySpec]], Sequence[PolicySpec]], options: SaveOptions

@@ -16,6 +16,7 @@ import structlog
 from quiesce.client import AsyncClient
 from quiesce.durations import NODE_STATUS_TIMEOUT_S, QUICK_TIMEOUT_S, SLOW_POLL_S
 from quiesce.errors import CoordinatorNotLeader, QuiesceError, WrongCluster
+from quiesce.tasks import ask_all
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
@@ -108,9 +109,5 @@ async def _fetch_lineage(client: AsyncClient, addresses: Sequence[str]) -> Linea
 
 
 async def _fetch_statuses(client: AsyncClient, addresses: set[str]) -> list[NodeStatus]:
-    async def fetch_status(address: str) -> NodeStatus | None:
-        with contextlib.suppress(QuiesceError):
-            return (await client.admin.status(address, timeout=QUICK_TIMEOUT_S)).proto
-        return None
-
-    return [status for status in await asyncio.gather(*map(fetch_status, addresses)) if status is not None]
+    statuses = await ask_all(addresses, lambda address: client.admin.status(address, timeout=QUICK_TIMEOUT_S))
+    return [status.proto for status in statuses.values() if not isinstance(status, QuiesceError)]

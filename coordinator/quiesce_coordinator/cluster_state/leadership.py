@@ -21,6 +21,7 @@ import structlog
 from quiesce.client import AsyncClient
 from quiesce.durations import SLOW_POLL_S
 from quiesce.errors import CoordinatorNotLeader, DuplicateKey, QuiesceError, StaleVersion, UnknownRecord, WrongCluster
+from quiesce.tasks import cancel_tasks
 from quiesce_coordinator.cluster_state.documents import DocumentClass, DocumentStore, JointUpdate, StoredDocument
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.waiting import run_periodically
@@ -341,6 +342,4 @@ async def run_while_leading(
             if done != {lost}:
                 raise AssertionError("a leader loop returned unexpectedly")
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_tasks(*tasks)

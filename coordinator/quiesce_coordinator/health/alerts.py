@@ -25,12 +25,6 @@ REPEAT_MS = DAY_MS
 # An intruder on a node can forge a peer's claim to have sent an alert. A coordinator therefore sends a lasting alert
 # itself after this time, which is short compared with the shortest lock period, one day.
 MAX_PEER_TRUST_MS = DAY_MS // 24
-# The conditions that a coordinator reports when its cluster fails, before it can notice a replacement.
-_OUTAGE_KINDS = BLINDING_KINDS | {
-    ConditionKind.NODE_DOWN,
-    ConditionKind.NO_FAULT_TOLERANCE,
-    ConditionKind.NO_COORDINATOR,
-}
 
 # The kind and the subject of a condition.
 ConditionKey = tuple[str, str]
@@ -167,18 +161,14 @@ class AlertTracker:
         return Alert(condition, labels, started_ms=incident.seen_ms, sent_ms=now_ms, is_resolved=is_resolved)
 
     def find_alerts_ended_by_stop(self, now_ms: int) -> list[Alert]:
-        """Return the alerts that a shutdown resolves. `wrong-cluster` lasts only as long as this process.
+        """Return the alerts that a shutdown resolves: all of them during `wrong-cluster`, and otherwise none.
 
-        Alerts about missing nodes or a missing leading coordinator end too, because they refer to a cluster that the
-        next process may never see.
+        The alerts are stored in the cluster that this process is bound to. The next process uses the other cluster,
+        so it could never resolve them. It fires the conditions that it sees there.
         """
         if (ConditionKind.WRONG_CLUSTER, "") not in self._firing:
             return []
-        return [
-            replace(alert, is_resolved=True, sent_ms=now_ms)
-            for alert in self._firing.values()
-            if alert.condition.kind in _OUTAGE_KINDS
-        ]
+        return [replace(alert, is_resolved=True, sent_ms=now_ms) for alert in self._firing.values()]
 
     def _record_sightings(self, conditions: Sequence[Condition], now_ms: int) -> None:
         for condition in conditions:

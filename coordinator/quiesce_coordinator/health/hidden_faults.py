@@ -150,7 +150,9 @@ class _FaultFinder:
             name = policy.spec.name
             history = self._histories.get(name) or _PolicyHistory(backed_up_ms=now_ms)
             histories[name] = history
-            manifests = [each for each in intact if (each.cluster_id, each.policy) == (self.cluster_id, name)]
+            manifests = [
+                manifest for manifest in intact if (manifest.cluster_id, manifest.policy) == (self.cluster_id, name)
+            ]
             yield from _check_newest_snapshot(policy, names[0], history, manifests, now_ms)
             yield from self._check_window(policy, names[0], history, window, manifests, now_ms)
         self._histories = histories

@@ -12,6 +12,7 @@ from quiesce.errors import DeadlineExceeded, InvalidRequest, NoAnswer, QuiesceEr
 from quiesce.limits import CLIENT_TIMEOUT_S, STATUS_CONDITIONS
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
+from quiesce.tasks import ask_all
 from quiesce.v1.conditions_pb2 import GetHealthRequest, HealthReport
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.snapshots_pb2 import RepositoryStatus
@@ -111,31 +112,23 @@ async def ask_coordinators(
     if not addresses:
         return InvalidRequest(detail="no coordinator address was specified")
 
-    async def ask_coordinator(address: str) -> HealthReport | QuiesceError:
+    async def ask_coordinator(address: str) -> HealthReport:
         try:
             return await connections.call(address, rpc.Conditions.GetHealth.with_request(request), timeout_s)
         except Unavailable as error:
             error.fields["detail"] = f"{address}: {error.fields.get('detail')}"
-            return error
+            raise
         except DeadlineExceeded:
-            return NoAnswer(addresses=address, seconds=timeout_s, detail=f"{address}: no answer within {timeout_s:g} s")
-        except QuiesceError as error:
-            return error
+            detail = f"{address}: no answer within {timeout_s:g} s"
+            raise NoAnswer(addresses=address, seconds=timeout_s, detail=detail) from None
 
-    answers: list[HealthReport | QuiesceError] = []
-    connections = ConnectionPool(credentials)
-    tasks = [asyncio.create_task(ask_coordinator(address)) for address in split_addresses(addresses)]
-    try:
-        for next_answer in asyncio.as_completed(tasks):
-            answer = await next_answer
-            answers.append(answer)
-            if isinstance(answer, HealthReport) and answer.leads:
-                return answer
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
-        await connections.close()
+    def is_from_leader(answer: HealthReport | QuiesceError) -> bool:
+        return isinstance(answer, HealthReport) and answer.leads
 
-    # Prefer a rejection to Unavailable, because a rejection proves that a coordinator is running.
-    return max(answers, key=lambda answer: (isinstance(answer, HealthReport), not isinstance(answer, Unavailable)))
+    def rank_answer(answer: HealthReport | QuiesceError) -> tuple[bool, bool, bool]:
+        # Prefer a rejection to Unavailable, because a rejection proves that a coordinator is running.
+        return is_from_leader(answer), isinstance(answer, HealthReport), not isinstance(answer, Unavailable)
+
+    async with ConnectionPool(credentials) as connections:
+        answers = await ask_all(split_addresses(addresses), ask_coordinator, until=is_from_leader)
+    return max(answers.values(), key=rank_answer)

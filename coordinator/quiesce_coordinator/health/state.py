@@ -281,7 +281,10 @@ async def fetch_node_state(
 
 
 class _NodeSurvey:
-    """Collects the status of nodes, and of the members that they list. It is complete when `tasks` has finished."""
+    """Collects the status of nodes, and of the members that they list. It is complete when `tasks` has finished.
+
+    This is not `ask_all`, because each answer can add nodes to ask, and a relayed answer cancels a direct call.
+    """
 
     def __init__(self, admin: AsyncAdmin, tasks: asyncio.TaskGroup, cluster_id: str | None, *, may_relay: bool) -> None:
         self.cluster_id = cluster_id

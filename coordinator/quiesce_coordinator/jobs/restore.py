@@ -25,6 +25,7 @@ from quiesce.errors import (
     Unavailable,
 )
 from quiesce.records.changes import ChangePosition
+from quiesce.tasks import ask_all, cancel_tasks
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, StandbySource
 from quiesce.v1.node_pb2 import (
     SERVING_STATE_AWAITING_RESTORE,
@@ -89,14 +90,12 @@ async def survey_new_members(nodes: DaemonAdmin, members: Sequence[Member]) -> N
     survey = NewMembers()
     restored: dict[str, NodeStatus] = {}
 
-    async def ask_member(member: Member) -> NodeStatus | QuiesceError:
-        try:
-            return (await nodes.status(member.address, timeout=NODE_STATUS_TIMEOUT_S)).proto
-        except QuiesceError as error:
-            return error
+    async def fetch_status(address: str) -> NodeStatus:
+        return (await nodes.status(address, timeout=NODE_STATUS_TIMEOUT_S)).proto
 
-    statuses = await asyncio.gather(*map(ask_member, members))
-    for member, status in zip(members, statuses, strict=True):
+    statuses = await ask_all((member.address for member in members), fetch_status)
+    for member in members:
+        status = statuses[member.address]
         if isinstance(status, QuiesceError):
             survey.errors[member.node_id] = status
         elif status.node_id != member.node_id:
@@ -278,9 +277,7 @@ class _NodeLoads:
 
     async def aclose(self) -> None:
         """Cancel the calls that are still running."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_tasks(*self._tasks)
 
     async def _wait_for_change(self) -> None:
         await self._changed.wait()

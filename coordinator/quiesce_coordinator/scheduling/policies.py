@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from enum import StrEnum
+from typing import Any
 from zoneinfo import ZoneInfo
 
 from quiesce.text import DAY_MS, format_time
@@ -320,11 +321,24 @@ def list_copy_routes(policies: Iterable[BackupPolicy], find_location: Callable[[
     return {route for route in routes if all(route)}
 
 
+def build_suggested_policy() -> dict[str, Any]:
+    """Return the recommended policy as a policy file contains it. Keep it in sync with the guides."""
+    return {
+        "name": SUGGESTED_NAME,
+        "schedule": {"cron": "30 2 * * *"},
+        "continuous": "7d",
+        "retention": {"daily": 14, "monthly": 12},
+        "drill": {"schedule": {"cron": "0 5 * * 0"}},
+    }
+
+
 def format_suggested_policy(name: str = SUGGESTED_NAME, *, continuous: bool = True) -> str:
-    """Return the command that creates the recommended policy. Keep it in sync with the guides and the Helm chart."""
-    window = "--continuous 7d" if continuous else "--keep-within 48h"
-    retention = f"{window} --keep-daily 14 --keep-monthly 12"
-    return f'quiesce policies create {name} --cron "30 2 * * *" {retention} --drill-cron "0 5 * * 0"'
+    """Return the command that creates the policy of `build_suggested_policy`."""
+    policy = build_suggested_policy()
+    window = f"--continuous {policy['continuous']}" if continuous else "--keep-within 48h"
+    retention = " ".join(f"--keep-{period} {count}" for period, count in policy["retention"].items())
+    drill = f'--drill-cron "{policy["drill"]["schedule"]["cron"]}"'
+    return f'quiesce policies create {name} --cron "{policy["schedule"]["cron"]}" {window} {retention} {drill}'
 
 
 def build_run_id(policy_name: str, due_ms: int, attempt: int) -> str:

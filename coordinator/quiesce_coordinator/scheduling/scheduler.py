@@ -97,14 +97,9 @@ class Scheduler:
 
     async def run(self) -> None:
         """Check the policies regularly until cancelled."""
-
-        async def check() -> float:
-            with share_validation():
-                return await self.check_policies()
-
         await self._jobs.ready.wait()
         await run_periodically(
-            check, wake_on=[self._woken], errors=QuiesceError, warning="could not check the policies"
+            self.check_policies, wake_on=[self._woken], errors=QuiesceError, warning="could not check the policies"
         )
 
     async def check_policies(self) -> float:
@@ -116,20 +111,19 @@ class Scheduler:
         wait_s = MAX_PAUSE_S
         with share_validation():
             entries = await self._policies.list_policies()
-            jobs = await self._jobs.list_jobs(JOB_KIND_BACKUP) if entries else []
-        requested_jobs = defaultdict[str, list[Job]](list)
-        for job in jobs:
-            if is_requested(job) and job.state == JOB_STATE_SUCCEEDED:
-                requested_jobs[job.policy].append(job)
+            requested_jobs = defaultdict[str, list[Job]](list)
+            for job in await self._jobs.list_jobs(JOB_KIND_BACKUP) if entries else []:
+                if is_requested(job) and job.state == JOB_STATE_SUCCEEDED:
+                    requested_jobs[job.policy].append(job)
 
-        for entry in entries:
-            try:
-                await self._record_requested_snapshots(entry, requested_jobs[entry.value.spec.name])
-                for kind in RunKind:
-                    wait_s = min(wait_s, await self._check_policy(entry, kind))
-            except (StaleVersion, UnknownRecord):
-                # The policy was modified or deleted concurrently.
-                wait_s = min(wait_s, RETRY_PAUSE_S)
+            for entry in entries:
+                try:
+                    await self._record_requested_snapshots(entry, requested_jobs[entry.value.spec.name])
+                    for kind in RunKind:
+                        wait_s = min(wait_s, await self._check_policy(entry, kind))
+                except (StaleVersion, UnknownRecord):
+                    # The policy was modified or deleted concurrently.
+                    wait_s = min(wait_s, RETRY_PAUSE_S)
         return max(0.0, wait_s)
 
     def check_can_wake(self) -> None:

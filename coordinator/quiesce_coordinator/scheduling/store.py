@@ -8,7 +8,7 @@ from functools import partial
 import msgspec
 from google.protobuf.json_format import MessageToDict
 
-from quiesce.errors import RetentionNotConfirmed, UnknownPolicy
+from quiesce.errors import UnknownPolicy
 from quiesce_coordinator.cluster_state.documents import (
     ConfirmedDocumentStore,
     DocumentClass,
@@ -123,19 +123,7 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
         if lines:
             await self.update_policy(name, append_events)
 
-    async def delete_policy(self, name: str, *, confirm: bool = False) -> None:
-        """Delete a policy, whatever its state.
-
-        Raises:
-            UnknownPolicy: no policy has this name.
-            RetentionNotConfirmed: the policy uses continuous backup, and `confirm` is not set.
-        """
-
-        async def delete() -> None:
-            entry = await self.find_policy(name)
-            if entry.value.spec.continuous_ms and not confirm:
-                raise RetentionNotConfirmed(loss=f"Deleting policy `{name}` turns off continuous backup.")
-            await self.remove(entry)
-
-        await retry_on_conflict(delete)
+    async def remove(self, entry: StoredDocument[BackupPolicy]) -> None:
+        """Delete a policy if it has not changed since it was read."""
+        await super().remove(entry)
         self.changed.notify()

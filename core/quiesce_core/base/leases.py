@@ -1,5 +1,7 @@
 """Interprets the leases and the serving state in a node's status. See nodes/quiesce_node/state/leases.py."""
 
+from collections.abc import Iterable
+
 from quiesce.v1.node_pb2 import SERVING_STATE_BACKUPS_ONLY, SERVING_STATE_SERVING, NodeStatus, ReplicaLease
 
 # The cluster level from which a learner can be a backup replica, hold the backup lease, and be marked as diverged.
@@ -13,10 +15,13 @@ def is_in_service(status: NodeStatus) -> bool:
     return status.serving in (SERVING_STATE_SERVING, SERVING_STATE_BACKUPS_ONLY)
 
 
+def select_draining_lease(leases: Iterable[ReplicaLease | None]) -> ReplicaLease | None:
+    """Return the lease that drains its node, or None. At most one does. The node id of an unset lease is 0."""
+    return next((lease for lease in leases if lease is not None and lease.node_id and not lease.keep_serving), None)
+
+
 def find_drain_lease(status: NodeStatus, node_id: int) -> ReplicaLease | None:
     """Return the maintenance lease or backup lease that drains `node_id` according to a status, or None."""
-    for lease in (status.maintenance_lease, status.backup_lease):
-        # The node id of an unset lease is 0.
-        if lease.node_id and lease.node_id == node_id and not lease.keep_serving:
-            return lease
-    return None
+    return select_draining_lease(
+        lease for lease in (status.maintenance_lease, status.backup_lease) if lease.node_id == node_id
+    )

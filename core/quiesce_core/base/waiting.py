@@ -4,6 +4,7 @@
 * `poll_until` waits for a state that only another process knows.
 * `run_periodically` runs a background task.
 * `subscribe` waits for a change in this process, so that an idle daemon does not poll.
+* `run_until_first_completes` ends a wait when something else happens, such as a stop signal.
 
 The first three share the backoff of `quiesce.durations`. None of them interrupts a call, so a call that may hang needs
 its own timeout. `make lint` refuses any other loop that sleeps, unless a comment gives the reason.
@@ -23,9 +24,10 @@ import inspect
 import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import NoReturn, TypeVar, cast
+from typing import Any, NoReturn, TypeVar
 
 from quiesce.durations import SLOW_POLL_S, WARNING_INTERVAL_S, choose_pause_s
+from quiesce.tasks import cancel_tasks
 from quiesce_core.base import event_log
 
 Result = TypeVar("Result")
@@ -82,11 +84,6 @@ async def poll_until(check: Callable[[], Awaitable[Result]], max_pause_s: float,
     return result
 
 
-async def poll_for(find: Callable[[], Awaitable[Result | None]], max_pause_s: float) -> Result:
-    """Call `find` until it returns a value. The caller cancels the wait if it takes too long."""
-    return cast("Result", await poll_until(find, max_pause_s))
-
-
 async def run_periodically(
     step: Callable[[], Awaitable[float | None] | float | None],
     interval_s: float = math.inf,
@@ -111,6 +108,22 @@ async def run_periodically(
             requested_s = await retry(run_step, errors, max_pause_s=max_pause_s, warning=warning)
             wait_s = interval_s if requested_s is None else requested_s
             await changes.wait(None if wait_s == math.inf else wait_s)
+
+
+async def run_until_first_completes(work: Awaitable[Result], *others: Awaitable[object]) -> Result | None:
+    """Await all arguments until one of them ends, and cancel the rest. If it has failed, raise its error.
+
+    Return the result of `work`, or None if one of the others has ended first.
+    """
+    work_task = asyncio.ensure_future(work)
+    tasks: list[asyncio.Future[Any]] = [work_task, *map(asyncio.ensure_future, others)]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        await cancel_tasks(*tasks)
+    for task in done:
+        task.result()
+    return work_task.result() if work_task in done else None
 
 
 class Notifier:

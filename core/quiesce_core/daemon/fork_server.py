@@ -166,31 +166,30 @@ def _spawn_server() -> _ServerProcess:
 async def _request_fork(requests: socket.socket, launch: ChildLaunch, line_bytes: int, timeout_s: float) -> ForkedChild:
     """Send one request. After a failure, the sockets are closed, so a late child exits for lack of a task."""
     own_streams: list[_SocketStream] = []
-    child_sockets: list[socket.socket] = []
     try:
-        for _ in range(_SOCKETS_PER_REQUEST):
-            own_socket, child_socket = socket.socketpair()
-            child_sockets.append(child_socket)
-            own_streams.append(_SocketStream(*await asyncio.open_unix_connection(sock=own_socket, limit=line_bytes)))
-        _send_request(requests, launch, child_sockets)
+        # The child's ends are closed here once they are sent, so that the death of the server ends their streams.
+        with contextlib.ExitStack() as child_ends:
+            descriptors = []
+            for _ in range(_SOCKETS_PER_REQUEST):
+                own_socket, child_socket = socket.socketpair()
+                descriptors.append(child_ends.enter_context(child_socket).fileno())
+                own_streams.append(
+                    _SocketStream(*await asyncio.open_unix_connection(sock=own_socket, limit=line_bytes))
+                )
+            _send_request(requests, launch, descriptors)
         streams = _ChildStreams(*own_streams)
         return ForkedChild(await _read_pid(streams.status.reader, timeout_s), streams)
     except BaseException:
         for stream in own_streams:
             stream.writer.close()
-        for child_socket in child_sockets:
-            child_socket.close()
         raise
 
 
-def _send_request(requests: socket.socket, launch: ChildLaunch, child_sockets: list[socket.socket]) -> None:
-    """Pass the child's sockets to the server, and close them here, so that the server's death ends their streams."""
+def _send_request(requests: socket.socket, launch: ChildLaunch, descriptors: list[int]) -> None:
     if requests.fileno() < 0:
         raise ConnectionResetError("the fork server was stopped")
     requests.setblocking(False)
-    socket.send_fds(requests, [msgspec.json.encode(launch)], [end.fileno() for end in child_sockets])
-    for child_socket in child_sockets:
-        child_socket.close()
+    socket.send_fds(requests, [msgspec.json.encode(launch)], descriptors)
 
 
 async def _read_pid(status: asyncio.StreamReader, timeout_s: float) -> int:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from quiesce.errors import BatchTooLarge, RecordTooLarge
 from quiesce.limits import MEBIBYTE, RECORD_BYTES
+from quiesce.tasks import cancel_tasks
 from quiesce.v1.records_pb2 import Fill, Operation, RecordKind
 
 if TYPE_CHECKING:
@@ -82,9 +83,7 @@ async def load_records(
             writes.add(asyncio.create_task(write_and_report(batch)))
         await _wait_for_writes(writes, max_in_flight=0)
     finally:
-        for write in writes:
-            write.cancel()
-        await asyncio.gather(*writes, return_exceptions=True)
+        await cancel_tasks(*writes)
 
 
 async def _wait_for_writes(writes: set[asyncio.Task[None]], max_in_flight: int) -> None:

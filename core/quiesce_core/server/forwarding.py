@@ -13,21 +13,28 @@ Each kind of daemon has its own `api/forwarding.py`, because each has its own wa
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeVar
 
 from quiesce.client.connections import ConnectionPool
-from quiesce.client.watchdog import HEALTH_CHECK
-from quiesce.errors import DeadlineExceeded, ServerOverloaded, Unavailable
+from quiesce.client.watchdog import HEALTH_CHECK, NO_ANSWER_TO_PROBE, Watchdog
+from quiesce.durations import FAST_POLL_S
+from quiesce.errors import Unavailable
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import AUTHORIZATION, Credentials, Metadata, uses_tls
 from quiesce.rpc.method import ResponseT, RpcCall, RpcMethod
+from quiesce.tasks import cancel_tasks
+from quiesce_core.base.waiting import run_until_first_completes
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.calls import Context, build_origin_metadata, get_header
 
 # The metadata that marks a forwarded call. Any caller may set it, because it only turns forwarding off.
 FORWARDED_KEY = "quiesce-forwarded"
 _PUBLIC_PACKAGE = "/quiesce.v1."
+
+Result = TypeVar("Result")
 
 
 def find_public_method(path: str) -> RpcMethod[..., Any, Any] | None:
@@ -49,35 +56,64 @@ def is_forwarded(context: Context) -> bool:
 
 
 class LeaderConnections(ConnectionPool):
-    """The connections over which a daemon forwards calls. Of its `credentials`, they use only the authority."""
+    """The connections over which a daemon forwards calls. Of its `credentials`, they use only the authority.
 
-    def __init__(self, credentials: Credentials, *, cluster_id: str = "") -> None:
+    A leader that does not answer a probe within `probe_timeout_s` is considered dead. The methods take `is_replaced`,
+    which returns whether another daemon has taken over from the leader at `address`.
+    """
+
+    def __init__(self, credentials: Credentials, probe_timeout_s: float, *, cluster_id: str = "") -> None:
         super().__init__(credentials | {"token": ""}, cluster_id=cluster_id)
+        self._probe_timeout_s = probe_timeout_s
+        self._watchdog = Watchdog(self, HEALTH_CHECK)
 
-    async def probe_leader(self, address: str, timeout_s: float) -> Unavailable | None:
-        """Send a health check, and return None if the leader answers. The returned error is marked as `never_sent`.
+    async def check_leader_responds(self, address: str, timeout_s: float, is_replaced: Callable[[], bool]) -> None:
+        """Raise Unavailable with `never_sent`, unless the leader answers a probe within the caller's `timeout_s`.
 
         The connection to a suspended leader, or to one whose machine has lost power, looks healthy for up to 10 s. A
         call sent during that time would have an unknown outcome, whereas a call that was never sent can wait for the
         next leader. So probe before forwarding a call that cannot be repeated.
         """
+        probe = asyncio.create_task(self._watchdog.probe_server(address, min(timeout_s, self._probe_timeout_s)))
         try:
-            await self.send_unary(
-                self.get_connection(address),
-                HEALTH_CHECK.select_method,
-                HEALTH_CHECK.request,
-                "health check",
-                timeout_s,
-            )
-        except ServerOverloaded:
-            # The leader is alive. The limits for anonymous health checks do not apply to the real call.
-            return None
-        except (Unavailable, DeadlineExceeded) as failure:
-            detail = failure.fields.get("detail") or "it did not answer a health check"
-            error = Unavailable(addresses=address, seconds=f"{timeout_s:g}", detail=detail)
-            error.never_sent = True
-            return error
-        return None
+            while not (probe.done() or is_replaced()):
+                await asyncio.wait([probe], timeout=FAST_POLL_S)
+            cause = probe.result() if probe.done() else NO_ANSWER_TO_PROBE
+        finally:
+            probe.cancel()
+        if cause and timeout_s < self._probe_timeout_s:
+            cause += f". Your deadline allowed {max(0, round(timeout_s * 1000))} ms for the health check"
+        if cause:
+            raise build_unsent_error(address, cause)
+
+    async def wait_for_response(
+        self, response: Awaitable[Result], address: str, is_replaced: Callable[[], bool]
+    ) -> Result:
+        """Return a forwarded call's response. Raises Unavailable if its receiver was replaced and is also silent.
+
+        A suspended leader keeps its connections open, so the call could hang until its deadline. A former leader that
+        is alive, however, still reports the outcome, as it does whenever it hands over its leadership.
+        """
+        waiting = asyncio.ensure_future(response)
+        try:
+            await asyncio.wait([waiting], timeout=FAST_POLL_S)
+            while not waiting.done():
+                if is_replaced():
+                    probe = self._watchdog.probe_server(address, self._probe_timeout_s)
+                    if await run_until_first_completes(probe, asyncio.wait([waiting])) and not waiting.done():
+                        seconds = f"{self._probe_timeout_s:g}"
+                        raise Unavailable(addresses=address, seconds=seconds, detail="it has stopped responding")
+                await asyncio.wait([waiting], timeout=FAST_POLL_S)
+            return waiting.result()
+        finally:
+            await cancel_tasks(waiting)
+
+
+def build_unsent_error(address: str, detail: str) -> Unavailable:
+    """Return the error for a call that has not reached the leader at `address`, and can therefore be sent again."""
+    error = Unavailable(addresses=address, seconds="0", detail=detail)
+    error.never_sent = True
+    return error
 
 
 def build_forwarded_call(call: RpcCall[ResponseT], context: Context, credentials: Credentials) -> RpcCall[ResponseT]:

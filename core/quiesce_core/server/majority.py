@@ -38,6 +38,7 @@ from quiesce.internal.v1.change_log_pb2 import (
 )
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency, RpcCall
+from quiesce.tasks import ask_all
 from quiesce.v1.changes_pb2 import Change, WatchRequest, WatchResponse
 from quiesce_core.base import event_log
 from quiesce_core.snapshot.witnesses import can_overrule, count_witnesses, list_tied_stores
@@ -250,21 +251,16 @@ class MajorityReader:
 
     async def _ask_for_objections(self, addresses: Iterable[str], call: RpcCall[ResponseT]) -> list[ResponseT]:
         """Return the responses of the nodes that respond soon. A node that hangs delays only an occasional call."""
-
-        async def ask(address: str) -> ResponseT | None:
-            try:
-                return await self._calls.connections.call(address, call, _OBJECTION_TIMEOUT_S)
-            except QuiesceError as error:
-                if isinstance(error, DeadlineExceeded):
-                    self._silent_until_s[address] = time.monotonic() + _MEMBERS_TTL_S
-                return None
-
         now_s = time.monotonic()
         self._silent_until_s = {address: end_s for address, end_s in self._silent_until_s.items() if end_s > now_s}
-        responses = await asyncio.gather(
-            *(ask(address) for address in addresses if address not in self._silent_until_s)
+        answers = await ask_all(
+            (address for address in addresses if address not in self._silent_until_s),
+            lambda address: self._calls.connections.call(address, call, _OBJECTION_TIMEOUT_S),
         )
-        return [response for response in responses if response is not None]
+        for address, answer in answers.items():
+            if isinstance(answer, DeadlineExceeded):
+                self._silent_until_s[address] = time.monotonic() + _MEMBERS_TTL_S
+        return [answer for answer in answers.values() if not isinstance(answer, QuiesceError)]
 
     async def _collect_agreement(
         self,

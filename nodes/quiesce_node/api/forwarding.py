@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from quiesce.client.connections import NODE_ID_KEY, Connection, cancel_tasks
+from quiesce.client.connections import NODE_ID_KEY, Connection
 from quiesce.client.retries import LOST_ATTEMPT, describe_failure, is_outcome_ambiguous
 from quiesce.durations import FAST_POLL_S
 from quiesce.errors import (
@@ -42,7 +42,13 @@ from quiesce.rpc.leader_hints import LEADER_KEY, REQUIRE_LEADER_KEY
 from quiesce.rpc.method import Idempotency, ResponseT, RpcCall, RpcMethod
 from quiesce.v1.records_pb2 import CombineRequest, CombineResponse, WriteRequest
 from quiesce_core.server.calls import Context, get_header, get_remaining_timeout_s
-from quiesce_core.server.forwarding import LeaderConnections, build_forwarded_call, find_public_method, is_forwarded
+from quiesce_core.server.forwarding import (
+    LeaderConnections,
+    build_forwarded_call,
+    build_unsent_error,
+    find_public_method,
+    is_forwarded,
+)
 from quiesce_core.server.measurements import IS_CLIENT_CALL
 from quiesce_core.server.shares import PRINCIPAL
 from quiesce_node.serving.calls import ClientCalls
@@ -85,16 +91,12 @@ class NodeForwarder:
         self._node_id = node_id
         self._find_leader = find_leader
         self._get_addresses = get_addresses
-        self._election_timeout_s = election_timeout_s
-        self._connections = LeaderConnections(credentials, cluster_id=calls.cluster_id)
+        self._connections = LeaderConnections(credentials, election_timeout_s, cluster_id=calls.cluster_id)
         # All callers share one connection to the leader. If one of them could fill it, gRPC would queue the others.
         self._slots = calls.create_pool("forwarded_calls", CONNECTION_CALLS)
-        # The latest health check of each address. Concurrent calls share it.
-        self._probes: dict[str, asyncio.Task[Unavailable | None]] = {}
 
     async def close(self) -> None:
         """Close the connections to other nodes."""
-        await cancel_tasks(*self._probes.values())
         await self._connections.close()
 
     def wrap_handler(self, path: str, handler: Handler) -> Handler:
@@ -219,17 +221,18 @@ class NodeForwarder:
         """Send a call once. Raises the leader's error, Unavailable if it fails, or NoLeader if `address` is empty."""
         if not address:
             raise NoLeader
+
+        def is_replaced() -> bool:
+            return self._find_leader() != address
+
         # A call that is still waiting for its connection cannot be told from one that was sent.
         if call.idempotency is Idempotency.NOT_IDEMPOTENT or not self._connections.find_ready_connection(address):
-            await self._check_leader_responds(address, wait_until_s)
+            timeout_s = wait_until_s - asyncio.get_running_loop().time()
+            await self._connections.check_leader_responds(address, timeout_s, is_replaced)
 
         context.set_trailing_metadata(((LEADER_KEY, address),))
-        sending = asyncio.create_task(self._send(call, address, get_remaining_timeout_s(context)))
-        try:
-            await self._wait_for_response(sending, address)
-            return sending.result()
-        finally:
-            await cancel_tasks(sending)
+        response = self._send(call, address, get_remaining_timeout_s(context))
+        return await self._connections.wait_for_response(response, address, is_replaced)
 
     async def _send(self, call: RpcCall[ResponseT], address: str, timeout_s: float) -> ResponseT:
         def select_method(connection: Connection) -> Any:
@@ -247,49 +250,8 @@ class NodeForwarder:
             )
         except WrongCluster:
             # Passing this on would tell the caller that this node belongs to another cluster.
-            raise _build_unsent_error(address, "a node of another cluster has this address") from None
+            raise build_unsent_error(address, "a node of another cluster has this address") from None
         return response
-
-    async def _check_leader_responds(self, address: str, wait_until_s: float) -> None:
-        """Raise Unavailable unless the leader answers a health check while it still leads."""
-        clock = asyncio.get_running_loop().time
-        started_s = clock()
-        probe = self._start_probe(address)
-        while not probe.done():
-            if self._find_leader() != address:
-                raise _build_unsent_error(address, "it did not answer a health check")
-            if clock() >= wait_until_s:
-                allowed_ms = max(0, round((wait_until_s - started_s) * 1000))
-                detail = f"it did not answer a health check within the {allowed_ms} ms that your deadline allowed"
-                raise _build_unsent_error(address, detail)
-            await asyncio.wait([probe], timeout=FAST_POLL_S)
-        if failure := probe.result():
-            raise _build_unsent_error(address, failure.fields["detail"])
-
-    async def _wait_for_response(self, sending: asyncio.Task[Any], address: str) -> None:
-        """Wait until `sending` is done. Raises Unavailable if its receiver has stopped leading and is also silent.
-
-        A suspended leader keeps its connections open, so the call could hang until its deadline. A former leader that
-        is alive, however, still reports the outcome, as it does whenever a backup transfers the leadership.
-        """
-        while True:
-            await asyncio.wait([sending], timeout=FAST_POLL_S)
-            if sending.done():
-                return
-            if self._find_leader() != address:
-                probe = self._start_probe(address)
-                await asyncio.wait([sending, probe], return_when=asyncio.FIRST_COMPLETED)
-                if not sending.done() and probe.result():
-                    seconds = f"{self._election_timeout_s:g}"
-                    raise Unavailable(addresses=address, seconds=seconds, detail="it has stopped responding")
-
-    def _start_probe(self, address: str) -> asyncio.Task[Unavailable | None]:
-        """Return the running health check of a node, or start one."""
-        probe = self._probes.get(address)
-        if probe is None or probe.done():
-            probe = asyncio.create_task(self._connections.probe_leader(address, self._election_timeout_s))
-            self._probes[address] = probe
-        return probe
 
 
 def admit_for_forwarding(admit: Callable[[Context], None], context: Context) -> None:
@@ -309,12 +271,6 @@ def should_forward(refusal: QuiesceError, context: Context) -> bool:
 def _wants_to_wait(context: Context) -> bool:
     """Return whether the caller relies on this node to wait for a leader, instead of trying other nodes itself."""
     return get_header(context, REQUIRE_LEADER_KEY) is None
-
-
-def _build_unsent_error(address: str, detail: str) -> Unavailable:
-    error = Unavailable(addresses=address, seconds="0", detail=detail)
-    error.never_sent = True
-    return error
 
 
 def _collect_parts(combine: Any) -> Callable[..., Awaitable[CombineResponse]]:

@@ -36,8 +36,10 @@ from quiesce.errors import (
     build_disk_error,
 )
 from quiesce.internal.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello
+from quiesce.tasks import ask_all
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce_core.base.durable_files import sync_directory
+from quiesce_core.base.waiting import run_until_first_completes
 from quiesce_core.server.calls import Context
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.lineage import Lineage, generate_cluster_id
@@ -179,16 +181,11 @@ async def agree_on_cluster_id(
     await start_rejecting_server(server, NoLeader)
     _log.info("listening, and waiting for all initial members", members=format_members(identity.members))
 
-    poll_task = asyncio.ensure_future(_poll_initial_members(identity, bootstrap, config.require_leader_within))
-    stop_task = asyncio.ensure_future(stop.wait())
     try:
-        await asyncio.wait((poll_task, stop_task, responder.failed), return_when=asyncio.FIRST_COMPLETED)
-        if responder.failed.done():
-            # Raises the responder's disk error.
-            responder.failed.result()
-        if not poll_task.done():
+        polling = _poll_initial_members(identity, bootstrap, config.require_leader_within)
+        await run_until_first_completes(polling, stop.wait(), responder.failed)
+        if stop.is_set():
             return None
-        poll_task.result()
         agreed_identity = await asyncio.to_thread(bootstrap.commit_cluster_id)
         _log.info("the initial members have agreed on the cluster id", cluster_id=agreed_identity.cluster_id)
         return agreed_identity
@@ -197,9 +194,6 @@ async def agree_on_cluster_id(
             data.discard_contents()
         raise
     finally:
-        for task in (poll_task, stop_task, responder.failed):
-            task.cancel()
-        await asyncio.gather(poll_task, stop_task, return_exceptions=True)
         await server.stop()
 
 
@@ -215,8 +209,8 @@ async def _poll_initial_members(identity: NodeIdentity, bootstrap: Bootstrap, re
     causes: dict[int, str] = {}
     while bootstrap.missing_members:
         # Also ask members that already responded, because the one that proposes the id may have lost its data since.
-        responses = await asyncio.gather(*(_send_bootstrap_request(identity, node) for node in other_ids))
-        for node, response in zip(other_ids, responses, strict=True):
+        responses = await ask_all(other_ids, lambda node: _send_bootstrap_request(identity, node))
+        for node, response in responses.items():
             if isinstance(response, QuiesceError):
                 causes[node] = str(response)
             else:
@@ -240,16 +234,13 @@ async def _poll_initial_members(identity: NodeIdentity, bootstrap: Bootstrap, re
         await asyncio.sleep(FAST_POLL_S)
 
 
-async def _send_bootstrap_request(identity: NodeIdentity, node: int) -> MeetResponse | QuiesceError:
+async def _send_bootstrap_request(identity: NodeIdentity, node: int) -> MeetResponse:
     address = to_internal_address(identity.members[node])
     caller = PeerHello(cluster_id=identity.lineage.name, from_node_id=identity.node_id)
     request = MeetRequest(initial_member_ids=sorted(identity.members))
-    try:
-        return await call_peer(
-            node, address, PeerHello.METHOD_MEET, caller, request, MeetResponse, timeout_s=QUICK_TIMEOUT_S
-        )
-    except QuiesceError as error:
-        return error
+    return await call_peer(
+        node, address, PeerHello.METHOD_MEET, caller, request, MeetResponse, timeout_s=QUICK_TIMEOUT_S
+    )
 
 
 def _format_missing_members(members: Mapping[int, str], bootstrap: Bootstrap) -> str:

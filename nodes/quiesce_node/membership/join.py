@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 import structlog
 
 from quiesce.addresses import format_members, parse_node_address, to_client_address
 from quiesce.client.connections import ConnectionPool
-from quiesce.durations import POLL_S, QUICK_TIMEOUT_S, SLOW_POLL_S, WARNING_INTERVAL_S
+from quiesce.durations import POLL_S, QUICK_TIMEOUT_S, WARNING_INTERVAL_S
 from quiesce.errors import (
     DirectoryLost,
     InvalidConfiguration,
@@ -26,8 +26,9 @@ from quiesce.errors import (
 )
 from quiesce.limits import NAME_LOOKUP_S
 from quiesce.rpc import methods_pb2 as rpc
+from quiesce.tasks import ask_all
 from quiesce.v1 import node_pb2
-from quiesce_core.base.waiting import poll_until, subscribe
+from quiesce_core.base.waiting import retry, run_until_first_completes, subscribe
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
@@ -119,18 +120,9 @@ async def join_cluster(config: NodeConfig, data: DataDirectory, stop: asyncio.Ev
         DirectoryNotEmpty: the data directory is not empty.
         DiskFailed: a disk operation failed.
     """
-    wait_task = asyncio.ensure_future(_wait_until_added(config, time.monotonic))
-    stop_task = asyncio.ensure_future(stop.wait())
-    try:
-        await asyncio.wait([wait_task, stop_task], return_when=asyncio.FIRST_COMPLETED)
-        if not wait_task.done():
-            return None
-        identity = wait_task.result()
-    finally:
-        for task in (wait_task, stop_task):
-            task.cancel()
-        await asyncio.gather(wait_task, stop_task, return_exceptions=True)
-    create_joined_node(data, identity)
+    identity = await run_until_first_completes(_wait_until_added(config), stop.wait())
+    if identity is not None:
+        create_joined_node(data, identity)
     return identity
 
 
@@ -145,7 +137,7 @@ def create_joined_node(data: DataDirectory, identity: NodeIdentity) -> None:
     _log.info("joined", cluster_id=identity.cluster_id, members=format_members(identity.members))
 
 
-async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) -> NodeIdentity:
+async def _wait_until_added(config: NodeConfig) -> NodeIdentity:
     """Poll the cluster until the leader lists this node as a new learner, and return the node's identity.
 
     Polling starts with the `join` addresses, and extends to every member that they report.
@@ -155,7 +147,7 @@ async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) 
         PeersUnreachable: no member reported a leader within `require_leader_within`.
         QuiesceError: the node cannot join; see `build_identity_if_added`.
     """
-    started_at = warned_at = monotonic()
+    started_at = warned_at = time.monotonic()
     own_address = to_client_address(config.advertise)
     addresses = [address for address in config.join if address != own_address]
     had_leader = False
@@ -179,7 +171,7 @@ async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) 
                 address for address in dict.fromkeys([*config.join, *member_addresses]) if address != own_address
             ]
 
-            now = monotonic()
+            now = time.monotonic()
             if config.require_leader_within and not had_leader and now - started_at >= config.require_leader_within:
                 raise PeersUnreachable(members=", ".join(config.join), seconds=f"{config.require_leader_within:g}")
             if now - warned_at >= WARNING_INTERVAL_S:
@@ -197,16 +189,9 @@ async def fetch_member_lists(
     A caller that polls need not wait for a slow DNS lookup, because the lookup continues until the next round.
     """
     timeout_s = QUICK_TIMEOUT_S if is_polling else NAME_LOOKUP_S + QUICK_TIMEOUT_S
-
-    async def fetch_member_list(address: str) -> node_pb2.MemberList | QuiesceError:
-        try:
-            return await connections.call(address, rpc.Node.ListMembers(), timeout_s)
-        except QuiesceError as error:
-            return error
-
-    results = await asyncio.gather(*map(fetch_member_list, addresses))
-    responses = [result for result in results if isinstance(result, node_pb2.MemberList)]
-    return responses, [error for error in results if isinstance(error, QuiesceError)]
+    answers = await ask_all(addresses, lambda address: connections.call(address, rpc.Node.ListMembers(), timeout_s))
+    responses = [answer for answer in answers.values() if isinstance(answer, node_pb2.MemberList)]
+    return responses, [error for error in answers.values() if isinstance(error, QuiesceError)]
 
 
 def should_vote(config: NodeConfig, state: ReplicatedState) -> bool:
@@ -225,23 +210,16 @@ async def become_voter(config: NodeConfig, state: ReplicatedState, addresses: It
     if not should_vote(config, state):
         return
 
-    warned_at = time.monotonic()
-
-    async def request_promotion() -> bool:
-        nonlocal warned_at
-        if is_voter(node_id, state):
-            return True
-        try:
+    async def request_promotion() -> None:
+        if not is_voter(node_id, state):
             await client.admin.promote_node(node_id)
-        except QuiesceError as error:
-            # A refusal is normal while the node catches up.
-            if time.monotonic() - warned_at >= WARNING_INTERVAL_S:
-                warned_at = time.monotonic()
-                _log.warning("still waiting to become a voter", error=str(error))
-        return False
 
     async with DaemonClient(list(addresses)) as client:
-        await poll_until(request_promotion, SLOW_POLL_S)
+        try:
+            # A refusal is normal while the node catches up, so only one that lasts is logged.
+            await retry(request_promotion, QuiesceError, timeout_s=WARNING_INTERVAL_S)
+        except QuiesceError:
+            await retry(request_promotion, QuiesceError, warning="still waiting to become a voter")
 
 
 def _is_member(node_id: int, state: ReplicatedState) -> bool:

@@ -394,23 +394,21 @@ class ClusterMembers:
             check: called with each member's progress, and with whether this is the last attempt. It raises
                 MembershipChangeRefused to fail.
         """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + PROBE_TIMEOUT_S
         start_tick = self._consensus.get_status().tick
-        is_last_attempt = False
 
-        async def run_check() -> None:
-            nonlocal is_last_attempt
+        async def run_check(is_last_attempt: bool = False) -> None:
             # Raises an error if this node is no longer the leader.
             self._leadership.get_voters_as_leader()
-            is_last_attempt = loop.time() >= deadline
             progress = {
                 node_id: replace(peer, active=node_id == self._node_id or peer.last_contact_tick > start_tick)
                 for node_id, peer in self._leadership.get_member_progress().items()
             }
             check(progress, is_last_attempt)
 
-        await retry(run_check, MembershipChangeRefused, when=lambda _: not is_last_attempt, max_pause_s=FAST_POLL_S)
+        try:
+            await retry(run_check, MembershipChangeRefused, max_pause_s=FAST_POLL_S, timeout_s=PROBE_TIMEOUT_S)
+        except MembershipChangeRefused:
+            await run_check(is_last_attempt=True)
 
 
 def build_member_message(node_id: int, address: str) -> node_pb2.Member:

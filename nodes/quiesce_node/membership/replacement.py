@@ -145,7 +145,7 @@ async def wait_for_successor(config: NodeConfig, *, may_restore: bool) -> NodeId
             if may_restore and not member_lists and any(isinstance(error, AwaitingRestore) for error in errors):
                 _log.warning("the other nodes have lost their data too")
                 return None
-            # This is not `poll_for`, because None is one of its results.
+            # This is not `poll_until`, because None is one of its results.
             await asyncio.sleep(POLL_S)
 
 

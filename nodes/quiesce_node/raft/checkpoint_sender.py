@@ -22,6 +22,7 @@ import structlog
 
 from quiesce.errors import DamagedStore, DiskFull, NodeOverloaded, QuiesceError
 from quiesce.internal.v1.peer_pb2 import PeerHello, ReceivedState, StateChunk, StateInstalled, StateOffer
+from quiesce.tasks import cancel_tasks
 from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_core.base.throttle import Throttle
 from quiesce_node.raft.applier import CheckpointMetadata, StateMachine
@@ -170,9 +171,7 @@ class CheckpointSender:
 
     async def stop(self) -> None:
         """Cancel all tasks, and remove the checkpoints."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_tasks(*self._tasks)
 
     def _spawn_task(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(coroutine)

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import structlog
 
 from quiesce.internal.v1.peer_pb2 import Membership, MembershipChange
+from quiesce.tasks import cancel_tasks
 from quiesce_core._native import RaftCore
 from quiesce_node.raft.log import DurableLog, HardState
 
@@ -170,8 +171,7 @@ class RemovalWatcher:
     async def stop(self) -> None:
         """Cancel the wait."""
         if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+            await cancel_tasks(self._task)
 
     async def _await_removal_confirmation(self) -> None:
         deadline = asyncio.get_running_loop().time() + self._timeout_s

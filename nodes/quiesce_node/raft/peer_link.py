@@ -10,7 +10,7 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager
 from typing import NoReturn
 
 import structlog
@@ -20,6 +20,7 @@ from quiesce.durations import FAST_POLL_S, SLOW_POLL_S, WARNING_INTERVAL_S, choo
 from quiesce.errors import NodeRemoved, QuiesceError
 from quiesce.internal.v1.peer_pb2 import PeerHello, RaftBatch, ReplicaReport
 from quiesce.limits import MEBIBYTE, PEER_DOWN_S
+from quiesce.tasks import cancel_tasks
 from quiesce_node.raft.node import APPEND_MESSAGE
 from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.transport import PeerCall, open_peer_call
@@ -94,10 +95,7 @@ class PeerLink:
 
     async def stop(self) -> None:
         """Stop sending, and close the connections."""
-        if self._task is not None:
-            self._task.cancel()
-            with suppress(asyncio.CancelledError):
-                await self._task
+        await cancel_tasks(self._task)
 
     def enqueue(self, message: bytes) -> None:
         """Queue a message, or drop it if its queue is full. The leader notices a gap at its next append."""
@@ -151,8 +149,7 @@ class PeerLink:
                     try:
                         await self._send_batches(call, self._heartbeats, self._build_heartbeat_batch)
                     finally:
-                        appends.cancel()
-                        await asyncio.wait([appends])
+                        await cancel_tasks(appends)
             except Exception as error:  # noqa: BLE001 - if this task died, the peer would be cut off forever
                 backoff.record_failure(error)
                 self._record_end_of_attempt(error, started_at)

@@ -32,6 +32,7 @@ from quiesce.internal.v1.peer_pb2 import (
     StateInstalled,
     StateOffer,
 )
+from quiesce.tasks import cancel_tasks
 from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_core.base.waiting import Notifier, subscribe
 from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver
@@ -153,9 +154,7 @@ class Peers:
     async def stop(self) -> None:
         """Close all links."""
         self._running = False
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_tasks(*self._tasks)
         await asyncio.gather(*(link.stop() for link in self._links.values()))
         self._links.clear()
 
@@ -173,7 +172,7 @@ class Peers:
         """
         with subscribe(thread.large_write_started) as large_writes:
             while True:
-                # The interval is fixed, because it is that of the heartbeats.
+                # There is no backoff, because the followers expect a heartbeat at this interval.
                 await asyncio.sleep(self._options.heartbeat_ticks * self._options.tick_ms / 1000)
                 if self._options.monotonic() < thread.busy_until_s:
                     for link in self._links.values():

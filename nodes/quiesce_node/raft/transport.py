@@ -46,6 +46,7 @@ from quiesce.limits import (
     PEER_SILENCE_S,
 )
 from quiesce.rpc import tls
+from quiesce.tasks import cancel_tasks
 from quiesce.text import clock_ms
 from quiesce_core.base.waiting import retry, run_periodically
 from quiesce_core.daemon.host_names import resolve_host
@@ -544,9 +545,7 @@ class PeerServer:
         """Cancel all calls and close the port. The server can be started again."""
         self.set_handlers({}, _STARTING)
         tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_tasks(*tasks)
         if self._listener is not None:
             self._listener.close()
 

@@ -16,6 +16,7 @@ from quiesce.records.changes import ChangePosition
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
 from quiesce.v1.databases_pb2 import Database, IndexDefinition
 from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
+from quiesce_core.base.leases import select_draining_lease
 from quiesce_node.levels import FIRST_LEVEL, check_level_supported
 from quiesce_node.store import keys
 from quiesce_node.store.change_log import ChangeLogState
@@ -37,7 +38,7 @@ class Leases(NamedTuple):
     @property
     def draining(self) -> ReplicaLease | None:
         """The lease that drains a node, or None if no node is drained."""
-        return next((lease for lease in self if lease is not None and not lease.keep_serving), None)
+        return select_draining_lease(self)
 
     @property
     def drained_node_id(self) -> int:

@@ -14,6 +14,7 @@ import structlog
 
 from quiesce import __version__
 from quiesce.errors import SnapshotWorkerFailed
+from quiesce.tasks import cancel_tasks
 from quiesce.text import DAY_MS
 from quiesce_core.daemon.child_protocol import Report
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
@@ -90,8 +91,7 @@ async def _supervise(
             await asyncio.wait([reader], timeout=_POLL_S)
         return reader.result()
     finally:
-        reader.cancel()
-        await asyncio.gather(reader, return_exceptions=True)
+        await cancel_tasks(reader)
 
 
 def _describe_pending_upgrade() -> str:

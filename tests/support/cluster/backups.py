@@ -12,8 +12,8 @@ from unittest import mock
 
 from quiesce.internal.v1.checkpoints_pb2 import SnapshotProgress
 from quiesce.v1.node_pb2 import ReplicaLease
+from quiesce_core.base.waiting import run_until_first_completes
 from quiesce_core.daemon.child_protocol import Parent
-from quiesce_node.daemon import run_until_first_completes
 from quiesce_node.worker import programs, runner
 from quiesce_node.worker.priority import YieldingThrottle
 from tests.support.cleanup import call_after_test

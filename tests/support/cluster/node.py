@@ -22,6 +22,7 @@ from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
 from quiesce.v1 import changes_pb2_grpc, databases_pb2_grpc, node_pb2_grpc, records_pb2_grpc
 from quiesce.v1.node_pb2 import CheckpointPosition, DiskLatency, ScrubStatus
+from quiesce_core.base.waiting import run_until_first_completes
 from quiesce_core.server.measurements import ClientTraffic
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_node.api.changes import ChangesService
@@ -29,7 +30,6 @@ from quiesce_node.api.databases import DatabasesService
 from quiesce_node.api.node import NodeService
 from quiesce_node.api.records import RecordsService
 from quiesce_node.api.views import ReadScheduler, ViewProvider
-from quiesce_node.daemon import run_until_first_completes
 from quiesce_node.data_directory import DataDirectory, NodeIdentity
 from quiesce_node.disk.ballast import Ballast
 from quiesce_node.disk.compactor import Compactor

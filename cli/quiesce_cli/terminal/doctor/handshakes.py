@@ -5,7 +5,6 @@ The two ports use different TLS libraries, and each rejects some keys and chains
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import ssl
 from collections.abc import Sequence
@@ -15,6 +14,7 @@ import grpc
 from quiesce.errors import NotAuthenticated, QuiesceError, UntrustedCertificate
 from quiesce.limits import CLIENT_TIMEOUT_S
 from quiesce.rpc.tls import DNS_NAME
+from quiesce.tasks import ask_all
 from quiesce.v1 import node_pb2
 from quiesce_core.server.access import Authorizer
 from quiesce_core.server.daemon_certificate import DaemonCertificate
@@ -80,10 +80,10 @@ async def find_rejecting_nodes(
     certificate: DaemonCertificate, addresses: Sequence[str], timeout_s: float
 ) -> dict[str, QuiesceError]:
     """Call nodes with a daemon token, and return the certificate errors by address. Unreachable nodes are ignored."""
-    errors = await asyncio.gather(*(_call_status(address, certificate, timeout_s) for address in addresses))
+    errors = await ask_all(addresses, lambda address: _call_status(address, certificate, timeout_s))
     return {
         address: error
-        for address, error in zip(addresses, errors, strict=True)
+        for address, error in errors.items()
         if isinstance(error, NotAuthenticated | UntrustedCertificate)
     }
 

@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 from quiesce import clocks
 from quiesce.client.calls import CallDispatcher
-from quiesce.client.connections import Connection, Request, Response, build_selector, cancel_tasks
-from quiesce.client.discovery import probe_concurrently
+from quiesce.client.connections import Connection, Request, Response, build_selector
+from quiesce.client.discovery import PROBES_PER_PROXY
 from quiesce.client.retries import RetryState, is_outcome_ambiguous
 from quiesce.client.sql.options import StatementOptions
 from quiesce.errors import QuiesceError, ServerOverloaded, StatementTimeout, ViewClosed, ViewMisrouted, ViewUnreachable
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency
+from quiesce.tasks import ask_all, cancel_tasks
 from quiesce.v1 import records_pb2
 
 if TYPE_CHECKING:
@@ -217,5 +218,7 @@ class NodeView:
     async def _probe_node_ids(self, timeout_s: float) -> set[int]:
         """Send several probes on the route of the reads, and return the ids of the nodes that answer."""
         call = rpc.Node.GetStatus()
-        statuses = probe_concurrently(lambda: self._send_unary(build_selector(call), call.request, timeout_s))
-        return {status.node_id async for status in statuses}
+        statuses = await ask_all(
+            range(PROBES_PER_PROXY), lambda _: self._send_unary(build_selector(call), call.request, timeout_s)
+        )
+        return {status.node_id for status in statuses.values() if not isinstance(status, QuiesceError)}

@@ -34,6 +34,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from quiesce import errors
@@ -64,6 +65,7 @@ from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.jobs.backup import cluster
 from quiesce_coordinator.jobs.backup.history import build_criteria
 from quiesce_coordinator.jobs.backup.lease import BackupLease, is_own_lease, release_own_lease
+from quiesce_coordinator.jobs.backup.precheck import RepositoryPrecheck
 from quiesce_coordinator.jobs.backup.replicas import (
     ClusterSurvey,
     ReplicaCandidate,
@@ -71,9 +73,8 @@ from quiesce_coordinator.jobs.backup.replicas import (
     ReplicaCriteria,
     choose_replica,
 )
-from quiesce_coordinator.jobs.backup.request import build_origin_fields
+from quiesce_coordinator.jobs.backup.request import build_manifest_impact, build_origin_fields
 from quiesce_coordinator.jobs.backup.steps import BackupStep, JobTimeouts
-from quiesce_coordinator.jobs.backup.summary import build_manifest_impact
 from quiesce_coordinator.jobs.backup.workers import confirm_with_replicas, upload_pages
 from quiesce_coordinator.jobs.backup.writer import JobWriter
 from quiesce_coordinator.jobs.manager import generate_id
@@ -367,101 +368,19 @@ class BackupAttempt:
         """
         repository = self._repository
         seconds = self._timeouts.check_ms / 1000
-        with self._runner.outlast_outages(self._repository.location):
+        get_criteria = partial(self._build_criteria, self._backup.request.node_id)
+        check = RepositoryPrecheck(self._runner, self._nodes, repository, get_criteria, self._unreachable_nodes)
+        with self._runner.outlast_outages(repository.location):
             if self._backup.node_id:
                 # An earlier attempt passed the full check, but it may have failed later because the repository hangs.
                 self._timeout_error = errors.RepositoryStalled(repository=repository.location, seconds=f"{seconds:g}")
-                await repository.check_writable(create=False)
-                survey = await self._check_node_access(is_new_repository=False)
+                survey = await check.run_for_retry()
             else:
                 detail = f"it did not answer within {format_duration(seconds)}"
                 self._timeout_error = errors.RepositoryUnusable(repository=repository.location, detail=detail)
-                survey = await self._check_before_first_attempt()
+                survey = await check.run_for_first_attempt(self._context.lineage_checker)
             await self._writer.announce()
         return survey
-
-    async def _check_before_first_attempt(self) -> ClusterSurvey | None:
-        """Check that the coordinator and the nodes can write to the repository, and that no lineage conflicts."""
-        repository = self._repository
-        request = self._backup.request
-        is_new = not repository.expected_protection.id
-        # Create the repository automatically only on first use. Later, an empty directory indicates a missing mount.
-        await repository.check_writable(create=request.create_repository or is_new)
-        # Run both checks concurrently, because each takes several round trips to a remote bucket.
-        lineage_result, access_result = await asyncio.gather(
-            self._context.lineage_checker.check_lineage_conflicts(repository, on_progress=self._runner.report_progress),
-            self._check_node_access(is_new_repository=is_new),
-            return_exceptions=True,
-        )
-        if isinstance(lineage_result, BaseException):
-            raise lineage_result
-        if isinstance(access_result, BaseException):
-            raise access_result
-        return access_result
-
-    async def _check_node_access(self, *, is_new_repository: bool) -> ClusterSurvey | None:
-        """Survey the cluster, and check that a replica can write to the repository. Return the survey, if any."""
-        try:
-            survey = await cluster.survey_cluster(self._nodes)
-        except (errors.NoLeader, errors.Unavailable):
-            # The next step waits for the cluster.
-            return None
-        criteria = await self._build_criteria(self._backup.request.node_id)
-        # The nodes that will keep serving are asked only if there is a reason to expect a problem.
-        if is_new_repository or criteria.failed or not await self._can_preferred_replica_write(survey, criteria):
-            await self._check_all_candidates(survey, criteria, is_new_repository=is_new_repository)
-        return survey
-
-    async def _can_preferred_replica_write(self, survey: ClusterSurvey, criteria: ReplicaCriteria) -> bool:
-        with contextlib.suppress(ClusterDegraded), contextlib.suppress(UnknownNode):
-            access = await self._survey_access([choose_replica(survey, criteria).node_id])
-            return not access.refused and not access.unreachable
-        return False
-
-    async def _survey_access(self, node_ids: list[int]) -> cluster.RepositoryAccess:
-        protection = self._repository.expected_protection.to_message()
-        address = self._repository.address_with_profile
-        access = await cluster.survey_repository_access(self._nodes, address, protection, node_ids)
-        self._runner.report_progress()
-        return access
-
-    async def _check_all_candidates(
-        self, survey: ClusterSurvey, criteria: ReplicaCriteria, *, is_new_repository: bool
-    ) -> None:
-        """Check which nodes can write to the repository, so that the others are avoided when choosing a replica.
-
-        `is_new_repository` means that the cluster has never used the address. If no node can reach it, the backup
-        then fails instead of treating that as a temporary outage.
-
-        Raises:
-            NodeCannotWrite: no node can write to it.
-        """
-        repository = self._repository
-        backup = self._backup
-        replicas = [*survey.replicas, *survey.list_usable_learners(criteria.node_id)]
-        healthy = [replica for replica in replicas if replica.healthy]
-        if criteria.node_id:
-            candidates = [replica.node_id for replica in healthy if replica.node_id == criteria.node_id]
-        else:
-            candidates = [replica.node_id for replica in healthy if not replica.nobackup]
-        access = await self._survey_access(candidates)
-        if is_new_repository and access.find_total_outage():
-            # Either an outage has just begun, or the address works only on the coordinator (`localhost`, for example).
-            # If the coordinator gets through again and the nodes still do not, the address is the problem.
-            await repository.check_writable(create=False)
-            access = await self._survey_access(candidates)
-            if error := access.find_total_outage():
-                raise error
-        if access.refused and len(access.refused) == len(candidates):
-            raise next(iter(access.refused.values()))
-
-        self._unreachable_nodes.update(access.unreachable)
-        backup.failed_nodes[:] = sorted({*backup.failed_nodes, *access.refused})
-        for refusal in access.refused.values():
-            self._runner.add_event(refusal.message())
-        for node_id, outage in access.unreachable.items():
-            if isinstance(outage, errors.RepositoryUnreachable):
-                self._runner.add_event(f"node {node_id} cannot reach the repository: {outage.fields['detail']}")
 
     async def _wait_for_replica(
         self, node_id: int, timeout_ms: int, survey: ClusterSurvey | None = None
@@ -745,17 +664,20 @@ class BackupAttempt:
         beyond that timeout.
         """
         job = self._job
+        runner = self._runner
 
         async def withdraw() -> bool:
-            with self._runner.outlast_outages(self._repository.location) if may_wait else contextlib.nullcontext():
-                return await self._repository.withdraw_snapshot(job.snapshot_id, f"job {job.id} continued without it")
+            try:
+                with runner.outlast_outages(self._repository.location) if may_wait else contextlib.nullcontext():
+                    return await self._repository.withdraw_snapshot(
+                        job.snapshot_id, f"job {job.id} continued without it"
+                    )
+            except QuiesceError as error:
+                runner.add_event(f"cannot determine yet whether the snapshot was published: {error.message()}")
+                raise
 
-        def report_and_check_time(error: QuiesceError) -> bool:
-            self._runner.add_event(f"cannot determine yet whether the snapshot was published: {error.message()}")
-            # The failed request may already have waited out a long outage, so do not start another such wait.
-            return self._runner.idle_s * 1000 < self._timeouts.settle_ms
-
-        if await retry(withdraw, QuiesceError, when=report_and_check_time):
+        # The failed request may already have waited out a long outage, so do not start another such wait.
+        if await retry(withdraw, QuiesceError, when=lambda _: runner.idle_s * 1000 < self._timeouts.settle_ms):
             self._backup.publication = PUBLICATION_UNSPECIFIED
             self._runner.add_event(f"snapshot {job.snapshot_id} is withdrawn")
         else:

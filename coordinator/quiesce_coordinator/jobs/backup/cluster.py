@@ -1,7 +1,7 @@
 """The queries that a backup sends to the nodes.
 
-They survey the cluster and its access to the repository, wait for a replica to reach a state, and collect the digests
-that verify a snapshot. `replicas.py` makes the decisions based on the results.
+They survey the cluster, wait for a replica to reach a state, and collect the digests that verify a snapshot.
+`replicas.py` makes the decisions based on the results.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from statistics import median_low
+from typing import cast
 
 import structlog
 
@@ -20,16 +21,13 @@ from quiesce.durations import NODE_STATUS_TIMEOUT_S, POLL_S
 from quiesce.errors import (
     ChecksumMismatch,
     DamagedStore,
-    DeadlineExceeded,
-    NodeCannotWrite,
-    NodeRefusesRepository,
     NoLeader,
     QuiesceError,
-    RepositoryUnreachable,
     Scope,
 )
 from quiesce.internal.v1.checkpoints_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce.limits import LATE_READ_S
+from quiesce.tasks import cancel_tasks
 from quiesce.text import format_duration
 from quiesce.v1.node_pb2 import (
     NODE_ROLE_LEADER,
@@ -37,12 +35,11 @@ from quiesce.v1.node_pb2 import (
     Member,
     NodeStatus,
     ReplicaLease,
-    RepositoryProtection,
     ServingState,
 )
 from quiesce_coordinator.jobs.backup.replicas import ClusterSurvey, ReplicaContentId, ReplicaStatus
 from quiesce_core.base.leases import find_drain_lease, is_in_service
-from quiesce_core.base.waiting import poll_for, retry
+from quiesce_core.base.waiting import poll_until, retry
 from quiesce_core.server.daemon_client import DaemonAdmin
 from quiesce_core.snapshot.witnesses import count_witnesses
 
@@ -86,60 +83,6 @@ async def read_majority_clock_ms(nodes: DaemonAdmin) -> int:
     """
     statuses = [status for _, status in to_status_protos(await nodes.statuses()) if isinstance(status, NodeStatus)]
     return median_low([status.clock_ms for status in statuses if status.clock_ms] or [0])
-
-
-@dataclass(slots=True)
-class RepositoryAccess:
-    """The result of asking the candidate nodes whether they can use a repository. Errors are keyed by node id."""
-
-    asked_count: int = 0
-    # These nodes cannot write to the repository.
-    refused: dict[int, QuiesceError] = field(default_factory=dict)
-    # These nodes cannot reach the repository right now, or their check timed out.
-    unreachable: dict[int, QuiesceError] = field(default_factory=dict)
-
-    def find_total_outage(self) -> QuiesceError | None:
-        """Return NodeCannotWrite if every node reported a failure and at least one is an outage, otherwise None."""
-        outages = {node: error for node, error in self.unreachable.items() if isinstance(error, RepositoryUnreachable)}
-        if not outages or len(outages) + len(self.refused) < self.asked_count:
-            return None
-        node_id, error = next(iter(outages.items()))
-        detail = error.message().removesuffix(".")
-        return NodeCannotWrite(node_id=node_id, repository=error.fields["repository"], detail=detail)
-
-
-async def survey_repository_access(
-    nodes: DaemonAdmin, repository: str, protection: RepositoryProtection, node_ids: Sequence[int]
-) -> RepositoryAccess:
-    """Ask the nodes whether they can write to a repository.
-
-    Failures unrelated to the repository, such as a dead node, are left for the later steps of the backup to handle.
-
-    Raises:
-        NodeRefusesRepository: a node found the repository unprotected. The backup must not fall back to another node.
-    """
-
-    async def check_node_access(node: int) -> QuiesceError | None:
-        try:
-            await nodes.check_repository(node, repository, protection=protection)
-        except QuiesceError as error:
-            return error
-        return None
-
-    access = RepositoryAccess(asked_count=len(node_ids))
-    errors = await asyncio.gather(*map(check_node_access, node_ids))
-    for node, error in zip(node_ids, errors, strict=True):
-        if error is None:
-            continue
-        if isinstance(error, NodeRefusesRepository):
-            raise error
-        if isinstance(error, NodeCannotWrite):
-            access.refused[node] = error
-        elif isinstance(error, RepositoryUnreachable | DeadlineExceeded):
-            access.unreachable[node] = error
-        else:
-            log.info("could not check whether a node can write to the repository", node=node, error=error.message())
-    return access
 
 
 def find_leader(responses: list[tuple[Member, NodeStatus | QuiesceError]]) -> NodeStatus:
@@ -264,7 +207,7 @@ async def await_serving(nodes: DaemonAdmin, node_id: int) -> NodeStatus:
         )
         return status.proto if has_returned(status.proto) else None
 
-    return await poll_for(fetch_status_if_returned, POLL_S)
+    return cast("NodeStatus", await poll_until(fetch_status_if_returned, POLL_S))
 
 
 class ReplicaVerification:
@@ -343,9 +286,7 @@ class ReplicaVerification:
                     break
             return tuple(self._build_result(node, task) for node, task in tasks.items())
         finally:
-            for task in pending:
-                task.cancel()
-            await asyncio.gather(*pending, return_exceptions=True)
+            await cancel_tasks(*pending)
 
     def _is_confirmed_by_majority(
         self, snapshot: ReplicaContentId, tasks: Mapping[int, asyncio.Task[ReplicaContentId]]

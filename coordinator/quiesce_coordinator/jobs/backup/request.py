@@ -1,4 +1,4 @@
-"""Completes and validates a backup request.
+"""Completes and validates a backup request, and describes the request and its job for the manifest.
 
 Every backup starts from a `CreateBackupRequest`, whether a caller or the scheduler sends it. A policy is validated
 by building the request that it would send, so a policy that can be saved can also run.
@@ -6,7 +6,7 @@ by building the request that it would send, so a policy that can be saved can al
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
@@ -14,6 +14,7 @@ from quiesce.errors import InvalidRequest
 from quiesce.text import format_exact_duration
 from quiesce.v1.backup_job_pb2 import TRIGGER_COORDINATOR, TRIGGER_SCHEDULE, CreateBackupRequest, Drain
 from quiesce.v1.jobs_pb2 import Job
+from quiesce.v1.node_pb2 import NodeStatus, ServingState
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.jobs.backup.steps import MIN_LEASE_MS
 from quiesce_coordinator.repositories.access import Repositories
@@ -116,3 +117,38 @@ def build_origin_fields(job: Job) -> dict[str, object]:
         "requested_by": job.backup.requested_by,
         "label": job.backup.request.label,
     }
+
+
+def build_manifest_impact(job: Job, replica: NodeStatus) -> dict[str, Any]:
+    """Return the manifest's `impact` section: the drain, the replica's serving states, and the job's events.
+
+    `replica` is the status of the job's replica, which is empty if the replica is unreachable.
+    """
+    backup = job.backup
+    return {
+        "job_id": job.id,
+        "node_id": backup.node_id,
+        "epoch": backup.epoch,
+        "attempt": job.attempts,
+        "lease_ms": backup.request.lease_ms,
+        "drained": backup.drained,
+        "drained_why": backup.drain_reason,
+        "replicas": backup.replicas,
+        "confirmed": len(backup.confirmed_nodes),
+        "started_ms": job.started_ms,
+        "states": _list_serving_states(replica, job.started_ms),
+        "steps": [{"step": event.step, "at_ms": event.at_ms, "text": event.text} for event in job.events],
+    }
+
+
+def _list_serving_states(status: NodeStatus, since_ms: int) -> list[dict[str, Any]]:
+    # Start with the state that the node was in when the job began.
+    first_index = max((i for i, change in enumerate(status.state_changes) if change.at_ms <= since_ms), default=0)
+    return [
+        {
+            "state": ServingState.Name(change.state).removeprefix("SERVING_STATE_"),
+            "at_ms": change.at_ms,
+            "reason": change.reason,
+        }
+        for change in status.state_changes[first_index:]
+    ]

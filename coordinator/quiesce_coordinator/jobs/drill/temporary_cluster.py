@@ -20,6 +20,7 @@ from quiesce.addresses import join_address
 from quiesce.durations import CANCEL_GRACE_S, FAST_POLL_S, POLL_S
 from quiesce.errors import AddressInUse, DeadlineExceeded, NoSpaceForDrill, Unavailable, build_disk_error
 from quiesce.limits import ASSERTION_S
+from quiesce.tasks import cancel_tasks
 from quiesce.text import format_size
 from quiesce.v1.changes_pb2 import ChangePosition
 from quiesce.v1.node_pb2 import Member, RepositoryProtection, RepositoryWait, RestoreNodeRequest, RestoreProgress
@@ -263,5 +264,4 @@ class TemporaryCluster:
 
 
 async def _cancel_and_wait(task: asyncio.Task[Any]) -> None:
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)
+    await cancel_tasks(task)

@@ -10,8 +10,7 @@ import pytest
 from dev.harness.waiting import async_until
 from quiesce.errors import DamagedStore, DiskFull, IndexNotBuilt, OutcomeUnknown, QuiesceError, build_error_from_reason
 from quiesce.internal.v1.peer_pb2 import BuildIndex
-from quiesce_core.base.waiting import Notifier
-from quiesce_node.daemon import run_until_first_completes
+from quiesce_core.base.waiting import Notifier, run_until_first_completes
 from quiesce_node.index_build import builder
 from quiesce_node.store.engine import RECORDS
 from tests.support.nodes.damages import read_first_row, set_row

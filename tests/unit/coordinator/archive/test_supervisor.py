@@ -84,7 +84,7 @@ async def test_archiver_follows_its_policy(tmp_path: Path, monkeypatch: pytest.M
     assert await observe() == (0, False, True)
     await policies.update_policy(spec.name, lambda old: old.resume(clock_ms()))
     assert await observe() == (1, False, True)
-    await policies.delete_policy(spec.name, confirm=True)
+    await policies.remove(await policies.find_policy(spec.name))
     assert await observe() == (0, False, False)
     running.cancel()
     await asyncio.wait([running])

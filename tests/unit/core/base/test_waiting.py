@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 
 from quiesce.durations import WARNING_INTERVAL_S, choose_pause_s
-from quiesce_core.base.waiting import Notifier, poll_for, poll_until, retry, run_periodically
+from quiesce_core.base.waiting import Notifier, poll_until, retry, run_periodically
 from tests.support.virtual_time import in_virtual_time
 
 
@@ -63,7 +63,7 @@ async def test_lasting_failure_is_logged_at_intervals(caplog: pytest.LogCaptureF
 
 @in_virtual_time
 async def test_poll_returns_the_first_true_result_or_the_last_false_one() -> None:
-    assert await poll_for(ScriptedCall(None, None, 5), 1) == 5
+    assert await poll_until(ScriptedCall(None, None, 5), 1) == 5
     check = ScriptedCall(0)
     assert await poll_until(check, 1, timeout_s=10) == 0
     assert check.times_s[-1] == pytest.approx(10, abs=0.01)

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import click
 
-from quiesce.client import Client
+from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError
-from quiesce.rpc.conversion import to_protos
-from quiesce.text import clock_ms
 from quiesce.v1.access_pb2 import Role
-from quiesce_cli.administrators import choose_admin_name, is_token_usable
+from quiesce_cli.administrators import AdminToken, obtain_admin_token
 from quiesce_cli.context_file import store_token
-from quiesce_cli.terminal.clients import connect_cluster
-from quiesce_cli.terminal.formatting import get_os_user_name
-from quiesce_cli.terminal.options import find_key_holder_context, get_long_timeout_s
+from quiesce_cli.terminal.options import find_credentials, find_key_holder_context, get_long_timeout_s
 from quiesce_cli.terminal.output import Output
 from quiesce_core.server.access import SETUP_ADMIN_ROLES
 
@@ -31,27 +29,26 @@ def log_in_after_restore(output: Output, addresses: str) -> list[str]:
     if named_context is None:
         return []
     context_name, context = named_context
-    try:
+    roles = [Role.Name(role).removeprefix("ROLE_").lower() for role in SETUP_ADMIN_ROLES]
+
+    async def obtain_token() -> AdminToken | None:
         # The restored nodes must first open their stores, and elect a leader.
-        user_name = _save_admin_token(connect_cluster(addresses, get_long_timeout_s()), context_name, context.token)
+        client = AsyncClient(
+            addresses, timeout=get_long_timeout_s(), follow_primary=False, **find_credentials(addresses)
+        )
+        async with client:
+            return await obtain_admin_token(
+                client, context.token, command="restore", user_name=_RESTORE_ADMIN, roles=roles
+            )
+
+    try:
+        if (admin := asyncio.run(obtain_token())) is None:
+            return []
+        store_token(context_name, admin.token)
     except QuiesceError as error:
         output.print_message(
             f"Warning: the restore succeeded, but no user's token was saved in context `{context_name}`. To get one, "
             f'see "Get in with the cluster\'s keys" in docs/guide/security.md. The cause: {error}'
         )
         return []
-    return [f"Context `{context_name}` now has a token of the administrator `{user_name}`."] if user_name else []
-
-
-def _save_admin_token(client: Client, context_name: str, current_token: str) -> str:
-    """Create and save a token, and its user if necessary. Return the user's name, or "" if `current_token` works."""
-    users = to_protos(client.users.list())
-    if is_token_usable(current_token, users, clock_ms()):
-        return ""
-    user_name = choose_admin_name(_RESTORE_ADMIN, users)
-    if all(user.name != user_name for user in users):
-        roles = [Role.Name(role).removeprefix("ROLE_").lower() for role in SETUP_ADMIN_ROLES]
-        client.users.create(user_name, roles=roles)
-    token = client.users.create_token(user_name, description=f"quiesce restore, {get_os_user_name()}").token
-    store_token(context_name, token)
-    return user_name
+    return [f"Context `{context_name}` now has a token of the administrator `{admin.user_name}`."]

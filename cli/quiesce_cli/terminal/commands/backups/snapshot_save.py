@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -64,11 +64,7 @@ def save_snapshot_command(
         raise click.UsageError(
             "Cannot save to standard output, because the file is read back to verify it. Specify a path."
         )
-
-    def get_passphrase(source_encrypted: bool) -> str:
-        return choose_passphrase(source.passphrase_file, plain=plain, source_encrypted=source_encrypted)
-
-    save_snapshot(output, source.select(snapshot), file, databases, get_passphrase, overwrite=overwrite)
+    save_snapshot(output, source.select(snapshot), file, databases, plain=plain, overwrite=overwrite)
 
 
 def save_snapshot(
@@ -76,21 +72,24 @@ def save_snapshot(
     source: Source,
     path: Path,
     names: Sequence[str],
-    get_passphrase: Callable[[bool], str],
+    passphrase: str = "",
     *,
+    plain: bool,
     overwrite: bool,
 ) -> None:
     """Save a snapshot to `path` and print the result.
 
-    `names` selects databases; empty means all readable ones. `get_passphrase` receives whether the repository is
-    encrypted, and returns the file's passphrase, or an empty string for an unencrypted file.
+    `names` selects databases; empty means all readable ones. Unless `prepare_save` has returned a `passphrase`, it is
+    chosen once it is known whether the repository is encrypted.
     """
     # Imported here because the encryption library is slow to load.
     from quiesce_core.repository.snapshots.snapshot_file import save_snapshot_file
 
     open_databases = _open_in_repository if source.is_direct else _open_through_coordinator
     with open_databases(source, names) as (databases, source_encrypted):
-        passphrase = get_passphrase(source_encrypted)
+        passphrase = passphrase or choose_passphrase(
+            source.passphrase_file, plain=plain, source_encrypted=source_encrypted
+        )
         with output.show_progress("Save", unit="pages") as bar:
             manifest = save_snapshot_file(path, databases, passphrase, overwrite=overwrite, progress=bar.update)
 
@@ -135,12 +134,8 @@ def save_new_snapshot(
     output: Output, source: Source, path: Path, names: Sequence[str], passphrase: str, *, plain: bool, overwrite: bool
 ) -> None:
     """Like `save_snapshot`, for the snapshot of a backup that has just finished. A failure says how to retry."""
-
-    def get_passphrase(source_encrypted: bool) -> str:
-        return passphrase or choose_passphrase(None, plain=plain, source_encrypted=source_encrypted)
-
     try:
-        save_snapshot(output, source, path, names, get_passphrase, overwrite=overwrite)
+        save_snapshot(output, source, path, names, passphrase, plain=plain, overwrite=overwrite)
     except QuiesceError:
         words = ["quiesce", "snapshots", "save", source.snapshot, str(path)]
         if plain:

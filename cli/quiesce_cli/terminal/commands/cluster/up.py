@@ -34,15 +34,12 @@ from quiesce.errors import (
     DirectoryInUse,
     InvalidConfiguration,
     NodeRepairing,
-    OutcomeUnknown,
     PeersUnreachable,
     QuiesceError,
-    UserExists,
 )
-from quiesce.rpc.conversion import to_protos
-from quiesce.text import clock_ms, format_amount
+from quiesce.text import format_amount
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
-from quiesce_cli.administrators import choose_admin_name, is_token_usable
+from quiesce_cli.administrators import obtain_admin_token
 from quiesce_cli.context_file import write_contexts
 from quiesce_cli.terminal.child_command import QUIESCE_COMMAND
 from quiesce_cli.terminal.commands.cluster.status_page import (
@@ -52,7 +49,6 @@ from quiesce_cli.terminal.commands.cluster.status_page import (
 )
 from quiesce_cli.terminal.commands.cluster.web import public_url_option
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
-from quiesce_cli.terminal.formatting import get_os_user_name
 from quiesce_cli.terminal.options import DIRECTORY, FIRST_PORT, NEW_REPOSITORY, count_option, resolve_addresses
 from quiesce_cli.terminal.output import Output
 from quiesce_cli.terminal.supervisor import COORDINATOR, Supervisor
@@ -349,38 +345,22 @@ async def _store_cluster_context(
     context = ClusterContext(nodes, layout.coordinator, cluster_id)
 
     if certificates is not None:
+        token = previous.token if previous is not None else ""
+        password = secrets.token_urlsafe(12)
         async with _connect_nodes(layout, READY_TIMEOUT_S) as client:
-            token = await _obtain_admin_token(client, previous.token if previous is not None else "", access)
+            admin = await obtain_admin_token(
+                client, token, command="up", user_name=_ADMIN_USER, roles=["admin"], password=password
+            )
+        if admin is not None:
+            token = admin.token
+            if admin.is_new_user:
+                access.update(user=admin.user_name, password=password)
         context = msgspec.structs.replace(context, ca=str(certificates / AUTHORITY), token=token)
 
     if context != previous:
         contexts.contexts[name] = context
         write_contexts(contexts)
     return context, access
-
-
-async def _obtain_admin_token(client: AsyncClient, previous_token: str, access: dict[str, str]) -> str:
-    """Return `previous_token` if it is usable, or else a new token. Add a new user and its password to `access`.
-
-    On a busy machine, a cluster that has just started may change its leader in the middle of these calls. Each attempt
-    therefore starts from the list of users. At worst, a lost response leaves a token that nobody knows.
-    """
-    password = secrets.token_urlsafe(12)
-
-    async def obtain_token() -> str:
-        users = to_protos(await client.users.list())
-        if is_token_usable(previous_token, users, clock_ms()):
-            return previous_token
-        # A restored cluster may have no user who can log in. Creating an admin is no privilege escalation,
-        # because the caller already holds the certificate authority's key, which grants all rights.
-        admin_name = choose_admin_name(_ADMIN_USER, users)
-        if all(user.name != admin_name for user in users):
-            access.update(user=admin_name, password=password)
-            await client.users.create(admin_name, password=password, roles=["admin"])
-        description = f"quiesce up, {get_os_user_name()}"
-        return (await client.users.create_token(admin_name, description=description)).token
-
-    return await retry(obtain_token, (OutcomeUnknown, UserExists), timeout_s=READY_TIMEOUT_S)
 
 
 def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], page_url: str, *, is_new: bool) -> str:
