@@ -154,7 +154,6 @@ async def serve_until_restored(
 
 def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnapshot:
     """Return the blocking function that executes a restore request in this node's data directory."""
-    from quiesce_core.base.store_timeouts import RetryLimit
     from quiesce_core.repository import open_repository
     from quiesce_core.repository.storage.protection import Protection
     from quiesce_node.offline.download_cache import DownloadCache
@@ -176,7 +175,7 @@ def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnaps
         restored_by.ClearField("protection")
 
         expected = Protection.from_message(request.protection)
-        repository = open_repository(request.repository, expected=expected, retry_limit=RetryLimit.JOB)
+        repository = open_repository(request.repository, expected=expected)
         # A label has the same syntax as an id. Reject it here, because two nodes could resolve it differently.
         repository.read_manifest(request.snapshot_id)
         with contextlib.closing(DownloadCache(data.downloads)) as downloads:

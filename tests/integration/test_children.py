@@ -48,7 +48,7 @@ pytestmark = pytest.mark.extended
 
 TASKS: dict[ChildProgram[Any], object] = {
     ARCHIVER: ArchiverTask([], "c1", "/repository", Protection(), b"", 1.0, None, "c1"),
-    FOLLOWER: FollowerTask([], "/repository", Protection()),
+    FOLLOWER: FollowerTask([], "/repository", Protection(), stall_s=120),
     RECOVERY: RecoveryTask([], RecoverySource(), b"", None),
     PROOF: ProofTask("/repository", Protection(), "s1"),
     ASSERTION_CHECK: AssertionTask("", [DrillAssertion("shop", "SELECT true")]),

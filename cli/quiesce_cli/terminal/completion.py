@@ -63,21 +63,23 @@ async def complete_snapshots(ctx: click.Context) -> Iterable[object]:
     """Complete a snapshot id, newest first, or a label."""
     # Imported here, because the other functions do not need it.
     from quiesce_core.base.paths import is_repository_name
-    from quiesce_core.repository import RetryLimit, open_repository
+    from quiesce_core.repository import open_repository
     from quiesce_core.repository.snapshots.names import is_valid_name
+    from quiesce_core.repository.storage.gateway import limit_retries
     from quiesce_core.snapshot.manifest import LATEST
 
     repository = ctx.params.get("repository") or ""
     labels = set()
     if repository and not is_repository_name(repository):
-        opened = open_repository(repository, retry_limit=RetryLimit.CALL)
-        snapshot_ids = opened.list_snapshot_ids()
-        # Labels are in the manifests. Read as many of the newest as time allows.
-        deadline_s = time.monotonic() + _TIMEOUT_S
-        for manifest in opened.iter_manifests_newest_first(on_damage=lambda _: None):
-            labels.add(manifest.label)
-            if time.monotonic() > deadline_s:
-                break
+        with limit_retries(_TIMEOUT_S):
+            opened = open_repository(repository)
+            snapshot_ids = opened.list_snapshot_ids()
+            # Labels are in the manifests. Read as many of the newest as time allows.
+            deadline_s = time.monotonic() + _TIMEOUT_S
+            for manifest in opened.iter_manifests_newest_first(on_damage=lambda _: None):
+                labels.add(manifest.label)
+                if time.monotonic() > deadline_s:
+                    break
     else:
         addresses = resolve_addresses(ctx, "coordinator")
         async with AsyncCoordinator(addresses, **find_credentials(addresses, ctx)) as coordinator:

@@ -20,7 +20,7 @@ from typing import Any, Generic, TypeVar, cast
 from quiesce.errors import ServerOverloaded, SnapshotReadTimeout
 from quiesce.limits import SNAPSHOT_READS
 from quiesce_coordinator.repositories.access import RepositoryHandle
-from quiesce_core.repository.storage.abandonment import ReadAbandoned, guard_reads
+from quiesce_core.repository.storage.gateway import ReadAbandoned, guard_reads
 from quiesce_core.server.calls import detach_from_call, get_caller_timeout_s
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool
 

@@ -51,7 +51,6 @@ from quiesce.v1.restore_points_pb2 import (
 )
 from quiesce_coordinator.api.jobs import get_caller_name
 from quiesce_coordinator.jobs.manager import JobManager
-from quiesce_coordinator.repositories.access import Lane
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink, RunningArchiver
 from quiesce_coordinator.scheduling.policies import find_continuous_policy
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
@@ -194,7 +193,7 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
 
     async def List(self, request: ListRestorePointsRequest, context: Context) -> ListRestorePointsResponse:
         """List the restore points that a repository can restore."""
-        repository = self._context.repositories.get(request.repository, Lane.SEARCHES)
+        repository = self._context.repositories.get(request.repository)
         lineage = None if request.source_cluster else await self._context.lineage_checker.fetch_lineage()
         points = await repository.run(lambda opened: list_restore_points(opened, request.source_cluster, lineage))
         page, token = paginate(request, points, lambda point: f"{point.cluster_id}/{point.name}")

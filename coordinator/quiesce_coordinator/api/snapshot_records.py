@@ -47,7 +47,7 @@ from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_RESTORE
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.snapshot_records_pb2_grpc import SnapshotRecordsServicer
 from quiesce_coordinator.api.read_slots import ReadSlots, SharedLoads
-from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle, require_snapshot_id
+from quiesce_coordinator.repositories.access import Repositories, RepositoryHandle, require_snapshot_id
 from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_coordinator.scheduling.policies import find_continuous_policy
 from quiesce_coordinator.scheduling.store import PolicyStore
@@ -144,7 +144,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         self, request: messages.ListReadableSnapshotsRequest, context: Context
     ) -> messages.ListReadableSnapshotsResponse:
         """List the snapshots of this cluster, with the databases that the caller may read."""
-        repository = self._repositories.get(request.repository, Lane.READERS)
+        repository = self._repositories.get(request.repository)
         lineage = await self._fetch_lineage()
         caller = CALLER.get()
 
@@ -168,7 +168,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         `point` is the position in the archive that `request.at` resolves to, or None for a plain snapshot. The
         returned manifest is reduced to this database, because the caller may not have access to the others.
         """
-        repository = self._repositories.get(request.repository, Lane.READERS)
+        repository = self._repositories.get(request.repository)
         lineage = await self._fetch_lineage()
         require_snapshot_id(request.snapshot_id)
         is_visible = _build_visibility_filter(lineage)
@@ -200,7 +200,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         if policy is None or policy.paused:
             raise ArchiveNotCurrent(detail=f"continuous backup is {'paused' if policy else 'off'}")
 
-        repository = self._repositories.get(policy.spec.repository, Lane.READERS)
+        repository = self._repositories.get(policy.spec.repository)
         find_end = partial(self._statements.find_archive_end, repository, ChangePosition(request.since_index))
         try:
             point = await self._run_for_caller(repository, find_end, has_deadline=False)
@@ -276,7 +276,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
     async def GetHistory(self, request: GetHistoryRequest, context: Context) -> AsyncIterator[GetHistoryResponse]:
         """Yield the newest statements of a database, or the newest versions of a record."""
-        repository = self._repositories.get(request.repository, Lane.READERS)
+        repository = self._repositories.get(request.repository)
         is_visible = _build_visibility_filter(await self._fetch_lineage())
         search = partial(self._statements.read_history, repository, request, is_visible)
         history = await self._run_for_caller(repository, search, has_deadline=False)
@@ -298,7 +298,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         Raises:
             SnapshotDeleted: the snapshot was deleted before or during the read.
         """
-        repository = self._repositories.get(request.repository, Lane.READERS)
+        repository = self._repositories.get(request.repository)
         snapshot_id = require_snapshot_id(request.snapshot_id)
         if snapshot_id == LATEST:
             raise InvalidRequest(detail="`latest` can change between two calls; use the snapshot id that Open returns")

@@ -43,7 +43,7 @@ from quiesce_coordinator.jobs.restore import (
     restore_waiting_nodes,
     survey_new_members,
 )
-from quiesce_coordinator.repositories.access import Lane, RepositoryHandle, require_snapshot_id
+from quiesce_coordinator.repositories.access import RepositoryHandle, require_snapshot_id
 from quiesce_coordinator.scheduling.policies import list_copy_routes
 from quiesce_coordinator.upkeep.pruner import Pruner
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQueue
@@ -147,7 +147,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
 
         The verification runs in a worker thread, and `feed` carries its progress to this handler.
         """
-        repository = self._repositories.get(request.repository, Lane.JOBS)
+        repository = self._repositories.get(request.repository)
         snapshot_id = require_snapshot_id(request.snapshot_id)
         loop = asyncio.get_running_loop()
         feed = ProgressFeed[VerifyProgress]()

@@ -4,24 +4,27 @@ Repository code is blocking, so the handle runs each call in a thread, with time
 profile to the address, and checks the repository's "protection" (its id, encryption and object lock) against the
 values recorded in the cluster.
 
-Each repository has its own threads, so a hung repository causes an ordinary error and does not affect the others.
+Each repository has its own threads, so a hung repository causes an ordinary error and does not affect the others. Its
+threads for callers are separate from those for the coordinator's own work, so that no caller can stop a backup. A
+caller's requests get the caller's deadline, while jobs and upkeep wait out an outage: see storage/gateway.py in core.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import shlex
 import threading
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from enum import Enum, auto
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 import structlog
 
+from quiesce.durations import QUICK_TIMEOUT_S
 from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
@@ -49,7 +52,6 @@ from quiesce_core.base.paths import (
     resolve_shared_repository,
     strip_profile,
 )
-from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import list_archived_timelines
 from quiesce_core.repository.maintenance.copying import open_copy_target
@@ -63,6 +65,7 @@ from quiesce_core.repository.maintenance.summary import (
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot, find_snapshot, find_snapshot_id
+from quiesce_core.repository.storage.gateway import limit_retries
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import (
     ANY_PROTECTION,
@@ -95,33 +98,9 @@ from quiesce_core.snapshot.manifest import (
 log = structlog.get_logger()
 
 Result = TypeVar("Result")
-# A repository that takes longer to open is considered stalled. The first step of a backup uses the same timeout.
-_PROBE_TIMEOUT_S = 15.0
-# After this time, a caller gets the result of the previous probe. The health monitor waits six seconds.
-_PROBE_WAIT_S = 3.0
 # The shares of the caller's time for optional steps.
 _MEASURE_SHARE = 0.5
 _PROBE_SHARE = 0.5
-
-
-class Lane(Enum):
-    """A class of work with its own thread limit per repository, so that slow calls cannot starve other classes."""
-
-    BACKUP = auto()
-    # Retention, copies and checks.
-    UPKEEP = auto()
-    # Drills, recoveries and verifications. Like backups and upkeep, they keep retrying during an outage.
-    JOBS = auto()
-    # Backups that are waiting for an outage to end before they join the queue.
-    WAITING_BACKUPS = auto()
-    # Short operator commands.
-    REQUESTS = auto()
-    # Users who read records from snapshots.
-    READERS = auto()
-    # Archive searches, which can take a long time.
-    SEARCHES = auto()
-    # Health probes, which keep arriving even while a repository hangs.
-    PROBES = auto()
 
 
 class SnapshotOrigin(NamedTuple):
@@ -170,15 +149,18 @@ class Repositories:
         self.stall_s = stall_s
         self.load_policies = load_policies
         self.list_authority_fingerprints = list_authority_fingerprints
-        # Keyed by the lane and the addresses of the repositories that a call uses.
-        self.threads = defaultdict[tuple[Lane, tuple[str, ...]], BackgroundThreads](BackgroundThreads)
+        # Keyed by the addresses of the repositories that a call uses.
+        self.own_threads = defaultdict[tuple[str, ...], BackgroundThreads](BackgroundThreads)
+        self.caller_threads = defaultdict[tuple[str, ...], BackgroundThreads](BackgroundThreads)
+        # Probes keep arriving while a repository hangs, and must not use up the threads that are needed afterwards.
+        self.probe_threads = defaultdict[str, BackgroundThreads](BackgroundThreads)
         self.running_probes: set[asyncio.Task[_Inspection | QuiesceError]] = set()
         # The result of the most recently finished probe, by repository address.
         self.probe_results: dict[str, _Inspection | QuiesceError] = {}
 
-    def get(self, name: str, lane: Lane = Lane.REQUESTS) -> RepositoryHandle:
+    def get(self, name: str) -> RepositoryHandle:
         """Return a handle for a repository name or address; see `resolve_repository`. Raises UnknownRepository."""
-        return RepositoryHandle(self, resolve_repository(name, self.configured), lane)
+        return RepositoryHandle(self, resolve_repository(name, self.configured))
 
     async def list_statuses(
         self, names: Iterable[str], copy_routes: Collection[tuple[str, str]]
@@ -209,14 +191,10 @@ class Repositories:
 class RepositoryHandle:
     """Runs calls on one repository. `location` is the address without its profile, as it is stored and shown."""
 
-    def __init__(self, owner: Repositories, location: str, lane: Lane) -> None:
+    def __init__(self, owner: Repositories, location: str) -> None:
         self.location = location
         self._owner = owner
         self._known = owner.known
-        self._lane = lane
-        # Retention can also be started by an operator, who should not have to wait through an outage.
-        is_own_upkeep = lane is Lane.UPKEEP and PRINCIPAL.get() == OWN_WORK
-        self._outlasts_outages = is_own_upkeep or lane in (Lane.BACKUP, Lane.JOBS, Lane.WAITING_BACKUPS)
 
     @property
     def name(self) -> str:
@@ -234,16 +212,13 @@ class RepositoryHandle:
         """The protection that the repository must have. Its id is empty if the cluster has never used it."""
         return self._known.get_expected_protection(self.location)
 
-    def in_lane(self, lane: Lane) -> RepositoryHandle:
-        """Return a handle that uses the threads of another lane."""
-        return RepositoryHandle(self._owner, self.location, lane)
-
     async def run(
         self,
         call: Callable[[Repository], Result],
         *,
         source: RepositoryHandle | None = None,
         on_progress: Callable[[], None] = lambda: None,
+        may_stop: bool = False,
     ) -> Result:
         """Open the repository in a thread and pass it to `call`. `on_progress` runs after each storage operation.
 
@@ -253,27 +228,46 @@ class RepositoryHandle:
         """
         await self._known.refresh()
         expected = self.expected_protection
-        return await self.run_blocking(lambda: call(self._open(expected, on_progress=on_progress)), source=source)
+        return await self.run_blocking(
+            lambda: call(self._open(expected, on_progress=on_progress)), source=source, may_stop=may_stop
+        )
 
     async def run_copy(self, source: RepositoryHandle, call: Callable[[Repository, Repository], Result]) -> Result:
-        """Like `run`, but `call` receives two repositories: `source` and this one."""
+        """Like `run`, but `call` receives two repositories: `source` and this one. A cancellation stops it."""
         original = await source.run(lambda repository: repository)
-        return await self.run(partial(call, original), source=source)
+        return await self.run(partial(call, original), source=source, may_stop=True)
 
-    async def run_blocking(self, call: Callable[[], Result], *, source: RepositoryHandle | None = None) -> Result:
+    async def run_blocking(
+        self,
+        call: Callable[[], Result],
+        *,
+        source: RepositoryHandle | None = None,
+        may_stop: bool = False,
+        timeout_s: float | None = None,
+    ) -> Result:
         """Run a blocking call in one of this repository's threads, without opening the repository for it.
 
-        Pass `source` if the call also reads from another repository.
+        Args:
+            call: the function to run.
+            source: another repository from which the call reads.
+            may_stop: see `BackgroundThreads.run`.
+            timeout_s: how long the caller can wait for an outage to end. By default, a gRPC call has the time that is
+                left to it, and the coordinator's own work has no limit.
 
         Raises:
             RepositoryStalled: a repository is hung. The thread keeps running, and continues if the repository recovers.
             RepositoryBusy: too many earlier calls to this repository are still running.
         """
+        is_own_work = PRINCIPAL.get() == OWN_WORK
+        if timeout_s is None:
+            timeout_s = math.inf if is_own_work else get_caller_timeout_s()
         # Each source and target pair has its own threads, so that a hung source cannot exhaust the target's threads.
         locations = (self.location, source.location) if source else (self.location,)
-        threads = self._owner.threads[self._lane, locations]
+        threads = (self._owner.own_threads if is_own_work else self._owner.caller_threads)[locations]
         try:
-            return await wait_for_repositories(threads.run(self.location, call), locations, hang_s=self._owner.stall_s)
+            with limit_retries(timeout_s):
+                running = threads.run(self.location, call, may_stop=may_stop)
+                return await wait_for_repositories(running, locations, hang_s=self._owner.stall_s)
         except RepositoryBusy:
             self.check_not_stalled()
             raise
@@ -289,7 +283,7 @@ class RepositoryHandle:
     ) -> Repository:
         """Open the repository (blocking). Raises UnsupportedAddress if other machines cannot use the address."""
         address = resolve_shared_repository(self.address_with_profile)
-        open_address = partial(open_repository, address, retry_limit=self._choose_retry_limit())
+        open_address = partial(open_repository, address)
         try:
             return open_address(create=create, expected=expected, on_progress=on_progress)
         except RepositoryChanged:
@@ -303,12 +297,6 @@ class RepositoryHandle:
         min_lock_days = self._known.get_min_lock_days(self.location)
         if actual.lock_days < min_lock_days:
             raise LockPeriodTooShort(repository=self.location, actual=actual, min_lock_days=min_lock_days)
-
-    def _choose_retry_limit(self) -> RetryLimit:
-        if not self._outlasts_outages:
-            return RetryLimit.CALL
-        # Give up sooner on a repository that the cluster has never used, because its address may simply be wrong.
-        return RetryLimit.JOB if self.expected_protection.id else RetryLimit.COMMAND
 
     def _build_lost_error(self, expected: Protection) -> RepositoryMissing:
         """Build the error for a known repository that is missing. The suggested command keeps its protection."""
@@ -381,7 +369,7 @@ class RepositoryHandle:
             repository.objects.check_writable()
             return repository.protection, created
 
-        actual, created = await self.in_lane(Lane.BACKUP).run_blocking(open_and_check)
+        actual, created = await self.run_blocking(open_and_check)
         await self._known.store_protection(self.location, actual, replace=created)
 
     async def find_stall(self) -> RepositoryStalled | RepositoryUnreachable | None:
@@ -391,13 +379,13 @@ class RepositoryHandle:
         """
         if is_bucket_address(self.location):
             try:
-                await self.in_lane(Lane.WAITING_BACKUPS).read_protection()
+                await self.read_protection()
             except QuiesceError as error:
                 if isinstance(error, RepositoryUnreachable):
                     return error
             return None
         try:
-            async with limit_repository_wait(self.location, _PROBE_TIMEOUT_S):
+            async with limit_repository_wait(self.location, MIN_REPORTED_OUTAGE_S):
                 with contextlib.suppress(QuiesceError):
                     await self.run_blocking(lambda: self._open(ANY_PROTECTION))
         except RepositoryStalled as stall:
@@ -458,10 +446,10 @@ class RepositoryHandle:
             detach_from_call()
             result: _Inspection | QuiesceError
             try:
-                async with limit_repository_wait(self.location, _PROBE_TIMEOUT_S):
-                    result = await self.in_lane(Lane.PROBES).inspect_repository()
+                async with limit_repository_wait(self.location, MIN_REPORTED_OUTAGE_S):
+                    result = await self._owner.probe_threads[self.location].run(self.location, self._inspect_repository)
             except RepositoryBusy:
-                result = RepositoryStalled(repository=self.location, seconds=f"{_PROBE_TIMEOUT_S:g}")
+                result = RepositoryStalled(repository=self.location, seconds=f"{MIN_REPORTED_OUTAGE_S:g}")
             except QuiesceError as error:
                 result = error
             self._owner.probe_results[self.location] = result
@@ -477,7 +465,7 @@ class RepositoryHandle:
         self._owner.running_probes.add(probe)
         probe.add_done_callback(self._owner.running_probes.discard)
         has_previous_result = self.location in self._owner.probe_results
-        wait_s = min(_PROBE_WAIT_S, get_caller_timeout_s(_PROBE_SHARE))
+        wait_s = min(QUICK_TIMEOUT_S, get_caller_timeout_s(_PROBE_SHARE))
         await asyncio.wait([probe], timeout=wait_s if has_previous_result else None)
         result = probe.result() if probe.done() else self._owner.probe_results[self.location]
 
@@ -490,16 +478,12 @@ class RepositoryHandle:
             raise result
         return result
 
-    async def inspect_repository(self) -> _Inspection:
-        """Return the actual protection and the recovery kit receipts, without comparing them to what is expected."""
-
-        def open_and_inspect() -> _Inspection:
-            repository = self._open(ANY_PROTECTION)
-            certificate = get_process_certificate()
-            trusted_certificates = read_file(certificate.authorities.path) if certificate else b""
-            return _Inspection(repository.protection, check_receipts(repository, self.location, trusted_certificates))
-
-        return await self.run_blocking(open_and_inspect)
+    def _inspect_repository(self) -> _Inspection:
+        """Return the actual protection and the recovery kit receipts (blocking), without comparing them to anything."""
+        repository = self._open(ANY_PROTECTION)
+        certificate = get_process_certificate()
+        trusted_certificates = read_file(certificate.authorities.path) if certificate else b""
+        return _Inspection(repository.protection, check_receipts(repository, self.location, trusted_certificates))
 
     async def accept(self, actual: Protection) -> None:
         """Record the repository that is currently at this address as the expected one.
@@ -571,7 +555,7 @@ class RepositoryHandle:
             repository.publish_manifest(manifest, on_locked=on_progress)
             return manifest.totals.bytes_uploaded
 
-        return await self.in_lane(Lane.BACKUP).run_blocking(write_manifest)
+        return await self.run_blocking(write_manifest)
 
     async def _try_load_policies(self) -> list[PolicyDocument] | None:
         if self._owner.load_policies is None:
@@ -590,9 +574,7 @@ class RepositoryHandle:
             RepositoryFull, RepositoryUnusable: it is unknown whether the snapshot is published.
         """
         expected = self.expected_protection
-        return await self.in_lane(Lane.BACKUP).run_blocking(
-            lambda: self._open(expected).withdraw_snapshot(snapshot_id, reason)
-        )
+        return await self.run_blocking(lambda: self._open(expected).withdraw_snapshot(snapshot_id, reason))
 
     async def list_snapshots(self) -> list[snapshots_pb2.SnapshotSummary]:
         """Return all snapshots: first the ones with a damaged manifest, then the rest from oldest to newest."""
@@ -648,15 +630,19 @@ class RepositoryHandle:
         Raises:
             DamagedObject: the first damaged object.
         """
+        await self._known.refresh()
+        expected = self.expected_protection
 
-        def pin_and_verify(repository: Repository) -> None:
+        def pin_and_verify() -> None:
+            repository = self._open(expected)
             manifest = find_snapshot(repository, snapshot_id)
             with pin_while_reading(
                 repository, manifest.snapshot_id, "it is being checked", on_pin_failure=_warn_unpinned
             ):
                 check_repository(repository, Depth.RECORDS, [manifest], on_page=on_progress)
 
-        await self.run(pin_and_verify)
+        # The caller sees what the verification is waiting for, and an outage must not discard hours of work.
+        await self.run_blocking(pin_and_verify, timeout_s=math.inf)
 
     @contextlib.asynccontextmanager
     async def pin_temporarily(self, snapshot_id: str, reason: str) -> AsyncIterator[None]:

@@ -35,7 +35,7 @@ from quiesce.v1.recovery_job_pb2 import ArchiveRange, RecoverRequest
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce.v1.snapshot_records_pb2 import OpenSnapshotDatabaseRequest
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log, is_unchanged_since_promotion
-from quiesce_coordinator.repositories.access import Lane, RepositoryHandle
+from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_core.base.cluster_role import build_read_only_error
@@ -50,7 +50,7 @@ from quiesce_core.repository.archive.history import ClusterHistory, open_history
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot, resolve_name
 from quiesce_core.repository.snapshots.targets import find_point, resolve_position
-from quiesce_core.repository.storage.abandonment import ReadAbandoned
+from quiesce_core.repository.storage.gateway import ReadAbandoned
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.calls import get_caller_timeout_s
 from quiesce_core.server.daemon_client import DaemonClient
@@ -110,7 +110,7 @@ class StatementSearch:
 
             It can prove that nothing changed after the last archived change, so that a later time is restorable too.
             """
-            return await repository.in_lane(Lane.SEARCHES).run(
+            return await repository.run(
                 lambda opened: find_point(
                     opened,
                     snapshot_id,
@@ -160,7 +160,7 @@ class StatementSearch:
                 raise ArchiveNotCurrent(detail="the recovery window has a gap in between, or begins later")
             return point
 
-        return await repository.in_lane(Lane.SEARCHES).run(find_end)
+        return await repository.run(find_end)
 
     async def _wait_for_log_time(self, time_ms: int) -> None:
         """Wait until no new change can get the timestamp `time_ms`. An idle log's time advances every two seconds."""
@@ -329,7 +329,7 @@ class StatementSearch:
             await self._has_archived_nothing_since_promotion(change_log) and not await self._is_archive_paused()
         )
         while True:
-            end = await repository.in_lane(Lane.SEARCHES).run(lambda opened: Archive(opened, timeline_id).read_end())
+            end = await repository.run(lambda opened: Archive(opened, timeline_id).read_end())
             if end is None:
                 if not is_starting or time.monotonic() > deadline_s:
                     raise NoArchive(repository=repository.location)
@@ -370,7 +370,7 @@ class StatementSearch:
                 raise RecoveryTooLarge(limit=format_duration(RECOVERY_S))
 
         try:
-            return await repository.in_lane(Lane.SEARCHES).run(
+            return await repository.run(
                 lambda opened: search(open_history(Archive(opened, timeline_id, on_read=check_wanted), takeovers))
             )
         finally:

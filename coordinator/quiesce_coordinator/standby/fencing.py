@@ -130,7 +130,7 @@ class Fencing:
             replication = await self._admin.get_replication()
             source = replication.source
             if source.cluster_id and not source.staging:
-                await self._context.get_repository(name).run(put_marker)
+                await self._context.repositories.get(name).run(put_marker)
 
     async def poll_for_promotion(self, name: str) -> None:
         """Demote this cluster if the repository contains a validly signed promotion marker.
@@ -176,7 +176,7 @@ class Fencing:
 
         if name in self._marked_names:
             return
-        stored = await self._context.get_repository(name).run(find_or_put_marker)
+        stored = await self._context.repositories.get(name).run(find_or_put_marker)
         if stored is not None:
             self._obeyed_marker = stored
             self._marked_names.add(name)
@@ -188,7 +188,7 @@ class Fencing:
         `is_expected` forces the read, because a demoted cluster is waiting for a promotion.
         """
         client = self._context.client
-        handle = self._context.get_repository(name)
+        handle = self._context.repositories.get(name)
         now_ms = self._context.clock()
         last_change = ChangePosition.from_message((await fetch_change_log(client)).last)
         last_poll = self._last_polls.get(name)

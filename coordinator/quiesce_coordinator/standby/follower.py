@@ -23,7 +23,6 @@ from quiesce.limits import CHILD_MEMORY_BYTES, DEFAULT_WAIT_S, MEBIBYTE
 from quiesce.records.changes import ChangePosition, check_known_fields
 from quiesce.v1.changes_pb2 import ArchiveCursor, Change, WatchResponse
 from quiesce_core.base.paths import resolve_shared_repository, strip_profile
-from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.daemon.children import URGENT_NICE, ChildProgram
 from quiesce_core.repository import open_repository
@@ -41,8 +40,6 @@ _REQUEST_BYTES = MEBIBYTE // 2
 # request, most of them would go through the Raft log many times before they are applied.
 _VERTEX_BYTES_PER_REQUEST_BYTE = 16
 PART_BYTES = 8 * MEBIBYTE
-# The timeout for a small operation on a directory. Bucket requests have their own timeouts.
-_HANG_S = 120.0
 
 
 class FollowerTask(msgspec.Struct, frozen=True):
@@ -51,6 +48,8 @@ class FollowerTask(msgspec.Struct, frozen=True):
     cluster: list[str]
     repository: str
     protection: Protection
+    # The timeout for a small operation on a directory. Bucket requests have their own timeouts.
+    stall_s: float
     # If set, the follower exits when it reaches this position, or when the next file is missing.
     until: ChangePosition | None = None
 
@@ -88,11 +87,11 @@ async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> No
         parent.report(FollowerReport(has_succeeded=False, outage=describe_outage(location)))
 
     async def read(call: Callable[[], Result]) -> Result:
-        return await wait_for_repositories(start_in_thread(call), [location], hang_s=_HANG_S, on_poll=report_wait)
+        return await wait_for_repositories(start_in_thread(call), [location], hang_s=task.stall_s, on_poll=report_wait)
 
     async with DaemonClient(task.cluster, name="archive follower", timeout=DEFAULT_WAIT_S) as client:
         replication = await client.admin.get_replication()
-        repository = await read(partial(open_repository, address, expected=task.protection, retry_limit=RetryLimit.JOB))
+        repository = await read(partial(open_repository, address, expected=task.protection))
         archive = Archive(repository, replication.source.timeline_id)
         cursor = replication.cursor
         while task.until is None or ChangePosition.from_message(cursor.position) < task.until:

@@ -39,7 +39,7 @@ class _OpenReports:
         self._opened: dict[str, tuple[StandbyReports, int]] = {}
 
     async def run(self, name: str, primary_id: str, call: Callable[[StandbyReports], Result]) -> Result:
-        handle = self._context.get_repository(name)
+        handle = self._context.repositories.get(name)
         now_ms = self._context.clock()
         reports, opened_ms = self._opened.pop(name, (None, 0))
         if reports is None or abs(now_ms - opened_ms) > _REOPEN_INTERVAL_MS:

@@ -131,8 +131,11 @@ class StandbySupervisor:
         on_report: Callable[[FollowerReport], None] = lambda _: None,
     ) -> None:
         """Run an archive follower on a repository. Raises FollowerFailed, or any error from `read_next_file`."""
-        repository = self._context.get_repository(name)
-        task = FollowerTask(self._cluster, repository.address_with_profile, repository.expected_protection, until)
+        repository = self._context.repositories.get(name)
+        stall_s = self._context.repositories.stall_s
+        task = FollowerTask(
+            self._cluster, repository.address_with_profile, repository.expected_protection, stall_s, until
+        )
         try:
             async with run_child(FOLLOWER, task, silence_s=_SILENCE_S) as child:
                 async for report in child:
@@ -150,7 +153,7 @@ class StandbySupervisor:
         with postpone_on_error():
             replication = await self._context.client.admin.get_replication()
             last_result = (await self._queue.load_results()).get_worst(CHECK_SOURCE_KEY)
-        handle = self._context.get_repository(replication.source.repository)
+        handle = self._context.repositories.get(replication.source.repository)
         try:
             await handle.run(lambda repository: self._check_repository(repository, replication))
         except QuiesceError as error:

@@ -34,7 +34,6 @@ from quiesce_coordinator.upkeep.archive_state import ArchiveProgress, ArchiverRe
 from quiesce_core.base import event_log
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository, strip_profile
-from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.base.waiting import run_periodically
 from quiesce_core.daemon.child_protocol import ChildCrash, Parent
 from quiesce_core.repository import open_repository
@@ -150,7 +149,7 @@ class Archiver:
 
     def _open_archive(self) -> Archive:
         address = resolve_shared_repository(self._task.repository)
-        repository = open_repository(address, expected=self._task.protection, retry_limit=RetryLimit.JOB)
+        repository = open_repository(address, expected=self._task.protection)
         archive = Archive(repository, self._task.timeline_id)
         archive.are_nodes_behind = self._task.are_nodes_behind
         archive.on_stored = self._unreported_files.append

@@ -31,7 +31,6 @@ from quiesce.text import format_amount
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log, has_diverged
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions
-from quiesce_coordinator.repositories.threads import stop_on_exit
 from quiesce_coordinator.scheduling.policies import BackupPolicy, CopyState, RunKind
 from quiesce_coordinator.upkeep.archive_state import ArchiveStateStore
 from quiesce_coordinator.upkeep.pruner import SnapshotOwner
@@ -173,7 +172,9 @@ class Copier:
     def _is_replaced(self, state: CopyState) -> bool:
         """Return whether the target's name now refers to a different repository than the one that got the copies."""
         try:
-            return state.is_for_other_repository(self._context.get_repository(state.repository).expected_protection.id)
+            return state.is_for_other_repository(
+                self._context.repositories.get(state.repository).expected_protection.id
+            )
         except QuiesceError as error:
             if not isinstance(error, UnknownRepository):
                 raise
@@ -214,8 +215,8 @@ class Copier:
         """
         context = self._context
         state = policy.get_copy_state(repository)
-        source = context.get_repository(policy.spec.repository)
-        target = context.get_repository(repository)
+        source = context.repositories.get(policy.spec.repository)
+        target = context.repositories.get(repository)
         await target.check_copy_target(source, is_first_copy=not state.snapshot_id)
         target_id = target.expected_protection.id
         if state.is_for_other_repository(target_id):
@@ -241,7 +242,7 @@ class Copier:
                 if snapshot_id in errors:
                     continue
                 try:
-                    copy_snapshot(original, copy, original.read_manifest(snapshot_id), check_stopped, self._throttle)
+                    copy_snapshot(original, copy, original.read_manifest(snapshot_id), throttle=self._throttle)
                 except QuiesceError as error:
                     if isinstance(error, UnknownSnapshot | SnapshotBeingRemoved):
                         # Retention has just deleted it.
@@ -260,14 +261,13 @@ class Copier:
             return _CopyStep(copied_index=state.index)
 
         count = 0
-        with stop_on_exit() as check_stopped:
-            # Each step lists the snapshots again, so that a backup that finished in the meantime is copied next.
+        # Each step lists the snapshots again, so that a backup that finished in the meantime is copied next.
+        step = await target.run_copy(source, copy_next_snapshot)
+        while step.snapshot_id:
+            count += 1
+            log.info("snapshot copied", policy=policy.spec.name, snapshot=step.snapshot_id, to=target.location)
+            self._monitor.add_copy(target.location, step.snapshot_id)
             step = await target.run_copy(source, copy_next_snapshot)
-            while step.snapshot_id:
-                count += 1
-                log.info("snapshot copied", policy=policy.spec.name, snapshot=step.snapshot_id, to=target.location)
-                self._monitor.add_copy(target.location, step.snapshot_id)
-                step = await target.run_copy(source, copy_next_snapshot)
         if errors:
             raise next(iter(errors.values()))
         return CopyState(repository, policy.last_snapshot_id, step.copied_index, context.clock(), target_id), count
@@ -309,25 +309,24 @@ class Copier:
 
         context = self._context
         loop = asyncio.get_running_loop()
-        source = context.get_repository(policy.spec.repository)
-        target = context.get_repository(repository)
+        source = context.repositories.get(policy.spec.repository)
+        target = context.repositories.get(repository)
         timeline_id = await context.lineage_checker.fetch_timeline_id()
 
         def copy_new_files(original: Repository, opened: Repository) -> ChangePosition | None:
             copy = Archive(opened, timeline_id)
             copy.on_stored = lambda header: loop.call_soon_threadsafe(self._monitor.add_file, target.location, header)
-            return copy_archive(Archive(original, timeline_id), copy, check_stopped, self._throttle).position
+            return copy_archive(Archive(original, timeline_id), copy, throttle=self._throttle).position
 
-        with stop_on_exit() as check_stopped:
-            try:
-                reached = await target.run_copy(source, copy_new_files)
-            except ArchiveDiverged:
-                if await self._is_fork(target, timeline_id):
-                    await context.lineage_checker.record_fork(timeline_id)
-                    raise RepositoryUnusable(repository=target.location, detail=_FORK_DETAIL) from None
-                # The source was rolled back together with the nodes, so only the target contains the lost writes.
-                await context.lineage_checker.record_divergence(timeline_id, target.location)
-                raise
+        try:
+            reached = await target.run_copy(source, copy_new_files)
+        except ArchiveDiverged:
+            if await self._is_fork(target, timeline_id):
+                await context.lineage_checker.record_fork(timeline_id)
+                raise RepositoryUnusable(repository=target.location, detail=_FORK_DETAIL) from None
+            # The source was rolled back together with the nodes, so only the target contains the lost writes.
+            await context.lineage_checker.record_divergence(timeline_id, target.location)
+            raise
         self._last_change_copies[repository] = _LastChangeCopy(inputs, reached or ChangePosition(0), context.clock())
 
     async def _is_fork(self, target: RepositoryHandle, timeline_id: str) -> bool:

@@ -19,7 +19,6 @@ from quiesce.text import format_amount
 from quiesce_coordinator.incidents import Incident
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions
-from quiesce_coordinator.repositories.threads import stop_on_exit
 from quiesce_coordinator.scheduling.policies import BackupPolicy
 from quiesce_coordinator.scheduling.timetable import RunRetry
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkItem, WorkPostponed, WorkQueue, postpone_on_error
@@ -64,7 +63,7 @@ class LockRenewer:
     def plan(self, _policies: Sequence[BackupPolicy], _decisions: LineageDecisions) -> Iterator[WorkItem]:
         """Yield a work item for each repository that must have locks."""
         for location in set(self._context.repositories.configured.values()):
-            protection = self._context.get_repository(location).expected_protection
+            protection = self._context.repositories.get(location).expected_protection
             if protection.lock_days:
                 period_ms = compute_lock_period_ms(protection.lock_days) // _RUNS_PER_PERIOD
                 period_ms = min(period_ms, int(1000 * CHECK_INTERVAL_S))
@@ -73,7 +72,7 @@ class LockRenewer:
                 yield WorkItem(key, run, protection, period_ms, RunRetry(max_ms=period_ms))
 
     async def _maintain_locks(self, location: str) -> None:
-        handle = self._context.get_repository(location)
+        handle = self._context.repositories.get(location)
         try:
             repository = await handle.run(lambda opened: opened)
         except RepositoryMissing:
@@ -104,8 +103,7 @@ class LockRenewer:
         with postpone_on_error():
             missing_ids = (await self._monitor.load_inventories())[handle.name].missing
         try:
-            with stop_on_exit() as check_stopped:
-                await handle.run_blocking(partial(renewal.run, repository, check_stopped, missing_ids))
+            await handle.run_blocking(partial(renewal.run, repository, missing_ids=missing_ids), may_stop=True)
         finally:
             if new_names := renewal.replaced_names - progress.reported_names:
                 progress.reported_names |= new_names

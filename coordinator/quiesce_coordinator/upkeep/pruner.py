@@ -338,8 +338,8 @@ class Pruner:
     async def _run_retention(self, policy: BackupPolicy, name: str) -> None:
         if keeps_all(policy.spec.retention) and not policy.spec.continuous_ms:
             return
-        primary = self._context.get_repository(policy.spec.repository)
-        repository = self._context.get_repository(name)
+        primary = self._context.repositories.get(policy.spec.repository)
+        repository = self._context.repositories.get(name)
         try:
             async with self._route_locks[primary.location, repository.location]:
                 with share_validation():
@@ -356,7 +356,7 @@ class Pruner:
                 with postpone_on_error():
                     await self._context.repositories.known.load()
                     self._check_is_leader()
-                await self._collect(self._context.get_repository(location), self.grace_ms, dry_run=False)
+                await self._collect(self._context.repositories.get(location), self.grace_ms, dry_run=False)
 
     async def plan_retention(self, policy_name: str, *, after_next_run: bool = False) -> list[RetentionDecision]:
         """Preview a policy's retention decisions in all its repositories. Raises UnknownPolicy.
@@ -396,7 +396,7 @@ class Pruner:
     async def _plan_repository(
         self, name: str, policy: BackupPolicy, now_ms: int, upcoming: RetentionCandidate | None = None
     ) -> list[RetentionDecision]:
-        repository = self._context.get_repository(name)
+        repository = self._context.repositories.get(name)
         owner = await self._build_owner(policy)
         constraints = await self._load_copy_constraints(repository, policy, owner, now_ms)
         decisions = await repository.run(
@@ -413,7 +413,7 @@ class Pruner:
 
         For a copy target, this reads the first repository, so no copy is deleted while that repository is unusable.
         """
-        primary = self._context.get_repository(policy.spec.repository)
+        primary = self._context.repositories.get(policy.spec.repository)
         # A preview pins nothing, and a backup may reveal a loss after retention has set its pins.
         losses = await primary.run(lambda source: _load_loss_detector(source, owner, now_ms).find_losses())
         pins = {loss.snapshot_id: loss.pin_reason for loss in losses}
@@ -437,8 +437,8 @@ class Pruner:
             log.warning("pins are not copied yet", repository=location, error=repr(error))
 
     async def _copy_pins_to_target(self, source: str, target: str) -> None:
-        original = self._context.get_repository(source)
-        copy = self._context.get_repository(target)
+        original = self._context.repositories.get(source)
+        copy = self._context.repositories.get(target)
         if original.location != copy.location:
             await copy.run_copy(original, partial(copy_pins, now_ms=self._clock()))
 
@@ -499,11 +499,11 @@ class Pruner:
         """
         # If the last good snapshot before a loss of records cannot be pinned, nothing is deleted.
         initial_owner = await self._build_owner(policy)
-        primary = self._context.get_repository(policy.spec.repository)
+        primary = self._context.repositories.get(policy.spec.repository)
         await primary.run(lambda source: _load_loss_detector(source, initial_owner, now_ms).pin_good_snapshots())
         # If this repository is a copy, first give it the source's pins, so that pinned snapshots are kept here too.
         await self._copy_pins_to_target(policy.spec.repository, name)
-        repository = self._context.get_repository(name)
+        repository = self._context.repositories.get(name)
         decisions = await self._plan_repository(name, policy, now_ms)
         result.decisions.extend(decisions)
         kept_ids = [decision.snapshot_id for decision in decisions if decision.keep]
@@ -555,7 +555,7 @@ class Pruner:
         self, name: str, *, grace_ms: int | None = None, dry_run: bool = False
     ) -> CollectionResult:
         """Mark a repository's unused objects, and delete the objects whose grace period has expired."""
-        repository = self._context.get_repository(name)
+        repository = self._context.repositories.get(name)
         was_failing = repository.location in self._failing_collections
         try:
             with share_validation():

@@ -26,7 +26,7 @@ from quiesce.text import DAY_MS
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, ClusterRole
 from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, define_json_class
 from quiesce_coordinator.incidents import IncidentLog
-from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle
+from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.lineage import LineageChecker, LineageDecisions
 from quiesce_coordinator.scheduling.policies import BackupPolicy
 from quiesce_coordinator.scheduling.store import PolicyStore
@@ -58,10 +58,6 @@ class UpkeepContext(NamedTuple):
     lineage_checker: LineageChecker
     clock: Callable[[], int]
     incidents: IncidentLog
-
-    def get_repository(self, name: str) -> RepositoryHandle:
-        """Return a repository handle that uses the upkeep threads. Raises UnknownRepository."""
-        return self.repositories.get(name, Lane.UPKEEP)
 
 
 class WorkItem(NamedTuple):

@@ -34,7 +34,6 @@ from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, StoredDocument, define_json_class
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions, WindowMark
-from quiesce_coordinator.repositories.threads import stop_on_exit
 from quiesce_coordinator.scheduling.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.scheduling.timetable import RunRetry
 from quiesce_coordinator.upkeep.archive_state import ArchiveState, ArchiveStateStore
@@ -350,7 +349,7 @@ class RepositoryMonitor:
                 return window, inventory, None
             return window, inventory, _build_requirement(watch.location, rule, continuous_policy, history)
 
-        repository = self._context.get_repository(watch.location)
+        repository = self._context.repositories.get(watch.location)
         began_s = time.monotonic()
         with self.tamper_watch.report_refusal(watch.location):
             window, inventory, requirement = await repository.run(scan)
@@ -461,7 +460,7 @@ class RepositoryMonitor:
             self._queue.record_result(scrub_key)
         elif active_policies and not self._queue.is_running(scrub_key):
             locations = {self._list_locations(policy)[0] for policy in active_policies} - {watch.location, ""}
-            sources = [self._context.get_repository(location) for location in locations]
+            sources = [self._context.repositories.get(location) for location in locations]
             watch.scrub_input = _ScrubInput(window, inventory, sources)
             self._queue.request(WorkKind.SCRUB, watch.location)
 
@@ -502,7 +501,7 @@ class RepositoryMonitor:
             _ = [other.coverage for other in window.timelines.values()]
             return timeline, _build_requirement(watch.location, LineageRule(window), policy, history)
 
-        watch.timeline, watch.requirement = await context.get_repository(watch.location).run(read_timeline)
+        watch.timeline, watch.requirement = await context.repositories.get(watch.location).run(read_timeline)
 
     async def _check_for_takeover(self, watch: _Watch) -> None:
         """If this cluster is demoted and its standby was promoted, end the recovery window at the takeover."""
@@ -515,7 +514,7 @@ class RepositoryMonitor:
             return LineageRule.read_for_cluster(repository, client.cluster_id or "").find_end(timeline)
 
         if (await client.system.read_state()).role == CLUSTER_ROLE_DEMOTED:
-            end = await self._context.get_repository(watch.location).run(find_end)
+            end = await self._context.repositories.get(watch.location).run(find_end)
             watch.requirement = watch.requirement._replace(end=end)
 
     async def _store_window(self, watch: _Watch) -> None:
@@ -557,32 +556,29 @@ class RepositoryMonitor:
             raise WorkPostponed
         window, inventory, sources = watch.scrub_input
         watch.scrub_input = None
-        repository = self._context.get_repository(watch.location)
+        repository = self._context.repositories.get(watch.location)
         has_lost_files = any(timeline.coverage.lost_numbers for timeline in window.timelines.values())
         needs_repair = has_lost_files or inventory.damaged or inventory.missing
         interval = self._choose_scrub_interval(inventory.scrubbed_ms)
 
         needs_new_check = False
-        with stop_on_exit() as check_stopped:
-            try:
-                if interval is not None:
-                    since_ms, until_ms = interval
-                    scrub = partial(scrub_repository, window, since_ms, until_ms, self._scrub_period_ms, check_stopped)
-                    needs_new_check = await repository.run_blocking(scrub)
-                    watch.scrubbed_ms = until_ms
-                if not needs_repair:
-                    return
-                for source in sources:
-                    opened_source = await source.run(lambda opened: opened)
-                    heal = partial(heal_copy, opened_source, window, inventory.missing, check_stopped, self._throttle)
-                    if repairs := await repository.run_blocking(heal, source=source):
-                        log.warning(
-                            "repaired a copy that had missing objects", repository=watch.location, repairs=repairs
-                        )
-                        needs_new_check = True
-            finally:
-                if needs_new_check:
-                    self._queue.request(WorkKind.CHECK, watch.location)
+        try:
+            if interval is not None:
+                since_ms, until_ms = interval
+                scrub = partial(scrub_repository, window, since_ms, until_ms, self._scrub_period_ms)
+                needs_new_check = await repository.run_blocking(scrub, may_stop=True)
+                watch.scrubbed_ms = until_ms
+            if not needs_repair:
+                return
+            for source in sources:
+                opened_source = await source.run(lambda opened: opened)
+                heal = partial(heal_copy, opened_source, window, inventory.missing, self._throttle)
+                if repairs := await repository.run_blocking(heal, source=source, may_stop=True):
+                    log.warning("repaired a copy that had missing objects", repository=watch.location, repairs=repairs)
+                    needs_new_check = True
+        finally:
+            if needs_new_check:
+                self._queue.request(WorkKind.CHECK, watch.location)
 
     def _choose_scrub_interval(self, scrubbed_ms: int) -> tuple[int, int] | None:
         """Return the start and end of the time interval to scrub next, or None if no scrub is due.

@@ -17,6 +17,7 @@ import structlog
 from msgspec.structs import replace
 
 from quiesce.errors import ArchiveDiverged, ArchiverFailed, ChangeLogOff, QuiesceError
+from quiesce.limits import CLIENT_TIMEOUT_S
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
 from quiesce.v1.changes_pb2 import ChangeLogStatus
@@ -27,7 +28,6 @@ from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.lineage import LineageDecisions
-from quiesce_coordinator.repositories.threads import stop_on_exit
 from quiesce_coordinator.scheduling.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.scheduling.timetable import RunRetry
 from quiesce_coordinator.upkeep.archive_state import (
@@ -67,8 +67,6 @@ _IDLE_PERIOD_MS = 5_000
 _MAX_PUBLISH_PAUSE_S = 60.0
 # An archiver reports every five seconds.
 _SILENCE_S = 30.0
-# How long a new first repository waits for another repository to open. An outage is a common reason for the change.
-_CATCH_UP_OPEN_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,7 +223,7 @@ class ArchiveSupervisor:
         return was_standby and (await fetch_change_log(self._client)).enabled
 
     async def _load_or_begin_state(self, spec: PolicySpec) -> ArchiveState:
-        location = self._context.get_repository(spec.repository).location
+        location = self._context.repositories.get(spec.repository).location
         cluster_id = self._client.cluster_id or ""
         state = await self._states.load_state()
         decisions = await self._context.lineage_checker.load_decisions()
@@ -246,7 +244,7 @@ class ArchiveSupervisor:
         this archive has diverged from the cluster, the divergence is recorded, which blocks all backups.
         """
         self._leadership.check_is_leader()
-        repository = self._context.get_repository(self._state.location)
+        repository = self._context.repositories.get(self._state.location)
         # Enable the change log first, so that changes are retained even while the repository is unreachable.
         await self._await_and_compare_clocks(self._client.admin.set_change_log(enabled=True))
         if await self._context.lineage_checker.fetch_timeline_id() != self._state.timeline_id:
@@ -293,7 +291,6 @@ class ArchiveSupervisor:
         for location in dict.fromkeys(map(self._context.repositories.find_location, names)):
             if location in ("", repository.location):
                 continue
-            # Unlike the upkeep lane, the default lane does not keep retrying during an outage.
             other = self._context.repositories.get(location)
             if not other.expected_protection.id:
                 # The cluster has never written to it.
@@ -310,7 +307,7 @@ class ArchiveSupervisor:
         self._are_nodes_behind = min(sent_ms, clock_ms()) - change_log.time_ms > CLOCK_TOLERANCE_MS
 
     def _build_task(self, change_log: ChangeLogStatus) -> ArchiverTask:
-        repository = self._context.get_repository(self._state.location)
+        repository = self._context.repositories.get(self._state.location)
         return ArchiverTask(
             cluster=list(self._settings.cluster),
             cluster_id=self._state.cluster_id,
@@ -372,10 +369,12 @@ class ArchiveSupervisor:
 
 async def _append_missing_files(other: RepositoryHandle, repository: RepositoryHandle, target: Archive) -> None:
     """Copy the newer change files of `other` to `target`, which is the archive in `repository`."""
-    async with limit_repository_wait(other.location, _CATCH_UP_OPEN_S):
+    # Archiving must not wait long for the other repository, whose outage is a common reason for changing the first.
+    async with limit_repository_wait(other.location, CLIENT_TIMEOUT_S):
         source = await other.run(partial(Archive, timeline_id=target.timeline_id))
     if target.repository.encrypted is not None and source.repository.encrypted is None:
         # Without a key, anybody who can write to the storage could have forged these files.
         return
-    with stop_on_exit() as check_stopped:
-        await repository.run_blocking(partial(copy_archive, source, target, check_stopped), source=other)
+    await repository.run_blocking(
+        partial(copy_archive, source, target), source=other, may_stop=True, timeout_s=CLIENT_TIMEOUT_S
+    )

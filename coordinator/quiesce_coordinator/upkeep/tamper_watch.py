@@ -147,7 +147,7 @@ class TamperWatch:
     async def read_and_compare(self, location: str) -> None:
         """Read a repository and compare it. Raises QuiesceError if the cluster or the repository cannot be read."""
         policies = await self._context.policies.load_policies()
-        repository = self._context.get_repository(location)
+        repository = self._context.repositories.get(location)
         began_s = time.monotonic()
         with self.report_refusal(location):
             window = await repository.run(compute_window)
@@ -272,7 +272,7 @@ class TamperWatch:
         return {snapshot for snapshot in snapshots if (snapshot.policy, snapshot.id) not in expired}
 
     def _report(self, location: str, event: str, detail: str) -> None:
-        self._context.incidents.report(build_incident(self._context.get_repository(location), event, detail))
+        self._context.incidents.report(build_incident(self._context.repositories.get(location), event, detail))
 
 
 def build_incident(repository: RepositoryHandle, event: str, detail: str) -> Incident:

@@ -28,7 +28,7 @@ def plan_temp_file_removal(
     """Yield a work item for each directory repository. An interrupted upload to a bucket leaves nothing behind."""
     for location in set(context.repositories.configured.values()):
         if not is_bucket_address(location):
-            remove = partial(_remove_temp_files, context.get_repository(location))
+            remove = partial(_remove_temp_files, context.repositories.get(location))
             yield WorkItem(WorkKey(WorkKind.TEMP_FILES, location), remove, retry=_RETRY)
 
 

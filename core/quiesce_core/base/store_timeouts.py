@@ -1,14 +1,13 @@
 """Timeouts for repository requests, shared by all storage backends and processes.
 
-They are not configurable, because they adapt to the link's measured bandwidth. retries.py and link.py in
-repository/storage apply them, and docs/guide/repositories.md documents them for operators.
+They are not configurable, because they adapt to the link's measured bandwidth. repository/storage/gateway.py
+explains how they apply, and docs/guide/repositories.md documents them for operators.
 """
 
 from __future__ import annotations
 
 import functools
 import os
-from enum import Enum, auto
 
 import msgspec
 
@@ -21,7 +20,7 @@ class StoreTimeouts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     # How long a failing bucket request is retried.
     outage_s: float = 600.0
-    # Used instead of `outage_s` when failing fast is better than succeeding late. See `RetryLimit`.
+    # Used instead of `outage_s` when failing fast is better than succeeding late.
     short_outage_s: float = 5.0
     # An attempt fails if no data arrives for this long. Uploads get extra time according to their size.
     silence_s: float = 30.0
@@ -34,17 +33,6 @@ class StoreTimeouts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     min_bytes_per_s: float = 62_500.0
     # Parallel transfers are limited to the amount of data that the link can carry in this time.
     in_flight_s: float = 60.0
-
-
-class RetryLimit(Enum):
-    """How long to retry a failing bucket request."""
-
-    # Retry throughout an outage. The address is known to be correct, because the coordinator has used it.
-    JOB = auto()
-    # Like JOB, unless this process has never reached the server, in which case the address is probably wrong.
-    COMMAND = auto()
-    # Retry for only a few seconds, because a gRPC caller or a health check is waiting.
-    CALL = auto()
 
 
 def get_store_timeouts() -> StoreTimeouts:

@@ -9,7 +9,6 @@ deletions are announced first with a marker (see markers.py).
 The subpackages, from the lowest layer up: storage/, keys/, archive/, snapshots/, maintenance/.
 """
 
-from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.repository.repository import Repository, open_repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.storage.storage import DirectoryStore, ObjectInfo, ObjectStore
@@ -20,6 +19,5 @@ __all__ = [
     "ObjectStore",
     "RecoveryPoint",
     "Repository",
-    "RetryLimit",
     "open_repository",
 ]

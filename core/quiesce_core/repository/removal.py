@@ -33,7 +33,7 @@ from quiesce_core.repository.archive.window import RecoveryWindow, compute_windo
 from quiesce_core.repository.markers import Baseline, Pin, PinnedLoss, StoredMarker
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.storage.abandonment import ReadAbandoned
+from quiesce_core.repository.storage.gateway import ReadAbandoned
 from quiesce_core.snapshot.manifest import Manifest, is_snapshot_id
 
 

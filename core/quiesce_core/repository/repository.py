@@ -34,7 +34,6 @@ from quiesce.errors import (
 )
 from quiesce.text import clock_ms
 from quiesce_core.base.paths import Bucket, is_bucket_address, parse_repository_address, supports_versions
-from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.repository import markers
 from quiesce_core.repository.keys.key_files import KeyFile, read_configured_key_file
 from quiesce_core.repository.storage import storage
@@ -45,6 +44,8 @@ from quiesce_core.repository.storage.format_file import (
     open_store,
     parse_format_file,
 )
+from quiesce_core.repository.storage.gateway import TrackedStore
+from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import (
     ANY_PROTECTION,
     KEY_FILE_VARIABLE,
@@ -57,7 +58,6 @@ from quiesce_core.repository.storage.protection import (
 )
 from quiesce_core.repository.storage.request_pool import RequestPool
 from quiesce_core.repository.storage.storage import ObjectInfo, ObjectStore
-from quiesce_core.repository.storage.tracking import TrackedStore
 from quiesce_core.snapshot.containers import (
     DEFAULT_COMPRESSION,
     Compression,
@@ -100,14 +100,13 @@ class ObjectLockSettings(NamedTuple):
 
     bucket: Bucket
     days: int
-    retry_limit: RetryLimit = RetryLimit.COMMAND
 
     def open_versions(self) -> BucketVersions:
         """Return the interface to the bucket's locks and object versions."""
         # Imported lazily, because the S3 library is slow to load.
         from quiesce_core.repository.storage.versions import BucketVersions
 
-        return BucketVersions(self.bucket, self.retry_limit)
+        return BucketVersions(self.bucket)
 
     def lock(self, stored_names: Iterable[str], until_ms: int, on_locked: Callable[[], None] = lambda: None) -> None:
         """Lock objects, given their names in the bucket. Raises RepositoryUnusable if that fails."""
@@ -121,7 +120,6 @@ def open_repository(
     expected: Protection = ANY_PROTECTION,
     key: str | KeyFile = "",
     has_waiting_clients: Callable[[], bool] = lambda: True,
-    retry_limit: RetryLimit = RetryLimit.COMMAND,
     on_progress: Callable[[], None] = lambda: None,
     store: ObjectStore | None = None,
 ) -> Repository:
@@ -136,7 +134,6 @@ def open_repository(
         expected: the id, encryption and lock period that the repository must have.
         key: a key, a key file or a recovery kit. Defaults to the file specified by QUIESCE_KEY_FILE.
         has_waiting_clients: see `DirectoryStore`.
-        retry_limit: how long a failing request to a bucket is retried.
         on_progress: called after each storage operation, in the thread that performed it.
         store: replaces the store at `address`. Tests and benchmarks use it to observe requests.
 
@@ -152,8 +149,10 @@ def open_repository(
     """
     location = parse_repository_address(address) if isinstance(address, str) else address.absolute()
     if store is None:
-        store = open_store(location, has_waiting_clients, retry_limit)
+        store = open_store(location, has_waiting_clients)
     objects = TrackedStore(store, on_progress)
+    if expected.id:
+        get_link(store.location).is_address_confirmed = True
     key_file = _load_key_file(key)
 
     format_from_kit = None
@@ -170,7 +169,7 @@ def open_repository(
 
     locking = None
     if protection.lock_days and supports_versions(location):
-        locking = ObjectLockSettings(location, protection.lock_days, retry_limit)
+        locking = ObjectLockSettings(location, protection.lock_days)
     # Storage without object lock protects nothing, even if the format file was copied from a locked bucket.
     effective_protection = protection if locking else protection._replace(lock_days=0)
     # The format file is not signed, so anyone with write access could weaken it. If a recovery kit lists this

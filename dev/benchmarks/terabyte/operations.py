@@ -124,7 +124,7 @@ class ModelProcess:
             for number in range(round(_HOUR_S / MAX_CHECK_INTERVAL_S)):
                 interval_ms = int(1_000 * MAX_CHECK_INTERVAL_S)
                 since_ms = number * interval_ms
-                assert not scrub_repository(window, since_ms, since_ms + interval_ms, _SCRUB_PERIOD_MS, lambda *_: None)
+                assert not scrub_repository(window, since_ms, since_ms + interval_ms, _SCRUB_PERIOD_MS)
         # The archiver is a process of its own, which has found the end long ago.
         archive = Archive(self._store.open_repository(), CLUSTER_ID, lambda: self._now_ms)
         with self._measure("idle hour, without the scrub"):

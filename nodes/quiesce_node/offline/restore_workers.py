@@ -21,7 +21,7 @@ from quiesce_core.daemon.process_pool import PoolProcessFailed, ProcessPool, Tas
 from quiesce_core.repository import ObjectStore, RecoveryPoint, Repository
 from quiesce_core.repository.snapshots.pack_reads import PARALLEL_REQUESTS, PackFetcher, Segment
 from quiesce_core.repository.snapshots.point_pages import PointPage
-from quiesce_core.repository.storage.link import HangDetector
+from quiesce_core.repository.storage.gateway import HangDetector
 from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.pages import (
     DATABASE_PAGE,

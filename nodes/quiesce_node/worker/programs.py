@@ -22,7 +22,6 @@ from quiesce.internal.v1.checkpoints_pb2 import (
 )
 from quiesce.text import clock_ms
 from quiesce_core.base.paths import resolve_shared_repository, strip_profile
-from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.maintenance.garbage import find_unreusable_objects, find_writer_start_ms
@@ -83,7 +82,6 @@ def create_snapshot(task: CheckpointTask[TakeSnapshotRequest], parent: Parent[Sn
             address,
             expected=Protection.from_message(request.protection),
             has_waiting_clients=lambda: throttle.has_clients,
-            retry_limit=RetryLimit.JOB,
         )
         with _abort_writes_on_failure(repository), task.name_node_in_mismatch():
             source = CheckpointReader(task.checkpoint)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from functools import partial
 
 import structlog
 
+from quiesce.durations import QUICK_TIMEOUT_S
 from quiesce.errors import (
     NodeCannotWrite,
     NodeRefusesRepository,
@@ -17,9 +17,9 @@ from quiesce.errors import (
     RepositoryUnreachable,
 )
 from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository, strip_profile
-from quiesce_core.base.store_timeouts import RetryLimit, get_store_timeouts
+from quiesce_core.base.store_timeouts import get_store_timeouts
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.storage.link import get_link
+from quiesce_core.repository.storage.gateway import limit_retries
 from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection
 from quiesce_core.repository.storage.waiting import start_in_thread, wait_for_repositories
 
@@ -27,8 +27,6 @@ _log = structlog.get_logger("worker")
 
 # The number of checks is limited, because each hung check ties up a thread.
 _MAX_REPOSITORY_CHECKS = 64
-# Report an outage once requests have been failing for this long. The coordinator waits only five seconds for a reply.
-_OUTAGE_S = 1.5
 
 
 class RepositoryWriteChecks:
@@ -53,18 +51,12 @@ class RepositoryWriteChecks:
         if is_hanging or len(self._checking) >= _MAX_REPOSITORY_CHECKS:
             detail = "an earlier check is still running. Make sure that this node's file systems are responding"
             raise RepositoryUnreachable(repository=repository, detail=detail)
-        started_s = time.monotonic()
-        location = strip_profile(repository)
-
-        def check_for_outage() -> None:
-            if (outage := get_link(location).find_outage(_OUTAGE_S, started_s)) is not None:
-                raise outage
-
         try_write = partial(_try_repository_write, repository, expected_protection)
-        write = start_in_thread(try_write, on_end=lambda: self._checking.remove(repository))
+        # The coordinator must get the cause of an outage before its call times out.
+        with limit_retries(QUICK_TIMEOUT_S):
+            write = start_in_thread(try_write, on_end=lambda: self._checking.remove(repository))
         self._checking.append(repository)
-        hang_s = get_store_timeouts().hang_s
-        error = await wait_for_repositories(write, [location], hang_s=hang_s, on_poll=check_for_outage)
+        error = await wait_for_repositories(write, [strip_profile(repository)], hang_s=get_store_timeouts().hang_s)
         if error is None:
             return
 
@@ -80,7 +72,7 @@ def _try_repository_write(repository: str, expected_protection: Protection) -> Q
     """Write a test object to a repository and delete it. Return the error, or None on success."""
     try:
         address = resolve_shared_repository(repository)
-        open_repository(address, expected=expected_protection, retry_limit=RetryLimit.CALL).objects.check_writable()
+        open_repository(address, expected=expected_protection).objects.check_writable()
     except RepositoryMissing:
         detail = "it was not found on this machine. Mount the same file system as on the coordinator's machine"
         return RepositoryMissing(repository=repository, detail=detail)

@@ -83,7 +83,7 @@ class DamageableObjects(MemoryObjects):
 
     def scrub(self) -> None:
         for part in range(3):
-            scrub_repository(compute_window(self.repository), part, part + 1, 3, lambda *_: None)
+            scrub_repository(compute_window(self.repository), part, part + 1, 3)
 
 
 class State(NamedTuple):
@@ -377,7 +377,7 @@ class BackupHistory:
         for manifest in source.list_snapshots(lambda _: None):
             if storage.format_manifest_name(manifest.snapshot_id) not in self.second.ever_stored:
                 with contextlib.suppress(DamagedObject):
-                    copy_snapshot(source, target, manifest, lambda *_: None)
+                    copy_snapshot(source, target, manifest)
         vanished_ids = list(filter(None, map(storage.parse_manifest_name, self.second.damaged)))
         # A scrub reads the packs of a snapshot only after its manifest is back.
         for _ in range(2):
@@ -385,7 +385,7 @@ class BackupHistory:
                 with contextlib.suppress(DamagedObject):
                     copy_archive(Archive(source, cluster.timeline_id), Archive(target, cluster.timeline_id))
             self.second.scrub()
-            heal_copy(source, compute_window(target), vanished_ids, lambda *_: None, Throttle(0))
+            heal_copy(source, compute_window(target), vanished_ids, Throttle(0))
 
     def restore_trial(self) -> None:
         """Restore production into a cluster that goes on writing. Production may be lost at that moment."""

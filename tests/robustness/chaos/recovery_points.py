@@ -168,7 +168,7 @@ class RecoveryPointCheck:
         [cluster_id] = list_archived_timelines(source)
         copy = Archive(open_repository(self._directory / "copy", create=True), cluster_id)
         for manifest in source.list_snapshots():
-            copy_snapshot(source, copy.repository, manifest, lambda _done, _total: None)
+            copy_snapshot(source, copy.repository, manifest)
         files = copy_archive(Archive(source, cluster_id), copy).files
         self._world.recorder.note(f"the archive has {files} change files")
         return copy

@@ -889,7 +889,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "upload-deadline-ignores-size",
         breaks="no pack arrives over a slow link",
         kill="pytest tests/integration/core/repository/test_slow_links.py -k deadline_grows",
-        where="quiesce_core.repository.storage.retries:Retrier.begin_upload",
+        where="quiesce_core.repository.storage.gateway:Retrier.begin_upload",
         changes={"deadline.choose_timeout_s()": "self._timeouts.silence_s"},
     ),
     Mutant(

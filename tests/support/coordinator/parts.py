@@ -21,7 +21,7 @@ from quiesce_coordinator.jobs.backup.backup_handler import BackupHandler, build_
 from quiesce_coordinator.jobs.backup.steps import JobTimeouts
 from quiesce_coordinator.jobs.manager import JobHandler, JobManager
 from quiesce_coordinator.jobs.runner import JobRunner
-from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle
+from quiesce_coordinator.repositories.access import Repositories, RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_coordinator.scheduling.scheduler import find_job_policy
 from quiesce_coordinator.scheduling.store import PolicyStore
@@ -82,8 +82,8 @@ class AnyRepositories(Repositories):
         options.setdefault("list_authority_fingerprints", list)
         super().__init__(InProcessCluster().async_client, {"default": default} if default else {}, **options)
 
-    def get(self, name: str, lane: Lane = Lane.REQUESTS) -> RepositoryHandle:
-        return RepositoryHandle(self, self.configured.get(name or "default", name), lane)
+    def get(self, name: str) -> RepositoryHandle:
+        return RepositoryHandle(self, self.configured.get(name or "default", name))
 
 
 def new_repository(path: Path) -> str:

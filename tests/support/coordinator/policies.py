@@ -15,7 +15,7 @@ from quiesce.v1 import backups_pb2_grpc, jobs_pb2_grpc, policies_pb2_grpc
 from quiesce.v1.jobs_pb2 import JobState
 from quiesce_coordinator.api.jobs import BackupsService, JobsService
 from quiesce_coordinator.api.policies import PoliciesService
-from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle
+from quiesce_coordinator.repositories.access import Repositories, RepositoryHandle
 from quiesce_coordinator.scheduling.scheduler import Scheduler
 from quiesce_coordinator.upkeep.queue import WorkQueue
 from tests.support.cluster.backups import BackupCluster
@@ -33,8 +33,8 @@ class TwoSites(Repositories):
 
     offsite_timeout: asyncio.Event | None = None
 
-    def get(self, name: str, lane: Lane = Lane.REQUESTS) -> RepositoryHandle:
-        repository: Any = super().get(name, lane)
+    def get(self, name: str) -> RepositoryHandle:
+        repository: Any = super().get(name)
         if repository.name == "offsite":
             repository.find_stall = self.find_stall
         return repository

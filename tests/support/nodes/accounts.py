@@ -28,7 +28,7 @@ def create_encrypted_repository(directory: Path) -> Repository:
 
 
 def copy_first_snapshot(source: Repository, target: Repository) -> bool:
-    return copy_snapshot(source, target, source.read_manifest("s1"), lambda _done, _total: None)
+    return copy_snapshot(source, target, source.read_manifest("s1"))
 
 
 def read_accounts(node_directory: Path) -> dict[str, Account]:

@@ -80,7 +80,7 @@ from quiesce_coordinator.jobs.backup.writer import JobWriter
 from quiesce_coordinator.jobs.manager import generate_id
 from quiesce_coordinator.jobs.results import build_failure
 from quiesce_coordinator.jobs.runner import JobCancelled, JobRunner
-from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle, SnapshotOrigin
+from quiesce_coordinator.repositories.access import Repositories, RepositoryHandle, SnapshotOrigin
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_core.base.waiting import retry
 from quiesce_core.server.daemon_client import DaemonAdmin
@@ -144,7 +144,7 @@ class _VerifiedDraft(NamedTuple):
 
 async def run_backup(runner: JobRunner, context: BackupContext) -> Job:
     """Run a backup job and return its result. Its uploads are protected from garbage collection in the meantime."""
-    repository = context.repositories.get(runner.job.repository, Lane.BACKUP)
+    repository = context.repositories.get(runner.job.repository)
     writer = JobWriter(runner, repository, context.get_cluster_id())
     try:
         with writer.keep_alive():
@@ -359,7 +359,7 @@ class BackupAttempt:
 
     @property
     def _repository(self) -> RepositoryHandle:
-        return self._context.repositories.get(self._job.repository, Lane.BACKUP)
+        return self._context.repositories.get(self._job.repository)
 
     async def _check_repository(self) -> ClusterSurvey | None:
         """Check that the repository is usable and register the job as a writer, before any replica is drained.

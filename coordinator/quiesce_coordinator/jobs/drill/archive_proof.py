@@ -17,7 +17,6 @@ from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import RepositoryWait
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.base.paths import resolve_shared_repository
-from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.daemon.children import ChildProgram
 from quiesce_core.repository import Repository, open_repository
@@ -144,7 +143,7 @@ def prove_archive(task: ProofTask, parent: Parent[ProofResult]) -> None:
 
     address = resolve_shared_repository(task.repository)
     with report_bucket_waits(address, lambda wait: parent.report(ProofResult(repository_wait=wait))):
-        repository = open_repository(address, expected=task.protection, retry_limit=RetryLimit.JOB)
+        repository = open_repository(address, expected=task.protection)
         snapshot = repository.read_manifest(task.snapshot_id)
         base_id = prove_snapshot(repository, snapshot, report_progress)
         selector = build_exact_selector(repository.list_snapshots(lambda _: None), snapshot.cluster_id)

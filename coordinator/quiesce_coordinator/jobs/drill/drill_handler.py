@@ -18,7 +18,9 @@ from quiesce_coordinator.jobs.drill.temporary_cluster import TemporaryCluster
 from quiesce_coordinator.jobs.manager import JobHandler, generate_id
 from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
-from quiesce_coordinator.repositories.access import Lane, Repositories
+from quiesce_coordinator.repositories.access import Repositories
+from quiesce_core.repository.storage.gateway import limit_retries
+from quiesce_core.server.calls import get_caller_timeout_s
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST
@@ -81,7 +83,9 @@ class DrillHandler(JobHandler):
         lineage = None
         if job.snapshot_id == LATEST:
             lineage = Lineage.from_member_list((await self._client.admin.members()).proto)
-        job.snapshot_id = await repository.find_snapshot_id(job.snapshot_id, lineage=lineage)
+        # The scheduler calls this too, and must not wait for an outage to end.
+        with limit_retries(get_caller_timeout_s()):
+            job.snapshot_id = await repository.find_snapshot_id(job.snapshot_id, lineage=lineage)
 
     def admit(self, job: Job, jobs: Sequence[Job]) -> None:  # noqa: ARG002
         """Raise DrillRunning if another drill is running."""
@@ -94,5 +98,5 @@ class DrillHandler(JobHandler):
         if job.attempts > MAX_ATTEMPTS:
             raise build_step_error(job, f"the coordinator running it stopped {MAX_ATTEMPTS} times")
         job.drill.CopyFrom(DrillReport(assertions=job.drill.assertions))
-        repository = self._repositories.get(job.repository, Lane.JOBS)
+        repository = self._repositories.get(job.repository)
         return await RunningDrill(runner, self._timeouts, repository, self._make_cluster()).run()

@@ -32,7 +32,6 @@ from quiesce_coordinator.cluster_state.job_store import decode_job
 from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from quiesce_coordinator.jobs.results import build_failure
 from quiesce_core.base.paths import resolve_shared_repository
-from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.base.waiting import poll_until
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.recovery.attempt import RecoveryAttempt
@@ -113,9 +112,7 @@ def _open_point(source: RecoverySource, request: RecoverRequest, attempt: Recove
             raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=source.file_name)
         _validate_documents(point, request.database, attempt)
     else:
-        repository = open_repository(
-            resolve_shared_repository(source.repository), expected=source.protection, retry_limit=RetryLimit.JOB
-        )
+        repository = open_repository(resolve_shared_repository(source.repository), expected=source.protection)
         point = RecoveryPoint(
             repository,
             repository.read_manifest(request.snapshot_id),

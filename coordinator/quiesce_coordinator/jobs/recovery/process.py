@@ -19,7 +19,7 @@ from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from quiesce_coordinator.jobs.recovery.uploads import SnapshotUploads
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_coordinator.jobs.spool import Spool
-from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle
+from quiesce_coordinator.repositories.access import Repositories, RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
@@ -204,7 +204,7 @@ class RecoveryProcesses:
         if request.upload_id:
             yield self.uploads.find_source(request.upload_id, job.user)
             return
-        repository = self._repositories.get(request.repository, Lane.JOBS)
+        repository = self._repositories.get(request.repository)
         if request.HasField("undo") and job.attempts > 1:
             # Wait for the archive to catch up, because it is needed to tell earlier attempts' writes from conflicts.
             await self._statements.wait_after_takeover(repository)

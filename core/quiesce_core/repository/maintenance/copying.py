@@ -99,7 +99,7 @@ def copy_snapshot(
     source: Repository,
     target: Repository,
     manifest: Manifest,
-    progress: Callable[[int, int], None],
+    progress: Callable[[int, int], None] = lambda _done, _total: None,
     throttle: Throttle | None = None,
 ) -> bool:
     """Copy a snapshot and its drill records. Return False if the target already contained the intact snapshot.
@@ -180,17 +180,11 @@ def _publish_copy(target: Repository, manifest: Manifest, copy_again: Callable[[
         copy_again()
 
 
-def heal_copy(
-    source: Repository,
-    copy: RecoveryWindow,
-    vanished_ids: Collection[str],
-    progress: Callable[[int, int], None],
-    throttle: Throttle,
-) -> int:
+def heal_copy(source: Repository, copy: RecoveryWindow, vanished_ids: Collection[str], throttle: Throttle) -> int:
     """Repair a copy repository from `source` where possible. Return the number of files and snapshots repaired.
 
     `copy` is the recovery window of the copy, which lists its lost change files and damaged snapshots.
-    `vanished_ids` are the snapshots that have disappeared from it entirely. `progress` may raise an error to cancel.
+    `vanished_ids` are the snapshots that have disappeared from it entirely.
     """
     count = 0
     for timeline in list(copy.timelines.values()):
@@ -201,7 +195,7 @@ def heal_copy(
     for snapshot_id in sorted({*copy.damaged_ids, *copy.damaged_manifests, *vanished_ids}, reverse=True):
         # A snapshot that cannot be repaired is skipped. It is reported again when the window is next computed.
         try:
-            count += copy_snapshot(source, copy.repository, source.read_manifest(snapshot_id), progress, throttle)
+            count += copy_snapshot(source, copy.repository, source.read_manifest(snapshot_id), throttle=throttle)
         except QuiesceError as error:
             if not isinstance(error, (UnknownSnapshot, SnapshotBeingRemoved, *SNAPSHOT_ERRORS)):
                 raise

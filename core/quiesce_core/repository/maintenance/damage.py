@@ -230,14 +230,12 @@ def _select_next_objects(
     return selected
 
 
-def scrub_repository(
-    window: RecoveryWindow, since_ms: int, until_ms: int, period_ms: int, progress: Callable[[int, int], None]
-) -> bool:
+def scrub_repository(window: RecoveryWindow, since_ms: int, until_ms: int, period_ms: int) -> bool:
     """Verify the objects that are due between two Unix times. Return whether the damage markers changed.
 
     A hash of its name assigns each object a fixed offset within `period_ms`, so it is read once per period even as
     other objects are added and deleted. Objects already marked as damaged are read on every call. Reads are
-    throttled. `progress` may raise an error to cancel the scrub.
+    throttled.
     """
     repository = window.repository
     known_damaged = markers.read_damaged_objects(repository.objects)
@@ -258,8 +256,7 @@ def scrub_repository(
         # Allow twice the average rate, so that the scrub can catch up after a pause.
         bytes_per_s = 2 * total_bytes * 1_000 // period_ms
         throttle = Throttle(max(bytes_per_s, _MIN_SCRUB_BYTES_PER_S))
-        for done, entry in enumerate(due):
-            progress(done, len(due))
+        for entry in due:
             throttle.consume(entry.size)
             findings.read_data(entry)
 
@@ -329,7 +326,7 @@ def _replace_manifests(repository: Repository, source: Repository) -> list[str]:
     for name in damaged_names:
         try:
             manifest = source.read_manifest(storage.parse_manifest_name(name) or "")
-            copy_snapshot(source, repository, manifest, lambda _done, _total: None)
+            copy_snapshot(source, repository, manifest)
         except (UnknownSnapshot, DamagedObject):
             continue  # the check that follows reports this manifest
         repaired_names.append(name)

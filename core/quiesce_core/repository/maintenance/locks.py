@@ -377,6 +377,4 @@ class _LockedBucket:
             return None
 
     def _open_version(self, version: ObjectVersion) -> Repository:
-        return self._repository.wrap_store(
-            lambda _: VersionStore(self._locking.bucket, self._locking.retry_limit, version)
-        )
+        return self._repository.wrap_store(lambda _: VersionStore(self._locking.bucket, version))

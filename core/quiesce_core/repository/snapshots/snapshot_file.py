@@ -24,8 +24,8 @@ from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.file_store import FileStore
 from quiesce_core.repository.storage.format_file import FormatFile, encode_format_file, parse_format_file
+from quiesce_core.repository.storage.gateway import TrackedStore
 from quiesce_core.repository.storage.protection import Protection
-from quiesce_core.repository.storage.tracking import TrackedStore
 from quiesce_core.snapshot.checksums import digest_tallies, tally_table
 from quiesce_core.snapshot.containers import PackBuilder
 from quiesce_core.snapshot.manifest import (

@@ -3,7 +3,7 @@
 Each object is created with a single conditional request, which fails if the name already exists. These services
 acknowledge a write only once it is durable.
 
-Requests are retried during an outage (see retries.py). Downloads and listings resume where they were interrupted.
+Requests are retried during an outage (see gateway.py). Downloads and listings resume where they were interrupted.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from obstore.exceptions import AlreadyExistsError, PreconditionError
 from quiesce.errors import DamagedObject, ObjectArchived, RepositoryUnusable
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import Bucket, Provider
-from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.repository.storage import bucket_listing
 from quiesce_core.repository.storage.bucket_connection import (
     API_THREADS,
@@ -36,9 +35,9 @@ from quiesce_core.repository.storage.bucket_connection import (
     get_error_code,
     may_be_from_proxy,
 )
-from quiesce_core.repository.storage.link import Ticket
+from quiesce_core.repository.storage.gateway import TransientFailure
+from quiesce_core.repository.storage.link import Ticket, UploadDeadline
 from quiesce_core.repository.storage.request_pool import run_ahead
-from quiesce_core.repository.storage.retries import TransientFailure, UploadDeadline
 from quiesce_core.repository.storage.storage import (
     ARCHIVE_ENDS,
     CHANGES,
@@ -77,8 +76,8 @@ _AZURE_TIER_SAMPLES = 8
 class BucketStore:
     """An `ObjectStore` under a bucket prefix. It is safe for concurrent use by threads and processes."""
 
-    def __init__(self, bucket: Bucket, retry_limit: RetryLimit = RetryLimit.COMMAND) -> None:
-        self._connection = BucketConnection(bucket, retry_limit)
+    def __init__(self, bucket: Bucket) -> None:
+        self._connection = BucketConnection(bucket)
         self._link = self._connection.link
         self.location = self._connection.location
 

@@ -1,7 +1,7 @@
 """Sends requests to a bucket on any provider, and translates their failures into errors that users can act on.
 
 obstore transfers objects, and botocore makes the S3 calls that obstore does not support. This module decides which
-failures are transient, and retries.py retries those requests. If the server rejects the credentials, they are
+failures are transient, and gateway.py retries those requests. If the server rejects the credentials, they are
 reloaded, and the request is retried once if they have changed.
 """
 
@@ -28,10 +28,10 @@ from quiesce.limits import NAME_LOOKUP_S
 from quiesce.rpc.proxy_answers import THROTTLING_REMEDY, get_proxy_remedy
 from quiesce.text import clock_ms, format_duration, format_time
 from quiesce_core.base.paths import Bucket, Provider, strip_profile
-from quiesce_core.base.store_timeouts import RetryLimit, get_store_timeouts
+from quiesce_core.base.store_timeouts import get_store_timeouts
 from quiesce_core.repository.storage.bucket_settings import BucketSettings, create_trust_file, get_settings_cache
+from quiesce_core.repository.storage.gateway import Retrier, TransientFailure
 from quiesce_core.repository.storage.link import get_link
-from quiesce_core.repository.storage.retries import Retrier, TransientFailure
 from quiesce_core.repository.storage.sas_token import SAS_FILE_VARIABLE, SAS_VARIABLE
 
 if TYPE_CHECKING:
@@ -125,17 +125,16 @@ _api_session_lock = threading.Lock()
 class BucketConnection:
     """Sends requests for the objects under a bucket prefix. Instances are thread-safe."""
 
-    def __init__(self, bucket: Bucket, retry_limit: RetryLimit) -> None:
+    def __init__(self, bucket: Bucket) -> None:
         self.bucket = bucket
         self.location = strip_profile(bucket)
         self.key_prefix = f"{bucket.prefix}/" if bucket.prefix else ""
         self.link = get_link(self.location)
-        self._retry_limit = retry_limit
         self._settings_cache = get_settings_cache(bucket)
 
     def create_retrier(self, operation: str) -> Retrier:
         """Return a retry loop for a request whose attempts differ. Each attempt should use `call_store_once`."""
-        return Retrier(self.link, operation, self._retry_limit)
+        return Retrier(self.link, operation)
 
     def call_store(self, operation: str, request: Callable[[StoreClient], Result]) -> Result:
         """Send an idempotent request through obstore, with retries. `operation` describes it in errors.
@@ -218,7 +217,7 @@ class BucketConnection:
         except (BaseError, FileNotFoundError, exceptions.ClientError, exceptions.BotoCoreError) as error:
             if isinstance(error, FileNotFoundError) and get_error_code(error) != "NoSuchBucket":
                 # Even "not found" proves that the server exists, so later outages are not taken for a wrong address.
-                self.link.was_reached = True
+                self.link.is_address_confirmed = True
                 raise
             if _is_transient(error):
                 raise _build_transient_failure(error, settings) from error

@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce_core.base.paths import Bucket, supports_versions
-from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.storage.storage import DirectoryStore, ObjectStore
@@ -91,7 +90,6 @@ def parse_format_file(objects: ObjectStore, data: bytes) -> FormatFile:
 def open_store(
     location: Path | Bucket,
     has_waiting_clients: Callable[[], bool] = lambda: True,
-    retry_limit: RetryLimit = RetryLimit.COMMAND,
 ) -> ObjectStore:
     """Return the object store for a directory or a bucket. For `has_waiting_clients`, see `DirectoryStore`."""
     if isinstance(location, Path):
@@ -100,10 +98,10 @@ def open_store(
     if location.bucket_time:
         from quiesce_core.repository.storage.versions import PastBucketStore
 
-        return PastBucketStore(location, retry_limit)
+        return PastBucketStore(location)
     from quiesce_core.repository.storage.bucket import BucketStore
 
-    return BucketStore(location, retry_limit)
+    return BucketStore(location)
 
 
 def encode_format_file(format_file: FormatFile) -> bytes:

@@ -4,7 +4,7 @@ All stores in a process share one `Link` per repository. It answers two question
 
 * **How many transfers may run in parallel, and how long may an upload take?** A single connection to a distant
   bucket is slow, so several are needed. But on a slow link, parallel transfers only delay each other, and an
-  interruption loses all of them. `Channel` decides based on the measured rate.
+  interruption loses all of them. `Channel` and `UploadDeadline` decide based on the measured rate.
 * **Is the work slow, waiting out an outage, or hung?** `Link.find_wait` reports which, so that a job does not have
   to guess from the time since it last made progress.
 """
@@ -15,7 +15,7 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from quiesce.errors import RepositoryUnreachable
@@ -30,6 +30,8 @@ MAX_PARALLEL_UPLOADS = 6
 LARGE_TRANSFER_BYTES = 256 << 10
 # This much may always be downloading. That is safe without a measured rate, because downloads report progress.
 _MIN_DOWNLOAD_WINDOW_BYTES = 8 << 20
+# An upload may take this many times longer than expected, because a backup, a copy and the archiver share one link.
+_UPLOAD_MARGIN = 3.0
 # Half of the shortest `stall_timeout`.
 _WAIT_REPORT_INTERVAL_S = 0.5
 
@@ -80,8 +82,8 @@ class Link:
         self.max_parallel_uploads = MAX_PARALLEL_UPLOADS if self.is_bucket else 1
         self.uploads = Channel(min_window_bytes=0)
         self.downloads = Channel(_MIN_DOWNLOAD_WINDOW_BYTES)
-        # Whether the server has ever accepted a connection from this process.
-        self.was_reached = False
+        # Whether the server has ever accepted a connection from this process, or the cluster has used the address.
+        self.is_address_confirmed = False
         # The monotonic time when a request last gave up after the full retry period.
         self.gave_up_s = -math.inf
         # The monotonic time when an outage was last logged.
@@ -291,40 +293,60 @@ class Channel:
         return self._virtual_s
 
 
+class UploadDeadline:
+    """Chooses the timeout for each attempt to upload `size` bytes.
+
+    An upload cannot time out on silence, because obstore does not report the progress of a create-only upload.
+
+    In obstore, timeouts are set per client, and each client has its own connections. Timeouts are therefore rounded
+    up to `silence_s` times a power of two, so that a process needs only a few clients.
+    """
+
+    def __init__(self, link: Link, size: int) -> None:
+        self._link = link
+        self._size = size
+        self._timeouts = get_store_timeouts()
+        self._slowest_transfer_s = size / self._timeouts.min_bytes_per_s
+        self._max_timeout_s = self._round_up(_UPLOAD_MARGIN * self._slowest_transfer_s)
+        self._min_timeout_s = 0.0
+        # The timeout of the current attempt, in seconds.
+        self.timeout_s = self._max_timeout_s
+
+    @property
+    def was_missed(self) -> bool:
+        """Whether an attempt has timed out."""
+        return self._min_timeout_s > 0
+
+    def choose_timeout_s(self) -> float:
+        """Return the timeout in seconds for an attempt that begins now."""
+        expected_s = self._link.uploads.estimate_transfer_s(self._size, self._link.max_parallel_uploads)
+        if expected_s is None:
+            # Few links are this slow, so half of the margin is enough for the first attempt.
+            expected_s = self._slowest_transfer_s / 2
+        timeout_s = max(self._round_up(_UPLOAD_MARGIN * expected_s), self._min_timeout_s)
+        self.timeout_s = min(timeout_s, self._max_timeout_s)
+        return self.timeout_s
+
+    def extend(self) -> bool:
+        """Double the timeout for the next attempt. Return False if it was already enough for the slowest link."""
+        self._link.uploads.record_timeout(self._size, self.timeout_s)
+        self._min_timeout_s = 2 * self.timeout_s
+        return self.timeout_s < self._max_timeout_s
+
+    def _round_up(self, transfer_s: float) -> float:
+        timeout_s = self._timeouts.silence_s
+        # Allow half of `silence_s` for the server to store the object and respond.
+        while timeout_s < transfer_s + self._timeouts.silence_s / 2:
+            timeout_s *= 2
+        return timeout_s
+
+
 _links: dict[str, Link] = {}
 
 
 def get_link(location: str) -> Link:
     """Return this process's link to the repository at `location`, which is the `location` of its store."""
     return _links.get(location) or _links.setdefault(location, Link(location))
-
-
-class HangDetector:
-    """Detects directory requests that hang, for example on a dead mount. Callers poll it while waiting for a thread.
-
-    `since_s` and `hang_s` are as in `Link.find_wait`.
-    """
-
-    def __init__(self, locations: Sequence[str], since_s: float, hang_s: float | None = None) -> None:
-        self._locations = locations
-        self._since_s = since_s
-        self._hang_s = hang_s
-        self._suspected_locations: set[str] = set()
-
-    def find_hang(self) -> RepositoryUnreachable | None:
-        """Return the error for a repository that is overdue in this call and in the previous one, or None.
-
-        One observation is not enough, because every request seems overdue after this process was suspended.
-        """
-        for location in dict.fromkeys(self._locations):
-            wait = get_link(location).find_wait(hang_s=self._hang_s, since_s=self._since_s)
-            if wait is None or not wait.is_overdue:
-                self._suspected_locations.discard(location)
-            elif location in self._suspected_locations:
-                return wait.to_error(location)
-            else:
-                self._suspected_locations.add(location)
-        return None
 
 
 def report_bucket_waits(

@@ -7,13 +7,13 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable
 from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
 from typing import Generic, TypeVar
 
 from quiesce.durations import SLOW_POLL_S
-from quiesce_core.repository.storage.abandonment import pass_read_guard
-from quiesce_core.repository.storage.link import HangDetector
+from quiesce_core.repository.storage.gateway import HangDetector
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")
@@ -42,9 +42,9 @@ class RequestPool(Generic[Request, Result]):
         self._created_s = time.monotonic()
 
     def submit(self, request: Request) -> Future[Result]:
-        """Add a request to the queue."""
+        """Add a request to the queue. It inherits the caller's deadline and read guard."""
         future: Future[Result] = Future()
-        self._queue.put((pass_read_guard(partial(self._run, request)), future))
+        self._queue.put((partial(copy_context().run, self._run, request), future))
         if self._thread_count < self._parallel:
             self._thread_count += 1
             threading.Thread(target=self._run_requests, name=self._thread_name, daemon=True).start()

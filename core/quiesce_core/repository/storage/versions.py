@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from quiesce.caching import cache_once
 from quiesce.errors import RepositoryUnreachable, RepositoryUnusable
 from quiesce_core.base.paths import Bucket
-from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.repository.storage.bucket import BucketStore
 from quiesce_core.repository.storage.bucket_connection import API_THREADS, BucketConnection, get_error_code
 from quiesce_core.repository.storage.request_pool import run_ahead
@@ -54,8 +53,8 @@ class ObjectVersion(NamedTuple):
 class BucketVersions:
     """Locks and lists the object versions under a bucket prefix."""
 
-    def __init__(self, bucket: Bucket, retry_limit: RetryLimit = RetryLimit.COMMAND) -> None:
-        self._connection = BucketConnection(bucket, retry_limit)
+    def __init__(self, bucket: Bucket) -> None:
+        self._connection = BucketConnection(bucket)
 
     def check_lockable(self) -> None:
         """Raise RepositoryUnusable unless object lock is enabled on the bucket."""
@@ -190,8 +189,8 @@ def _select_version(version_id: str) -> dict[str, str]:
 class VersionStore(BucketStore):
     """Reads one version of one object. Use it with `Repository.wrap_store`, which adds the decryption."""
 
-    def __init__(self, bucket: Bucket, retry_limit: RetryLimit, version: ObjectVersion) -> None:
-        super().__init__(bucket, retry_limit)
+    def __init__(self, bucket: Bucket, version: ObjectVersion) -> None:
+        super().__init__(bucket)
         self._version = version
 
     def _build_get_options(self, name: str) -> GetOptions:  # noqa: ARG002
@@ -201,9 +200,9 @@ class VersionStore(BucketStore):
 class PastBucketStore(BucketStore):
     """A read-only view of a bucket prefix as it was at the `bucket-time` in the address."""
 
-    def __init__(self, bucket: Bucket, retry_limit: RetryLimit = RetryLimit.COMMAND) -> None:
-        super().__init__(bucket, retry_limit)
-        self._versions = BucketVersions(bucket, retry_limit)
+    def __init__(self, bucket: Bucket) -> None:
+        super().__init__(bucket)
+        self._versions = BucketVersions(bucket)
         self._bucket_time = datetime.fromisoformat(bucket.bucket_time)
         self._list_folder_cached = cache_once(_MAX_CACHED_FOLDERS)(self._list_folder_uncached)
 

@@ -1,11 +1,8 @@
-"""Lets coroutines call a repository that may hang.
+"""Lets coroutines call a repository that may hang. See gateway.py for the rules.
 
-A request to a dead mount cannot be cancelled, and never times out. Each call therefore runs in a thread that the
-process can abandon (`start_in_thread`), and the caller stops waiting if `HangDetector` finds an overdue request
-(`wait_for_repositories`). `RequestPool` does the same for parallel requests in code without an event loop.
-
-There is no overall timeout, because a bucket request may take 40 minutes on a slow link, and fails on its own
-during a long outage. Only callers that can continue without the repository add `limit_repository_wait`.
+Each call runs in a thread that the process can abandon (`start_in_thread`), and the caller stops waiting if a directory
+hangs (`wait_for_repositories`). There is no overall timeout, because a bucket request may take 40 minutes on a slow
+link. Only callers that can continue without the repository add `limit_repository_wait`.
 """
 
 from __future__ import annotations
@@ -16,15 +13,17 @@ import math
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextvars import copy_context
 from functools import partial
 from typing import TypeVar
 
 from quiesce.durations import SLOW_POLL_S
 from quiesce.errors import RepositoryStalled
-from quiesce_core.repository.storage.link import HangDetector, get_link
+from quiesce_core.repository.storage.gateway import HangDetector, limit_retries
+from quiesce_core.repository.storage.link import get_link
 
 Result = TypeVar("Result")
-# Shorter outages are not reported as a condition.
+# Shorter outages are not reported as a condition. A repository that takes longer to open is considered stalled.
 MIN_REPORTED_OUTAGE_S = 15.0
 
 
@@ -59,7 +58,7 @@ def start_in_thread(call: Callable[[], Result], on_end: Callable[[], None] = lam
         with contextlib.suppress(RuntimeError):
             loop.call_soon_threadsafe(resolve_future, set_outcome)
 
-    threading.Thread(target=run_call, name="background", daemon=True).start()
+    threading.Thread(target=copy_context().run, args=(run_call,), name="background", daemon=True).start()
     return future
 
 
@@ -71,7 +70,8 @@ async def limit_repository_wait(repository: str, timeout_s: float) -> AsyncItera
     """
     try:
         async with asyncio.timeout(timeout_s):
-            yield
+            with limit_retries(timeout_s):
+                yield
     except TimeoutError:
         raise RepositoryStalled(repository=repository, seconds=f"{timeout_s:g}") from None
 

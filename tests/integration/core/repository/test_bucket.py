@@ -216,10 +216,10 @@ def test_copy_writes_archived_objects_again(address: str, proxy: Proxy, tmp_path
     store = build_sample_store(pages=1)
     source = open_repository(tmp_path / "source", create=True)
     target = open_repository(address, create=True)
-    copy_snapshot(source, target, take_snapshot(store, source, "s1")[0], lambda _done, _total: None)
+    copy_snapshot(source, target, take_snapshot(store, source, "s1")[0])
     proxy.thawed = archive_packs_and_tables(target, proxy)
     proxy.requests.clear()
-    copy_snapshot(source, target, take_snapshot(store, source, "s2")[0], lambda _done, _total: None)
+    copy_snapshot(source, target, take_snapshot(store, source, "s2")[0])
     assert proxy.thawed <= {path.split("/", 3)[3] for method, path in proxy.requests if method == "PUT"}
 
 

@@ -48,7 +48,7 @@ def target(s3: S3Server, proxy: Proxy) -> Repository:
 def test_several_packs_are_uploaded_at_a_time(source: Repository, target: Repository, proxy: Proxy) -> None:
     proxy.connection_bytes_per_s = 1_000_000
     proxy.peak_requests = 0
-    assert copy_snapshot(source, target, source.read_manifest("large"), lambda *_: None)
+    assert copy_snapshot(source, target, source.read_manifest("large"))
     assert 3 <= proxy.peak_requests <= MAX_PARALLEL_UPLOADS + 1
     proxy.connection_bytes_per_s = float("inf")
     verify_snapshot(target, "large")
@@ -59,7 +59,7 @@ def test_interrupted_copy_keeps_its_packs_although_a_collector_has_listed_them(
 ) -> None:
     manifest = source.read_manifest("large")
     with proxy.failing(Fault.UNAVAILABLE, "PUT", "/snapshots/"), pytest.raises(RepositoryUnusable):
-        copy_snapshot(source, target, manifest, lambda *_: None)
+        copy_snapshot(source, target, manifest)
     assert collect_garbage(target, clock_ms() - 2 * DAY_MS).waiting > len(manifest.packs)
 
     def collect_meanwhile(_done: int, _total: int) -> None:
@@ -88,7 +88,7 @@ def test_failed_copy_leaves_the_lease_of_a_concurrent_copy(
     WriterRegistration(target, "small", clock_ms)
     concurrent_leases = list(target.objects.list_objects(storage.WRITERS))
     with proxy.failing(Fault.DENIED, "PUT", "/snapshots/"), pytest.raises(RepositoryUnusable):
-        copy_snapshot(source, target, source.read_manifest("small"), lambda *_: None)
+        copy_snapshot(source, target, source.read_manifest("small"))
     assert list(target.objects.list_objects(storage.WRITERS)) == concurrent_leases
 
 
@@ -96,11 +96,11 @@ def test_slow_link_downloads_one_pack_at_a_time(
     source: Repository, target: Repository, proxy: Proxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     manifest = source.read_manifest("large")
-    copy_snapshot(source, target, manifest, lambda *_: None)
+    copy_snapshot(source, target, manifest)
     # At this rate, the link does not carry two packs within `in_flight_s`.
     set_store_timeouts(monkeypatch, in_flight_s=0.01)
     proxy.bytes_per_s = 3_000_000
     proxy.peak_requests = 0
-    assert copy_snapshot(target, open_repository(tmp_path / "third", create=True), manifest, lambda *_: None)
+    assert copy_snapshot(target, open_repository(tmp_path / "third", create=True), manifest)
     # Small objects wait for no pack, and the proxy may still count a request whose answer has just arrived.
     assert proxy.peak_requests < MAX_PARALLEL_UPLOADS - 1

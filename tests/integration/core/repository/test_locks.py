@@ -74,7 +74,7 @@ def test_all_snapshots_restore_from_a_time_before_an_attack(s3: S3Server, addres
     for snapshot_id in ("s1", "s2"):
         restore_node(tmp_path / snapshot_id, past, snapshot_id, 1, "c2", {1: "127.0.0.1:1"})
     rescued = open_repository(tmp_path / "rescued", create=True)
-    assert copy_snapshot(past, rescued, find_snapshot(past, "latest"), lambda _done, _total: None)
+    assert copy_snapshot(past, rescued, find_snapshot(past, "latest"))
     verify_snapshot(rescued, "s2")
     with pytest.raises(RepositoryUnusable, match="`bucket-time` is read-only"):
         take_snapshot(store, past, "s3")

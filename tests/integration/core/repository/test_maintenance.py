@@ -108,7 +108,7 @@ def test_copy_transfers_only_missing_objects_and_restores_standalone(repository:
     limit = Throttle(1_000, lambda: now_s[0], lambda pause_s: now_s.append(now_s.pop() + pause_s))
     for manifest in repository.list_snapshots():
         assert copy_snapshot(repository, target, manifest, lambda _done, _total: None, limit)
-        assert not copy_snapshot(repository, target, manifest, lambda _done, _total: None)
+        assert not copy_snapshot(repository, target, manifest)
         verify_snapshot(target, manifest.snapshot_id)
     assert target.list_pack_sizes() == repository.list_pack_sizes()
     assert now_s[0] == pytest.approx(sum(target.list_pack_sizes().values()) / 1_000, abs=0.001)
@@ -135,20 +135,20 @@ def test_a_copy_that_fails_leaves_no_snapshot_and_can_be_repeated(
 
     monkeypatch.setattr(type(target.objects), "put_if_absent", fill_up)
     with pytest.raises(RepositoryFull):
-        copy_snapshot(repository, target, manifest, lambda _done, _total: None)
+        copy_snapshot(repository, target, manifest)
     monkeypatch.undo()
     assert target.list_snapshots() == []
-    assert copy_snapshot(repository, target, manifest, lambda _done, _total: None)
+    assert copy_snapshot(repository, target, manifest)
     verify_snapshot(target, "s4")
 
 
 def test_a_copy_keeps_objects_that_were_garbage_in_the_target(repository: Repository, tmp_path: Path) -> None:
     target = open_repository(tmp_path / "copy", create=True)
     manifest = repository.read_manifest("s0")
-    copy_snapshot(repository, target, manifest, lambda _done, _total: None)
+    copy_snapshot(repository, target, manifest)
     remove_snapshot(target, "s0", lambda _: None, now_ms=1)
     collect_garbage(target, DAY_MS)
-    assert copy_snapshot(repository, target, manifest, lambda _done, _total: None)
+    assert copy_snapshot(repository, target, manifest)
     assert not collect_garbage(target, 9 * DAY_MS).removed
     verify_snapshot(target, "s0")
 

@@ -71,7 +71,7 @@ def test_damaged_and_missing_objects_are_copied_from_another_repository(reposito
         create_repository(str(tmp_path / "other"), {"test": repository.encrypted.keyring.user_key}, 1)
     other = open_repository(tmp_path / "other", create=True)
     for manifest in repository.list_snapshots():
-        copy_snapshot(repository, other, manifest, lambda _done, _total: None)
+        copy_snapshot(repository, other, manifest)
     names = list_object_names(repository)
     for number, name in enumerate(names):
         corrupt_object(repository, name) if number % 2 or name.startswith("snapshots/") else overwrite_object(
@@ -136,7 +136,7 @@ def test_no_snapshot_is_published_with_a_pack_that_is_known_to_be_damaged(
     repository: Repository, store: MemoryStore, tmp_path: Path
 ) -> None:
     other = open_repository(tmp_path / "other", create=True)
-    copy_snapshot(repository, other, repository.read_manifest("s3"), lambda _done, _total: None)
+    copy_snapshot(repository, other, repository.read_manifest("s3"))
     take_snapshot(store, other, "s4")
     late, _ = take_snapshot(store, repository, "late", publish=False)
     pack = storage.format_pack_name(late.packs[0].digest)
@@ -145,7 +145,7 @@ def test_no_snapshot_is_published_with_a_pack_that_is_known_to_be_damaged(
     with pytest.raises(SnapshotObjectGone, match=pack):
         repository.publish_manifest(late)
     # A copy of another snapshot that needs the pack replaces it.
-    assert copy_snapshot(other, repository, other.read_manifest("s4"), lambda _done, _total: None)
+    assert copy_snapshot(other, repository, other.read_manifest("s4"))
     assert report_damage(repository, 1, 1).damages == []
 
 
@@ -165,7 +165,7 @@ def test_repaired_object_is_locked_and_may_come_from_older_version(s3: S3Server)
     # A deleted snapshot can be copied back.
     remove_snapshot(repository, "s1", lambda _: None, now_ms=clock_ms())
     collect_garbage(repository, clock_ms(), grace_ms=0)
-    assert copy_snapshot(past, repository, manifest, lambda _done, _total: None)
+    assert copy_snapshot(past, repository, manifest)
     verify_snapshot(repository, "s1")
 
 

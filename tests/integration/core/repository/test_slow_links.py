@@ -18,12 +18,14 @@ import pytest
 from dev.harness.s3_proxy import Fault, Outage, Proxy, running_proxy
 from dev.harness.s3_server import BucketServer, S3Server
 from dev.harness.waiting import until
-from quiesce.errors import RepositoryUnreachable
+from quiesce.errors import RepositoryMissing, RepositoryUnreachable
 from quiesce_core.base.paths import parse_repository_address
-from quiesce_core.repository import ObjectStore, RetryLimit, open_repository
-from quiesce_core.repository.storage import retries
+from quiesce_core.repository import ObjectStore, open_repository
+from quiesce_core.repository.storage import gateway
 from quiesce_core.repository.storage.format_file import open_store
+from quiesce_core.repository.storage.gateway import limit_retries
 from quiesce_core.repository.storage.link import MAX_PARALLEL_UPLOADS, get_link
+from quiesce_core.repository.storage.protection import Protection
 from tests.support.repository.timeouts import set_store_timeouts
 
 pytestmark = [pytest.mark.extended, pytest.mark.xdist_group("s3"), pytest.mark.timeout(120)]
@@ -135,7 +137,7 @@ def test_download_never_joins_two_versions_of_an_object(
     for replacement in (b"short", os.urandom(len(DATA))):
         direct.replace(NAME, DATA)
         proxy.inject(Fault.DOWNLOAD_CUT, method="GET")
-        monkeypatch.setattr(retries, "sleep", lambda _, data=replacement: direct.replace(NAME, data))
+        monkeypatch.setattr(gateway, "sleep", lambda _, data=replacement: direct.replace(NAME, data))
         assert store.get(NAME, len(DATA)) == replacement
 
 
@@ -160,7 +162,7 @@ def test_every_operation_outlasts_an_outage(
         waiting_threads.add(threading.get_ident())
         time.sleep(pause_s)
 
-    monkeypatch.setattr(retries, "sleep", record_pause)
+    monkeypatch.setattr(gateway, "sleep", record_pause)
     with ThreadPoolExecutor(len(OPERATIONS)) as pool:
         with OUTAGES[outage](proxy):
             results = [pool.submit(operation, store) for operation in OPERATIONS]
@@ -194,7 +196,7 @@ def test_cleanup_in_another_repository_does_not_wait_for_a_second_outage(
     """A copy removes its writer lease from the target after giving up on the source, and both may share one uplink."""
     store.put_if_absent(NAME, b"x")
     pauses_s: list[float] = []
-    monkeypatch.setattr(retries, "sleep", pauses_s.append)
+    monkeypatch.setattr(gateway, "sleep", pauses_s.append)
     try:
         raise RepositoryUnreachable(repository="s3://source", detail="no answer")  # noqa: TRY301 - as in a copy
     except RepositoryUnreachable:
@@ -232,17 +234,19 @@ def test_upload_that_hangs_is_repeated_before_later_ones_begin(
 def test_only_jobs_wait_for_a_server_that_was_never_reached(address: str, proxy: Proxy) -> None:
     with ThreadPoolExecutor(1) as pool:
         with proxy.interrupted(Outage.REFUSED):
-            job = pool.submit(open_repository, address, create=True, retry_limit=RetryLimit.JOB)
+            with pytest.raises(RepositoryUnreachable, match="Check the endpoint"):
+                open_repository(address)
+            # A job knows the id of its repository, so the address has worked before.
+            job = pool.submit(open_repository, address, expected=Protection("known"))
             until(lambda: (wait := get_link(address).find_wait()) and wait.elapsed_s > 1, 60, "the job waits")
-            for limit in (RetryLimit.COMMAND, RetryLimit.CALL):
-                with pytest.raises(RepositoryUnreachable, match="Check the endpoint"):
-                    open_repository(address, retry_limit=limit)
-        assert job.result().id
+            with limit_retries(60), pytest.raises(RepositoryUnreachable, match="Check the endpoint"):
+                open_repository(address)
+        assert isinstance(job.exception(), RepositoryMissing)
 
 
 def test_retry_after_is_respected(store: ObjectStore, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
     pauses: list[float] = []
-    monkeypatch.setattr(retries, "sleep", pauses.append)
+    monkeypatch.setattr(gateway, "sleep", pauses.append)
     proxy.retry_after_s = 20
     proxy.inject(Fault.SLOW_DOWN, method="GET")
     store.list_archived_objects("packs")

@@ -50,7 +50,7 @@ def test_each_snapshot_that_remains_restores_on_both_sites(tmp_path: Path, seed:
         site, other = random.sample(sites, 2)
         snapshot_ids = [manifest.snapshot_id for manifest in site.list_snapshots()]
         for chosen_id in random.sample(snapshot_ids, min(len(snapshot_ids), 2)):
-            copy_snapshot(site, other, site.read_manifest(chosen_id), lambda _done, _total: None)
+            copy_snapshot(site, other, site.read_manifest(chosen_id))
         for chosen_id in random.sample(snapshot_ids, max(0, len(snapshot_ids) - random.randrange(5, 30))):
             remove_snapshot(site, chosen_id, lambda _: None, now_ms=now_ms)
         if number % 4 == 0:

@@ -139,7 +139,7 @@ async def test_swap_during_an_outage_is_no_rollback_and_a_new_timeline_resolves_
         await site.copy_changes()
 
     checker = site.context.lineage_checker
-    repository = site.context.get_repository("default")
+    repository = site.context.repositories.get("default")
     await checker.check_lineage_conflicts(repository)
     assert await checker.has_forked()
     assert await checker.confirm_new_lineage(repository, dry_run=False) == ([], False)

@@ -80,7 +80,7 @@ def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str
         )
         assert await count_missing(other) == {"default": 2, "unused": 0}
         assert "since 2026-11-18" in other.list_missing(place, ())[0].damage
-        copy_snapshot(copy, repository, copy.read_manifest("s2"), lambda _done, _total: None)
+        copy_snapshot(copy, repository, copy.read_manifest("s2"))
         assert reported() == ["s3"]
         remove_snapshot(repository, "s3", lambda _: None, now_ms=now[0])
         await watch.check_repository(place)

@@ -178,7 +178,7 @@ async def test_removed_pin_is_reported_but_the_pin_of_a_reader_is_not(site: Watc
 
 @pytest.mark.parametrize("is_seen_before_it_is_accepted", [False, True])
 async def test_changed_repository_is_reported_once(site: WatchedRetention, is_seen_before_it_is_accepted: bool) -> None:
-    handle = site.context.get_repository("default")
+    handle = site.context.repositories.get("default")
     await handle.check_writable()
     site.main.objects.replace(storage.FORMAT, encode_format_file(FormatFile(Protection("replaced"))))
     for _ in range(2 if is_seen_before_it_is_accepted else 0):

@@ -189,7 +189,7 @@ def test_backup_stores_pages_in_full_after_the_scrub_has_found_a_damaged_base(tm
     path.write_bytes(data[:1_000] + bytes(5_000) + data[6_000:])
     change_each_page(store, 0)
     assert take_snapshot(store, tmp_path, "s2")[0].totals.delta_pages == PAGES
-    assert scrub_repository(compute_window(open_repository(tmp_path)), 0, 1_000, 1_000, lambda *_: None)
+    assert scrub_repository(compute_window(open_repository(tmp_path)), 0, 1_000, 1_000)
     assert {*compute_window(open_repository(tmp_path)).damaged_ids} == {"s1", "s2"}
     third, _ = take_snapshot(store, tmp_path, "s3")
     assert third.totals.delta_pages == 0
