@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
@@ -31,7 +32,7 @@ from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
-from quiesce_core.server.shares import AdmissionController
+from quiesce_core.server.shares import PRINCIPAL, AdmissionController, CallerClass, Principal
 from quiesce_core.snapshot.manifest import (
     Manifest,
     ManifestPosition,
@@ -88,6 +89,13 @@ class AnyRepositories(Repositories):
 
 def new_repository(path: Path) -> str:
     return open_repository(path / "repository", create=True).location
+
+
+def start_for_caller(call: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+    """Run a call on behalf of a client, which may use as many threads as the coordinator's own work."""
+    context = contextvars.copy_context()
+    context.run(PRINCIPAL.set, Principal(CallerClass.DAEMON, "client"))
+    return asyncio.create_task(call, context=context)
 
 
 def make_lineage_checker(cluster: InProcessCluster) -> LineageChecker:

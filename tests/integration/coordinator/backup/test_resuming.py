@@ -26,7 +26,7 @@ from quiesce_core.server.daemon_client import DaemonAdmin
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.faults import hang
-from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_draft, new_repository
+from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_draft, new_repository, start_for_caller
 from tests.support.virtual_time import ThreadGate
 
 pytestmark = pytest.mark.extended
@@ -363,11 +363,11 @@ async def test_slow_calls_of_clients_do_not_stop_a_backup(tmp_path: Path, monkey
         return []
 
     monkeypatch.setattr("quiesce_coordinator.repositories.access.summarise_all_snapshots", slow)
-    listing = [asyncio.create_task(snapshots.get(repository).list_snapshots()) for _ in range(MAX_THREADS * 7 // 8)]
+    listing = [start_for_caller(snapshots.get(repository).list_snapshots()) for _ in range(MAX_THREADS * 7 // 8)]
     await async_until(lambda: len(waiting) == len(listing))
     try:
         with pytest.raises(errors.RepositoryBusy) as refused:
-            await snapshots.get(repository).list_snapshots()
+            await start_for_caller(snapshots.get(repository).list_snapshots())
         assert refused.value.retryable
         await snapshots.get(repository).check_writable()
         await snapshots.get(repository).publish_draft(make_draft(repository, SNAPSHOT, 2, 101), 101, {}, {})

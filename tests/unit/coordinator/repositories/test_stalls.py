@@ -19,7 +19,7 @@ from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.storage import ObjectStore
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import CopierFixture
-from tests.support.coordinator.parts import AnyRepositories, new_repository
+from tests.support.coordinator.parts import AnyRepositories, new_repository, start_for_caller
 from tests.support.coordinator.retention import HOUR, START, Coordinator, add_second_site
 from tests.support.repository.stores import OPERATIONS, HangingMount
 from tests.support.virtual_time import ThreadGate
@@ -64,14 +64,11 @@ async def test_hanging_repository_takes_only_its_own_threads(tmp_path: Path, mou
     healthy = new_repository(tmp_path / "healthy")
     repositories = AnyRepositories()
     mount.hang(hanging)
-    calls = [
-        asyncio.create_task(call())
-        for call in (repositories.get(hanging).list_snapshots, repositories.get(hanging).check_writable)
-        for _ in range(MAX_THREADS * 7 // 8)
-    ]
+    calls = [start_for_caller(repositories.get(hanging).list_snapshots()) for _ in range(MAX_THREADS * 7 // 8)]
+    calls += [asyncio.create_task(repositories.get(hanging).check_writable()) for _ in range(MAX_THREADS * 7 // 8)]
     await async_until(lambda: len(mount.waiting_calls) == len(calls))
     with pytest.raises(RepositoryBusy):
-        await repositories.get(hanging).list_snapshots()
+        await start_for_caller(repositories.get(hanging).list_snapshots())
     assert await repositories.get(healthy).list_snapshots() == []
     await repositories.get(healthy).check_writable()
     mount.repair()

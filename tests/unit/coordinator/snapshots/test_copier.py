@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -70,11 +69,11 @@ async def test_damaged_snapshot_does_not_block_other_copies(
     order = list[str]()
     real = copier.copy_snapshot
 
-    def copy(source: Repository, target: Repository, one: Manifest, *options: Any) -> bool:
+    def copy(source: Repository, target: Repository, one: Manifest, **options: Any) -> bool:
         order.append(one.snapshot_id)
         if one.snapshot_id == damaged:
             raise DamagedObject(object="packs/1", repository="r", detail="a flipped bit")
-        return real(source, target, one, *options)
+        return real(source, target, one, **options)
 
     monkeypatch.setattr(copier, "copy_snapshot", copy)
     assert await site.copy() == sorted([first, third])
@@ -155,13 +154,11 @@ async def test_copy_stops_when_leadership_is_lost(site: CopierFixture, monkeypat
     ended = list[str]()
     may_continue = ThreadGate()
 
-    def copy(
-        _source: Repository, _target: Repository, one: Manifest, progress: Callable[[int, int], None], _limit: object
-    ) -> bool:
+    def copy(source: Repository, _target: Repository, one: Manifest, **_options: object) -> bool:
         began.append(one.snapshot_id)
         try:
             may_continue.wait()
-            progress(1, 2)
+            source.list_snapshot_ids()
             return True
         except BaseException:
             ended.append(one.snapshot_id)
