@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Collection
 from functools import partial
 from typing import Any
@@ -257,6 +258,7 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
         Cancelling the call cancels the load. The last message has `done` set, after which the node starts as a member
         of the new cluster.
         """
+        from quiesce_core.repository.storage.gateway import HangDetector
         from quiesce_core.repository.storage.link import get_link
 
         identity = parse_restore_identity(self._node_id, request)
@@ -266,12 +268,15 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
             raise InvalidRequest(detail=f"users cannot be restored, because `staging` is set on node {self._node_id}")
         self._refuse_second_restore()
 
+        hang_detector = HangDetector([link.location], time.monotonic())
         # This starts the load, as soon as the thread of a cancelled previous attempt has exited.
         attempt = _Attempt(partial(self._load, identity, request), previous=self._attempt)
         attempt.task.add_done_callback(lambda load_task: self._on_load_finished(load_task, identity))
         self._attempt = attempt
         try:
             while not attempt.task.done():
+                if (hang := hang_detector.find_hang()) is not None:
+                    raise hang
                 report = attempt.build_report(self._node_id)
                 if (wait := link.find_wait()) is not None:
                     report.repository_wait.CopyFrom(wait.to_message())

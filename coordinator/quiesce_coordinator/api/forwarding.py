@@ -60,6 +60,9 @@ _LEASE_STATES_OF_LIVE_LEADER = 4
 # The idle timeout of a forwarded stream. It is sized for uploads, which stay idle the longest. The handlers on the
 # leader enforce their own, shorter timeouts.
 _SILENCE_S = 2 * UPLOAD_S
+# The grace period in which a replaced leader can still respond. It may answer probes although it is cut off from the
+# nodes, and the call would then spend its whole deadline there.
+_LAST_RESPONSE_S = 3.0
 
 
 class LeaderForwarder:
@@ -233,7 +236,10 @@ class _IncomingCall:
             async with contextlib.aclosing(self._send(leader.address)) as responses:
                 while True:
                     reading = run_until_first_completes(anext(responses, None), asyncio.shield(self._upload_failure))
-                    if (response := await connections.wait_for_response(reading, leader.address, is_replaced)) is None:
+                    response = await connections.wait_for_response(
+                        reading, leader.address, is_replaced, _LAST_RESPONSE_S
+                    )
+                    if response is None:
                         return
                     yield response
         except Unavailable as error:

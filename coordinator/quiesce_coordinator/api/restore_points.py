@@ -68,6 +68,7 @@ from quiesce_core.repository.archive.archive_format import (
 )
 from quiesce_core.repository.archive.window import Timeline, get_snapshot_position
 from quiesce_core.repository.snapshots.names import check_name, list_restore_points
+from quiesce_core.repository.storage.gateway import limit_retries
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context, get_caller_timeout_s
 from quiesce_core.server.system_cache import RECENT_READ_S, share_validation
@@ -321,7 +322,9 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
         listed_s = time.monotonic()
         repository = self._context.repositories.get(archive.location)
         try:
-            listing = await repository.run(partial(_list_repository, archive.timeline_id, archiver.last_number))
+            # The callers share this read, and their error must name the cause of an outage.
+            with limit_retries(get_caller_timeout_s()):
+                listing = await repository.run(partial(_list_repository, archive.timeline_id, archiver.last_number))
         except (RepositoryUnusable, RepositoryBusy) as error:
             self._listing_error = error.message()
             return None

@@ -16,7 +16,7 @@ from pathlib import Path
 import structlog
 from msgspec.structs import replace
 
-from quiesce.errors import ArchiveDiverged, ArchiverFailed, ChangeLogOff, QuiesceError
+from quiesce.errors import ArchiveDiverged, ArchiverFailed, ChangeLogOff, QuiesceError, RepositoryUnreachable
 from quiesce.limits import CLIENT_TIMEOUT_S
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
@@ -279,7 +279,7 @@ class ArchiveSupervisor:
         """Before the first file is written to a repository, add the files that it lacks if it holds a lagging copy.
 
         Otherwise the archiver would reuse their numbers, and the two archives could never be copied to each other
-        again. A repository that fails is skipped, because archiving must go on. The copier reports the consequence.
+        again. A source that fails is skipped, because archiving must go on. The copier reports the consequence.
         """
         timeline_id = self._state.timeline_id
         target = await repository.run(partial(Archive, timeline_id=timeline_id))
@@ -298,6 +298,9 @@ class ArchiveSupervisor:
             try:
                 await _append_missing_files(other, repository, target)
             except QuiesceError as error:
+                if isinstance(error, RepositoryUnreachable) and error.fields["repository"] == repository.location:
+                    # Archiving cannot go on anyway, and the next run must catch up first.
+                    raise
                 log.warning("could not catch up with another archive", source=location, error=error.message())
 
     async def _await_and_compare_clocks(self, command: Awaitable[ChangeLogStatus]) -> None:

@@ -44,7 +44,7 @@ from quiesce_core.repository.storage.format_file import (
     open_store,
     parse_format_file,
 )
-from quiesce_core.repository.storage.gateway import TrackedStore
+from quiesce_core.repository.storage.gateway import TrackedStore, guard_reads
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import (
     ANY_PROTECTION,
@@ -110,7 +110,9 @@ class ObjectLockSettings(NamedTuple):
 
     def lock(self, stored_names: Iterable[str], until_ms: int, on_locked: Callable[[], None] = lambda: None) -> None:
         """Lock objects, given their names in the bucket. Raises RepositoryUnusable if that fails."""
-        self.open_versions().lock(stored_names, until_ms, on_locked)
+        # Locking is part of a write, so an abandoned thread must not skip it.
+        with guard_reads(None):
+            self.open_versions().lock(stored_names, until_ms, on_locked)
 
 
 def open_repository(

@@ -11,6 +11,7 @@ from quiesce.client import AsyncClient
 from quiesce.client.admin import AsyncAdmin
 from quiesce.client.calls import CallDispatcher
 from quiesce.client.watchdog import PROBE_INTERVAL_S
+from quiesce.durations import NODE_STATUS_TIMEOUT_S
 from quiesce.errors import UnknownNode
 from quiesce.internal import methods_pb2 as internal_rpc
 from quiesce.internal.v1.audit_log_pb2 import AppendAuditEntriesRequest
@@ -128,7 +129,7 @@ class DaemonAdmin(AsyncAdmin):
         repository: str,
         *,
         protection: node_pb2.RepositoryProtection | None = None,
-        timeout_s: float = 5.0,
+        timeout_s: float = NODE_STATUS_TIMEOUT_S,
     ) -> None:
         """Check that a node can write to a repository, and that it sees the expected `protection` there.
 

@@ -14,6 +14,7 @@ Each kind of daemon has its own `api/forwarding.py`, because each has its own wa
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -87,20 +88,25 @@ class LeaderConnections(ConnectionPool):
             raise build_unsent_error(address, cause)
 
     async def wait_for_response(
-        self, response: Awaitable[Result], address: str, is_replaced: Callable[[], bool]
+        self, response: Awaitable[Result], address: str, is_replaced: Callable[[], bool], grace_s: float = math.inf
     ) -> Result:
-        """Return a forwarded call's response. Raises Unavailable if its receiver was replaced and is also silent.
+        """Return a forwarded call's response, or raise Unavailable if its receiver was replaced and does not respond.
 
         A suspended leader keeps its connections open, so the call could hang until its deadline. A former leader that
-        is alive, however, still reports the outcome, as it does whenever it hands over its leadership.
+        is alive, however, may still report the outcome, as it does whenever it hands over its leadership. It gets
+        `grace_s` for that, as long as it answers probes.
         """
+        clock = asyncio.get_running_loop().time
+        deadline_s = math.inf
         waiting = asyncio.ensure_future(response)
         try:
             await asyncio.wait([waiting], timeout=FAST_POLL_S)
             while not waiting.done():
                 if is_replaced():
+                    deadline_s = min(deadline_s, clock() + grace_s)
                     probe = self._watchdog.probe_server(address, self._probe_timeout_s)
-                    if await run_until_first_completes(probe, asyncio.wait([waiting])) and not waiting.done():
+                    is_dead = await run_until_first_completes(probe, asyncio.wait([waiting]))
+                    if (is_dead or clock() >= deadline_s) and not waiting.done():
                         seconds = f"{self._probe_timeout_s:g}"
                         raise Unavailable(addresses=address, seconds=seconds, detail="it has stopped responding")
                 await asyncio.wait([waiting], timeout=FAST_POLL_S)

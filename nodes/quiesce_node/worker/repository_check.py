@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from functools import partial
 
 import structlog
 
-from quiesce.durations import QUICK_TIMEOUT_S
+from quiesce.durations import NODE_STATUS_TIMEOUT_S, PROBE_TIMEOUT_S
 from quiesce.errors import (
     NodeCannotWrite,
     NodeRefusesRepository,
@@ -20,6 +21,7 @@ from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository
 from quiesce_core.base.store_timeouts import get_store_timeouts
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage.gateway import limit_retries
+from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection
 from quiesce_core.repository.storage.waiting import start_in_thread, wait_for_repositories
 
@@ -51,12 +53,20 @@ class RepositoryWriteChecks:
         if is_hanging or len(self._checking) >= _MAX_REPOSITORY_CHECKS:
             detail = "an earlier check is still running. Make sure that this node's file systems are responding"
             raise RepositoryUnreachable(repository=repository, detail=detail)
+        started_s = time.monotonic()
+        location = strip_profile(repository)
+
+        def check_for_outage() -> None:
+            # The coordinator must learn the cause before its call times out, even if each attempt fails slowly.
+            if (outage := get_link(location).find_outage(PROBE_TIMEOUT_S, started_s)) is not None:
+                raise outage
+
         try_write = partial(_try_repository_write, repository, expected_protection)
-        # The coordinator must get the cause of an outage before its call times out.
-        with limit_retries(QUICK_TIMEOUT_S):
+        with limit_retries(NODE_STATUS_TIMEOUT_S):
             write = start_in_thread(try_write, on_end=lambda: self._checking.remove(repository))
         self._checking.append(repository)
-        error = await wait_for_repositories(write, [strip_profile(repository)], hang_s=get_store_timeouts().hang_s)
+        hang_s = get_store_timeouts().hang_s
+        error = await wait_for_repositories(write, [location], hang_s=hang_s, on_poll=check_for_outage)
         if error is None:
             return
 

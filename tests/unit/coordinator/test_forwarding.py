@@ -55,6 +55,7 @@ async def test_replaced_leader_that_is_alive_may_still_answer() -> None:
     assert (await run_policy_during_takeover("second:7100", answer_s=1)).paused
 
 
-async def test_replaced_leader_that_is_silent_is_abandoned() -> None:
+@pytest.mark.parametrize("is_silent", [True, False], ids=["suspended", "cut off from the nodes"])
+async def test_replaced_leader_that_does_not_respond_is_abandoned(is_silent: bool) -> None:
     with pytest.raises(OutcomeUnknown):
-        await run_policy_during_takeover("second:7100", answer_s=60, is_silent=True)
+        await run_policy_during_takeover("second:7100", answer_s=60, is_silent=is_silent)

@@ -37,7 +37,7 @@ async def upload_pages(
 ) -> tuple[bytes, ReplicaContentId]:
     """Have the chosen replica upload its checkpoint to the repository, and record the statistics in the job.
 
-    `writer_id` identifies the writer lease that protects the uploaded packs. `log_index` is the checkpoint's position,
+    `writer_id` identifies the registration that protects the uploaded packs. `log_index` is the checkpoint's position,
     which the replica may not have reached yet. `stall_s` is the idle timeout. `on_report` receives each report of the
     replica's worker.
 

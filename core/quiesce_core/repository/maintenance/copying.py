@@ -40,6 +40,7 @@ from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.repository import Repository, list_snapshot_objects, list_snapshot_tables, open_repository
 from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.gateway import guard_reads
 from quiesce_core.repository.storage.link import Channel, get_link
 from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection
 from quiesce_core.repository.storage.request_pool import RequestPool
@@ -157,12 +158,15 @@ def copy_snapshot(
             else:
                 if manifest_damaged:
                     target.objects.delete(storage.format_manifest_name(snapshot_id))
-                _publish_copy(target, manifest, copy_again=lambda: copy_objects(registration))
+                # No later copy looks at a published snapshot again, so an abandoned thread must finish these steps.
+                with guard_reads(None):
+                    _publish_copy(target, manifest, copy_again=lambda: copy_objects(registration))
         except BaseException:
             with event_log.warn_on_error("could not remove the marker of a failed copy", QuiesceError):
                 registration.abandon()
             raise
-        _copy_drills(source, target, snapshot_id)
+        with guard_reads(None):
+            _copy_drills(source, target, snapshot_id)
     return True
 
 

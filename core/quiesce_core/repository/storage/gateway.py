@@ -1,33 +1,41 @@
-"""The rules for every request to a repository: how long it is retried, when it hangs, and when it stops early.
+"""What happens when a repository fails or hangs: how long a request is retried, and who stops waiting for it.
 
 `open_repository` wraps each store in a `TrackedStore` once, and a bucket sends each of its requests through a
-`Retrier`. A caller chooses nothing but its deadline, with `limit_retries`. The times below are in `StoreTimeouts`.
+`Retrier`. Callers do not choose how to retry. They only declare that they have a deadline, with `limit_retries`. The
+times below are the defaults in `StoreTimeouts`.
 
-**If a bucket hangs or fails**, each attempt ends by itself: a download after `silence_s` without data, and an upload
-after a time that depends on its size and on the measured rate (`UploadDeadline`). `Retrier` then repeats it.
+**If a bucket hangs**, each attempt ends by itself. A download ends after 30 s without data. An upload ends after a time
+that depends on its size and on the measured rate, because it reports no progress (`UploadDeadline`). `Retrier` then
+repeats the attempt, as it does after any temporary failure, and finally raises RepositoryUnreachable with the cause.
 
-* Without a deadline, as in a job or a command, it retries for `outage_s`. Any progress restarts that period, so long
-  work finishes on a slow or interrupted link. Meanwhile the `Link` shows the problem, which a job reports instead of
-  timing out, and which the status turns into a condition.
-* With a deadline, as in a gRPC call or a health check, it retries for at most `short_outage_s`. So it does if the
-  address may simply be wrong, and while a job cleans up after an outage.
+* *A job, such as a backup, has no deadline.* It retries for ten minutes, and any progress restarts that period. An
+  upload that times out is also repeated until its timeout is enough for the slowest supported link, which can take
+  more than an hour for a full pack. Meanwhile the `Link` shows the problem, which the job reports instead of timing
+  out. A backup returns its replica to service once it has made no progress for the length of its lease.
+* *A command that opens the bucket itself* behaves like a job.
+* *A gRPC call, such as that of `quiesce snapshots`, has a deadline.* It retries for 5 s, or fails after the first
+  attempt that hangs. The command line then repeats the whole call for ten minutes, and says what it is waiting for.
+* *The status* never waits for long. It reports a request that has been failing for 15 s, or a probe that has taken as
+  long. Until then, it shows the result of the previous probe (`RepositoryHandle.get_status`).
 
-In both cases the request then raises RepositoryUnreachable, with the last failure as its cause.
+The 5 s also apply if the address may simply be wrong, and while a job cleans up after an outage.
 
 **If a directory hangs**, as a dead mount does, the request neither fails nor can be cancelled. `TrackedStore` registers
-each request with the `Link`, and whoever waits for the thread polls a `HangDetector`, and gives up after `hang_s`.
+each request with the `Link`, so that whoever waits for the thread can see that it is overdue (`HangDetector`), and give
+up. Backups and the coordinator do so after the setting `stall_timeout` (2 minutes), and restores and parallel reads
+after ten minutes. A command that makes a request in its main thread hangs, as `ls` would.
 
 Hang detection is not a wrapper that raises an error in the hung thread's place. That thread would then clean up, and
 its request could still take effect afterwards: garbage collection would remove its marker, and a late deletion could
 hit a pack that a new backup has begun to reuse. Retries are not a wrapper of the store either, because a listing or a
 download consists of many requests, and must keep what it has received (promise P23).
 
-**Other repositories are not affected.** Each has its own `Link`, which limits its parallel transfers, and its own
-threads in the coordinator (`RepositoryHandle`).
+**Other repositories** have their own `Link`, which limits parallel transfers, and their own threads in the coordinator.
+Only backups share a queue. A backup joins it once its repository responds, but keeps its turn if that hangs later.
 
-**If nobody waits for a thread any more**, its *read guard* stops it before its next read. Writes and deletions ignore
-the guard, and so does the cleanup that follows. Like the deadline, the guard is a context variable and no property of
-the repository, because many callers share an open repository. `RequestPool` and `start_in_thread` pass both on.
+**A thread that nobody waits for** can be given a *read guard*, which stops or pauses it before its next read. Writes,
+locks and deletions ignore the guard, and so does the cleanup after a stop. Like the deadline, the guard is a context
+variable, because many callers share an open repository. `RequestPool` and `start_in_thread` pass both on.
 """
 
 from __future__ import annotations
@@ -191,7 +199,9 @@ class Retrier:
         self._link.is_address_confirmed |= failure.is_connected
         limit_s = self._choose_limit_s()
         can_extend = failure.is_timeout and self._deadline is not None and self._deadline.extend()
-        if self._outage_s >= limit_s and not can_extend:
+        # A caller with a deadline has no time for a second attempt that hangs.
+        has_caller_waited = self._caller_timeout_s < math.inf and time.monotonic() - self._attempt_began_s >= limit_s
+        if (self._outage_s >= limit_s or (failure.is_timeout and has_caller_waited)) and not can_extend:
             raise self._give_up(failure, limit_s) from failure.__cause__
 
         self._count_failure(failure, can_extend=can_extend)

@@ -34,6 +34,7 @@ from quiesce_core.repository.repository import compute_lock_end_ms, list_snapsho
 from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.bucket_connection import BucketConnection
+from quiesce_core.repository.storage.gateway import ReadAbandoned, guard_reads
 from quiesce_core.repository.storage.versions import BucketVersions
 from quiesce_node.offline.restore import restore_node
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
@@ -78,6 +79,18 @@ def test_all_snapshots_restore_from_a_time_before_an_attack(s3: S3Server, addres
     verify_snapshot(rescued, "s2")
     with pytest.raises(RepositoryUnusable, match="`bucket-time` is read-only"):
         take_snapshot(store, past, "s3")
+
+
+def test_abandoned_thread_still_locks_what_it_has_written(address: str) -> None:
+    def abandon() -> None:
+        raise ReadAbandoned
+
+    repository = open_repository(address)
+    with guard_reads(abandon):
+        repository.objects.put_if_absent("pins/a", b"x")
+        repository.lock_object("pins/a")
+        with pytest.raises(ReadAbandoned):
+            repository.objects.get("pins/a")
 
 
 @pytest.mark.long

@@ -193,7 +193,7 @@ def test_long_outage_names_the_bucket(
 def test_cleanup_in_another_repository_does_not_wait_for_a_second_outage(
     store: ObjectStore, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A copy removes its writer lease from the target after giving up on the source, and both may share one uplink."""
+    """A copy removes its writer registration from the target after giving up on the source. Both may share a link."""
     store.put_if_absent(NAME, b"x")
     pauses_s: list[float] = []
     monkeypatch.setattr(gateway, "sleep", pauses_s.append)
@@ -212,6 +212,15 @@ def test_hanging_upload_is_reported(store: ObjectStore, proxy: Proxy, monkeypatc
         until(lambda: "the upload did not finish" in find_problem(store), 60, "the problem is visible")
         with pytest.raises(RepositoryUnreachable):
             upload.result()
+
+
+def test_caller_with_a_deadline_waits_for_only_one_hanging_attempt(store: ObjectStore, proxy: Proxy) -> None:
+    """A second attempt would outlast the client's timeout, which would then hide the cause."""
+    store.put_if_absent(NAME, b"x")
+    proxy.requests.clear()
+    with proxy.failing(Fault.HANG, "GET"), limit_retries(60), pytest.raises(RepositoryUnreachable):
+        store.get(NAME)
+    assert len(proxy.requests) == 1
 
 
 def test_upload_that_hangs_is_repeated_before_later_ones_begin(

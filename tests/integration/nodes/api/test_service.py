@@ -20,6 +20,7 @@ from quiesce.errors import (
     NodeOverloaded,
     NoLeader,
     OutOfService,
+    RepositoryUnreachable,
     UserThrottled,
     WrongCluster,
 )
@@ -28,6 +29,7 @@ from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1 import databases_pb2, node_pb2, node_pb2_grpc, records_pb2, records_pb2_grpc, users_pb2, users_pb2_grpc
 from quiesce_coordinator.health.rules import find_conditions
 from quiesce_coordinator.health.state import fetch_node_state
+from quiesce_core.repository import open_repository
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController, CallerClass, Principal
 from quiesce_node.api.databases import strip_definition_if_too_large
@@ -45,6 +47,8 @@ from quiesce_node.store.keys import RECORD, RECORD_HEADER
 from quiesce_node.store.view import pack_record_range
 from tests.robustness.simulation.engine import SimulatedIterator, Table
 from tests.support.nodes.records_node import new_scheduler
+from tests.support.repository.stores import HangingMount
+from tests.support.repository.timeouts import set_store_timeouts
 
 REQUEST = records_pb2.OpenSessionRequest()
 
@@ -317,6 +321,20 @@ def restore_request(**more):
     return node_pb2.RestoreNodeRequest(
         **{"repository": "/r", "snapshot_id": "s", "cluster_id": "c", "members": members, **more}
     )
+
+
+async def test_restore_fails_if_its_repository_hangs_from_the_start(tmp_path, monkeypatch):
+    set_store_timeouts(monkeypatch, hang_s=0.05)
+    location = str(tmp_path / "repository")
+    mount = HangingMount(monkeypatch)
+    mount.hang(location)
+    config = parse_node_config({"node_id": 2, "data": tmp_path})
+    service = RestoringService(config, lambda *_: open_repository(location), authorizer=None)
+    try:
+        with pytest.raises(RepositoryUnreachable, match="has not responded"):
+            _ = [report async for report in service.Restore(restore_request(repository=location), None)]
+    finally:
+        mount.repair()
 
 
 @pytest.mark.parametrize(
