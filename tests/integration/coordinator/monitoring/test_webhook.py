@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,6 +13,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from dev.harness.waiting import async_until
+from quiesce.durations import choose_pause_s
 from quiesce.errors import NoLeader
 from quiesce_coordinator.cluster_state.documents import DocumentStore
 from quiesce_coordinator.health import receiver as receiver_module
@@ -240,15 +242,16 @@ async def test_a_report_is_repeated_until_it_is_accepted(
     site.receiver.status = status
     with monkeypatch.context() as patch, capture_logs() as logs:
         patch.setattr(receiver_module, "RESPONSE_TIMEOUT_S", 10 if status else 0.05)
+        patch.setattr(webhook_module, "choose_pause_s", partial(choose_pause_s, uniform=max))
         assert await site.run(30_000, a=[TOO_OLD]) == []
-    assert len(logs) == 3, "after 0, 5 and 15 s"
+    assert len(logs) == 5, "after 0, 5, 10, 15 and 25 s, because the fourth pause is longer than a step"
     assert "secret" not in str(logs)
-    await async_until(lambda: site.receiver.refused_count == 3)
+    await async_until(lambda: site.receiver.refused_count == 5)
     site.receiver.status = 200
     assert await site.run(a=[TOO_OLD]) == ["a firing snapshot-too-old"]
 
 
-async def test_stop_ends_only_the_alerts_about_another_cluster(site: CoordinatorPair) -> None:
+async def test_stop_resolves_all_alerts_only_of_a_coordinator_with_the_wrong_cluster(site: CoordinatorPair) -> None:
     wrong_cluster = replace(UNREACHABLE, kind=ConditionKind.WRONG_CLUSTER)
     node_down = replace(UNREACHABLE, kind=ConditionKind.NODE_DOWN, subject="2")
     no_coordinator = replace(UNREACHABLE, kind=ConditionKind.NO_COORDINATOR)
@@ -258,6 +261,7 @@ async def test_stop_ends_only_the_alerts_about_another_cluster(site: Coordinator
         await webhook.report_stop()
     [report] = site.receiver.reports
     assert [(alert["status"], alert["labels"]["kind"]) for alert in report["alerts"]] == [
+        ("resolved", "snapshot-too-old"),
         ("resolved", "node-down"),
         ("resolved", "no-coordinator"),
         ("resolved", "wrong-cluster"),

@@ -274,9 +274,9 @@ async def test_snapshot_that_is_hidden_only_during_a_renewal_is_reported(
     manifest = {"Bucket": LOCKED_BUCKET, "Key": f"{site.prefix}/{storage.format_manifest_name('s2')}"}
     renew = LockRenewal.run
 
-    def renew_while_hidden(*arguments: Any) -> None:
+    def renew_while_hidden(*arguments: Any, **options: Any) -> None:
         marker_id = site.bucket.delete_object(**manifest)["VersionId"]
-        renew(*arguments)
+        renew(*arguments, **options)
         site.bucket.delete_object(**manifest, VersionId=marker_id)
 
     monkeypatch.setattr(LockRenewal, "run", renew_while_hidden)
