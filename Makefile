@@ -214,7 +214,7 @@ test-grpcio: install-minio ## Test the client and the server's completion queue 
 .PHONY: test-upgrade
 test-upgrade: build group-test ## Upgrade a running cluster, and roll it back; SEED=7
 	$(call say,upgrade: two versions in the same cluster)
-	@SEED=$(SEED) $(BIN)/python -m pytest tests/e2e/cluster/test_upgrades.py
+	@SEED=$(SEED) $(BIN)/python -m pytest tests/e2e/promises/test_upgrade.py tests/e2e/cluster/test_upgrades.py
 
 .PHONY: kubernetes
 kubernetes: build group-test deb ## Run the chart on real kubelets, Compose on Docker, and the package under systemd; needs root, mmdebstrap and Go

@@ -7,11 +7,12 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
-from dev.harness.builds import Build, VersionUnavailable, build_version
+from dev.harness.builds import Build, build_version
 from dev.harness.paths import ROOT
-from quiesce_node.levels import FIRST_LEVEL, LEVEL
+from quiesce_node.levels import LEVEL
 
-_RELEASED = re.compile(r"^## (\S+) \(([0-9a-f]{40})\)\n\nCluster level (\d+)\.$", re.MULTILINE)
+# A heading of CHANGELOG.md, with the commit of the version if it was published, and the level below it.
+_HEADING = re.compile(r"^## (\S+)(?: \(([0-9a-f]{40})\))?.*\n\nCluster level (\d+)\.$", re.MULTILINE)
 # A node starts its workers with this interpreter, and so with the code that belongs to it.
 _WORKERS = """
 import sys
@@ -20,22 +21,17 @@ sys.executable = {python!r}
 """
 
 
-def list_published_versions() -> dict[str, tuple[str, int]]:
-    """Return the commit and the cluster level of each published version in CHANGELOG.md, the latest first."""
-    rows = _RELEASED.findall((ROOT / "CHANGELOG.md").read_text())
-    return {version: (commit, int(level)) for version, commit, level in rows}
+def last_version() -> tuple[Build, int]:
+    """Build the published version that precedes this one in CHANGELOG.md. Return it with its cluster level.
 
-
-def last_version() -> Build:
-    """Build the last published version of CHANGELOG.md beside this one, unless that was done earlier.
+    The first heading of the changelog describes this version, whether it is published or not.
 
     Raises:
-        VersionUnavailable: there is none, it is too old for a rolling upgrade, or the clone lacks its commit.
+        VersionUnavailable: the clone lacks the commit, or the build failed.
     """
-    version, (commit, level) = next(iter(list_published_versions().items()), ("", ("", 0)))
-    if level < FIRST_LEVEL:
-        raise VersionUnavailable("no published version can run in a cluster with this one")
-    return build_version(version, commit)
+    _this, *earlier = _HEADING.findall((ROOT / "CHANGELOG.md").read_text())
+    version, commit, level = next(heading for heading in earlier if heading[1])
+    return build_version(version, commit), int(level)
 
 
 def next_version(scratch: Path) -> Build:

@@ -1,4 +1,4 @@
-"""Rolling upgrades under writes, and the data directories of older versions. `make test-upgrade` runs this file."""
+"""Rolling upgrades from the last version, and data directories of older ones. `make test-upgrade` runs this file."""
 
 from __future__ import annotations
 
@@ -7,70 +7,97 @@ import os
 import random
 import re
 import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from dev.harness.builds import Build, VersionUnavailable
+from dev.harness.builds import Build
 from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
-from quiesce.errors import DataDirectoryTooOld
+from quiesce.errors import DataDirectoryTooOld, SchemaChangeNotUndone
+from quiesce.rpc.credentials import uses_tls
 from quiesce_node.levels import LEVEL
 from tests.compat.upgrade import builds
 from tests.compat.upgrade.record_data_directory import NAMES, get_archive_path
 from tests.compat.upgrade.replay import differences, made_logs
-from tests.compat.upgrade.rolling import Upgrade
+from tests.compat.upgrade.rolling import POLICY, Upgrade
 from tests.robustness.crashes.harness import CrashHarness
+from tests.support.e2e.people import DATABASE
 
 SEED = int(os.environ.get("SEED") or 1)
 THIS = Build("this")
 TOO_OLD_ARCHIVE = get_archive_path("0c82c39b")
 
 
-@pytest.mark.timeout(1200)
-@pytest.mark.parametrize("rollback_count", [1, 3])
-@pytest.mark.long
-def test_rolling_upgrade_to_the_next_level(tmp_path: Path, rollback_count: int) -> None:
-    following = builds.next_version(tmp_path / "next")
-    harness = CrashHarness(tmp_path / "cluster", short_timeouts=False)
-    upgrade = Upgrade(harness, random.Random(SEED), THIS, THIS)
-    with harness:
-        upgrade.hold_level(True)
-        upgrade.to(following)
-        upgrade.to(THIS, rollback_count)
-        upgrade.to(following)
-        assert upgrade.level() == LEVEL
-        upgrade.hold_level(False)
-        upgrade.has(LEVEL + 1)
-        upgrade.is_refused(THIS)
+def use_new_features_at_the_old_level(upgrade: Upgrade) -> None:
+    """Store the kinds of jobs, documents and repository objects that version 0.6.0 does not know."""
+    run = partial(upgrade.run_command, THIS)
+    console = f"console --database {DATABASE} --yes -c"
+    run(f"policies update {POLICY} --max-loss-percent 40")
+    run(f"backup --policy {POLICY} --label upgraded")
+    run("snapshots pin upgraded --reason rollback")
+    run(f"{console} 'CREATE CLASS Note'")
+    run(f"{console} 'INSERT INTO Note SET text = 1'")
+    run("restore-points create before-mistake")
+    run(f"{console} 'UPDATE Note SET text = 2'")
+    statements = json.loads(run(f"history --database {DATABASE} --class Note --output json").splitlines()[-1])
+    run(f"undo {statements['statements'][-1]['id']} --yes")
+    run(f"recover --at before-mistake --database {DATABASE} --as recovered --yes")
+
+    # Undoing a schema change needs the next level, and must say so.
+    run("restore-points create before-migration")
+    run("console --database recovered --yes -c 'CREATE PROPERTY Note.price INTEGER'")
+    refusal = run("undo --since before-migration --database recovered --yes", SchemaChangeNotUndone)
+    assert "requires cluster level 5" in refusal
 
 
+@pytest.mark.promise("P31", fault="each daemon is replaced, and rolled back")
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_rolling_upgrade_from_the_last_published_version(tmp_path: Path) -> None:
-    try:
-        last = builds.last_version()
-    except VersionUnavailable as error:
-        pytest.skip(str(error))
-    _, last_level = builds.list_published_versions()[last.name]
+    last, last_level = builds.last_version()
     assert not differences(made_logs(SEED, last_level), last, THIS)
     harness = CrashHarness(tmp_path / "cluster", coordinators=2, short_timeouts=False)
-    # At first, the nodes run as after the installation of this version, before their restart.
-    upgrade = Upgrade(harness, random.Random(SEED), builds.without_restart(last, THIS, tmp_path / "workers"), last)
+    assert uses_tls(harness.cluster.credentials)
+    upgrade = Upgrade(harness, random.Random(SEED), last, last)
     with harness:
         upgrade.has(last_level)
+        upgrade.start_policy(last)
         upgrade.hold_level(True)
-        for build in (THIS, last, THIS):
-            upgrade.coordinators_to(build)
-            upgrade.to(build)
-            upgrade.serves_clients_of(last)
+        upgrade.to(THIS)
+        upgrade.serves_clients_of(last)
+        upgrade.coordinators_to(THIS)
+        upgrade.serves_clients_of(last)
+        use_new_features_at_the_old_level(upgrade)
+
+        upgrade.coordinators_to(last)
+        upgrade.to(last)
+        upgrade.serves_clients_of(last)
+        upgrade.check_schedule()
+
+        upgrade.to(THIS)
+        upgrade.coordinators_to(THIS)
         assert upgrade.level() == last_level
         upgrade.hold_level(False)
         upgrade.has(LEVEL)
         if last_level < LEVEL:
             upgrade.is_refused(last)
         upgrade.serves_clients_of(THIS)
+        upgrade.run_command(THIS, "undo --since before-migration --database recovered --yes")
+        upgrade.check_schedule()
+
+
+@pytest.mark.long
+def test_node_of_the_last_version_backs_up_between_the_installation_and_its_restart(tmp_path: Path) -> None:
+    """Such a node starts the workers of the new version."""
+    last, _ = builds.last_version()
+    harness = CrashHarness(tmp_path / "cluster", short_timeouts=False)
+    Upgrade(harness, random.Random(SEED), builds.without_restart(last, THIS, tmp_path / "workers"), last)
+    with harness:
+        harness.back_up()
+        harness.check_repository()
 
 
 @pytest.mark.parametrize("version", ["0.6.0"])
