@@ -1637,6 +1637,8 @@ class RepositoryStatus(Model[snapshots_pb2.RepositoryStatus], message=snapshots_
         kits: ``KitReceipts | None``. Unset if the coordinator cannot open the repository.
         stored_bytes: ``int | None``. The total size of snapshots and change files. Set only with `measure`, and if the
             listing succeeds within 10 s.
+        daily_sizes: ``list[int]``. How many of `stored_bytes` were already written 30 days ago, 29 days ago, and so on
+            until now. Objects that have been deleted are not counted on any day. Empty if `stored_bytes` is not set.
         address_with_profile: ``str``. `address` with the profile whose credentials the coordinator uses, if it has one.
     """
 
@@ -1648,6 +1650,7 @@ class RepositoryStatus(Model[snapshots_pb2.RepositoryStatus], message=snapshots_
     error_fields: dict[str, str]
     kits: KitReceipts | None
     stored_bytes: int | None
+    daily_sizes: list[int]
     address_with_profile: str
 
 

@@ -11,7 +11,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -20,10 +20,13 @@ from playwright.sync_api import Page, sync_playwright
 from dev.harness.cli import quiesce
 from dev.harness.daemon import Daemon
 from dev.harness.paths import EXAMPLES, ROOT
-from quiesce import Client
+from quiesce import RID, Client
+from quiesce.client.blocking.cluster import Database
+from quiesce.records import create
 
 _FOLDERS_BY_WIDTH = {1100: ROOT / "docs" / "images", 390: ROOT / "build" / "screenshots"}
 _READS_PER_S = 60
+_WRITES_PER_S = 20
 
 
 def run(command: str) -> None:
@@ -40,26 +43,27 @@ def write_for(duration_s: float) -> None:
 
 
 @contextmanager
-def read_continuously() -> Iterator[None]:
-    """Read at a steady rate during the block, for the chart of the request rates."""
+def send_requests(rate_per_s: float, send: Callable[[Database, RID], object]) -> Iterator[None]:
+    """Call `send` with a record at a steady rate during the block, for the chart of the request rates."""
     stop = threading.Event()
 
-    def read() -> None:
+    def send_until_stopped() -> None:
         with Client("127.0.0.1:7101") as client:
-            rid = next(iter(client.database("world").scan(class_name="Airport"))).rid
-            # A fixed schedule keeps the total rate level, so that the chart shows only which node serves the reads.
-            next_read_s = time.monotonic()
-            while not stop.wait(next_read_s - time.monotonic()):
-                client.database("world").get([rid])
-                next_read_s += 1 / _READS_PER_S
+            database = client.database("world")
+            rid = next(iter(database.scan(class_name="Airport"))).rid
+            # A fixed schedule keeps the total rate level, so that the chart shows only which node serves the requests.
+            next_request_s = time.monotonic()
+            while not stop.wait(next_request_s - time.monotonic()):
+                send(database, rid)
+                next_request_s += 1 / rate_per_s
 
-    reader = threading.Thread(target=read)
-    reader.start()
+    sender = threading.Thread(target=send_until_stopped)
+    sender.start()
     try:
         yield
     finally:
         stop.set()
-        reader.join()
+        sender.join()
 
 
 def take_picture(page: Page, name: str, last_element: str) -> None:
@@ -71,7 +75,7 @@ def take_picture(page: Page, name: str, last_element: str) -> None:
         page.wait_for_timeout(1_000)
         bottom = page.locator(last_element).first.evaluate("element => element.getBoundingClientRect().bottom")
         # The menu needs this height.
-        page.set_viewport_size({"width": width, "height": max(465, int(bottom) + 16)})
+        page.set_viewport_size({"width": width, "height": max(500, int(bottom) + 16)})
         page.screenshot(path=folder / f"status-{name}.png")
 
 
@@ -120,7 +124,13 @@ def main(minutes: float) -> None:
         page.locator(".timeline .line").wait_for()
         take_picture(page, "timeline", ".timeline")
 
-        stack.enter_context(read_continuously())
+        run("console --database world -c 'CREATE CLASS Visit'")
+        stack.enter_context(send_requests(_READS_PER_S, lambda database, rid: database.get([rid])))
+        stack.enter_context(
+            send_requests(
+                _WRITES_PER_S, lambda database, rid: database.write([create({"to": rid}, class_name="Visit")])
+            )
+        )
         page.get_by_role("link", name="Backups").click()
         take_rotation_picture(page)
 

@@ -36,6 +36,7 @@ from quiesce_coordinator.api.snapshots import MAX_LISTED_OTHERS, MAX_LISTED_PINS
 from quiesce_coordinator.jobs import runner
 from quiesce_coordinator.scheduling import policies
 from quiesce_core.repository.maintenance.recovery_kit import MAX_RECEIPTS
+from quiesce_core.repository.maintenance.summary import GROWTH_DAYS
 from quiesce_core.server.access import ROLE_RIGHTS, get_required_right
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.manifest import MAX_ANCESTORS
@@ -120,6 +121,7 @@ LIMITS = {
     "PromoteResponse.warnings": 50,
     "Replication.open_statements": 20,
     "Record.body": 0,  # Answers to writes have no bodies.
+    "RepositoryStatus.daily_sizes": GROWTH_DAYS + 1,
     "RepositoryStatus.error_fields": 10,
     "RestoreExclusions.databases": REQUEST_BYTES // REQUEST_TEXT,  # These two repeat a request.
     "RestoreExclusions.indexes": REQUEST_BYTES // REQUEST_TEXT,

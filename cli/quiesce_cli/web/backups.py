@@ -147,6 +147,7 @@ class SnapshotInventory:
             "address": status.address_with_profile,
             "readable": name in self.snapshots,
             "stored_bytes": status.stored_bytes if status.HasField("stored_bytes") else None,
+            "daily_sizes": list(status.daily_sizes),
             **(to_json_form(status.actual) if status.HasField("actual") else {}),
             "snapshots": len(stored),
             "newest_ms": stored[0].log_position.time_ms if stored else 0,

@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import msgspec
+
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.coordinator.jobs import is_unfinished
-from quiesce.errors import DeadlineExceeded, InvalidRequest, NotAllowed
+from quiesce.errors import DeadlineExceeded, InvalidDocument, InvalidRequest, NotAllowed
 from quiesce.limits import REQUESTED_BACKUPS, STATUS_POLICIES, STATUS_RECENT_JOBS, STATUS_REQUEST_S
 from quiesce.rpc.conversion import to_protos
 from quiesce.rpc.credentials import uses_tls
@@ -22,8 +24,14 @@ from quiesce.v1.policies_pb2 import Policy
 from quiesce_cli.json_forms import format_enum
 from quiesce_cli.schedule_text import format_schedule
 from quiesce_cli.web.headlines import build_jobs_headline
+from quiesce_cli.web.record_json import decode_submitted_json
 from quiesce_cli.web.requests import WebRequest
 from quiesce_core.server.access import Caller
+
+
+class _BackupForm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    label: str = ""
+    policy: str = ""
 
 
 async def fetch_jobs(client: AsyncClient, coordinator: AsyncCoordinator) -> dict[str, Any]:
@@ -53,17 +61,22 @@ async def list_recent_backups(coordinator: AsyncCoordinator, count: int) -> list
 
 
 async def start_backup(request: WebRequest, coordinator: AsyncCoordinator) -> dict[str, Any]:
-    """Start a backup of all databases to the default repository, and return its job id.
+    """Start a backup with the optional `label` and `policy` of the request's body, and return its job id.
 
     Raises:
+        InvalidRequest: the body is not a JSON object with these fields.
         NotAllowed: the user does not have the `backup` right.
         BackupRunning: too many backups are queued.
         QuiesceError: any other error from `Backups.Create`.
     """
     _require_json(request)
     try:
+        form = await request.parse_body(lambda body: decode_submitted_json(body, _BackupForm))
+    except InvalidDocument:
+        raise InvalidRequest(detail="the body must be a JSON object, with at most a `label` and a `policy`") from None
+    try:
         async with asyncio.timeout(STATUS_REQUEST_S):
-            job = await coordinator.backups.create()
+            job = await coordinator.backups.create(label=form.label, policy=form.policy)
     except TimeoutError:
         raise DeadlineExceeded(operation="The request to start a backup", seconds=STATUS_REQUEST_S) from None
     return {"job_id": job.id}

@@ -109,6 +109,7 @@ class RepositoryStatus(_message.Message):
     ERROR_FIELDS_FIELD_NUMBER: _builtins.int
     KITS_FIELD_NUMBER: _builtins.int
     STORED_BYTES_FIELD_NUMBER: _builtins.int
+    DAILY_SIZES_FIELD_NUMBER: _builtins.int
     ADDRESS_WITH_PROFILE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     address: _builtins.str
@@ -134,6 +135,12 @@ class RepositoryStatus(_message.Message):
     def kits(self) -> Global___KitReceipts:
         """Unset if the coordinator cannot open the repository."""
 
+    @_builtins.property
+    def daily_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """How many of `stored_bytes` were already written 30 days ago, 29 days ago, and so on until now. Objects that have
+        been deleted are not counted on any day. Empty if `stored_bytes` is not set.
+        """
+
     def __init__(
         self,
         *,
@@ -145,11 +152,12 @@ class RepositoryStatus(_message.Message):
         error_fields: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         kits: Global___KitReceipts | None = ...,
         stored_bytes: _builtins.int | None = ...,
+        daily_sizes: _abc.Iterable[_builtins.int] | None = ...,
         address_with_profile: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_stored_bytes", b"_stored_bytes", "actual", b"actual", "expected", b"expected", "kits", b"kits", "stored_bytes", b"stored_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stored_bytes", b"_stored_bytes", "actual", b"actual", "address", b"address", "address_with_profile", b"address_with_profile", "error_fields", b"error_fields", "error_reason", b"error_reason", "expected", b"expected", "kits", b"kits", "name", b"name", "stored_bytes", b"stored_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stored_bytes", b"_stored_bytes", "actual", b"actual", "address", b"address", "address_with_profile", b"address_with_profile", "daily_sizes", b"daily_sizes", "error_fields", b"error_fields", "error_reason", b"error_reason", "expected", b"expected", "kits", b"kits", "name", b"name", "stored_bytes", b"stored_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__stored_bytes: _TypeAlias = _typing.Literal["stored_bytes"]  # noqa: Y015
     _WhichOneofArgType__stored_bytes: _TypeAlias = _typing.Literal["_stored_bytes", b"_stored_bytes"]  # noqa: Y015

@@ -58,7 +58,7 @@ from quiesce_core.repository.maintenance.copying import open_copy_target
 from quiesce_core.repository.maintenance.recovery_kit import check_receipts
 from quiesce_core.repository.maintenance.summary import (
     DrillRecord,
-    measure_stored_bytes,
+    measure_daily_sizes,
     put_drill_record,
     summarise_all_snapshots,
 )
@@ -424,10 +424,11 @@ class RepositoryHandle:
         return status
 
     async def add_stored_bytes(self, status: snapshots_pb2.RepositoryStatus) -> None:
-        """Set `status.stored_bytes`, unless listing the repository fails or times out."""
+        """Set `status.stored_bytes` and `daily_sizes`, unless listing the repository fails or times out."""
         with warn_on_error("could not measure the repository size", QuiesceError):
             async with limit_repository_wait(self.location, get_caller_timeout_s(_MEASURE_SHARE)):
-                status.stored_bytes = await self.run(measure_stored_bytes)
+                status.daily_sizes[:] = await self.run(measure_daily_sizes)
+                status.stored_bytes = status.daily_sizes[-1]
 
     async def _probe_repository(self) -> _Inspection:
         """Inspect the repository in a background task, and fall back to the previous result if that is slow.

@@ -29,6 +29,7 @@ from quiesce.v1.databases_pb2 import ClassDefinition, SchemaChange
 from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce_cli.json_forms import to_json_form
 from quiesce_coordinator.jobs.backup.steps import BackupStep
+from tests.robustness.crashes.history import RecordingWriter
 from tests.support.e2e.backup import read_until
 from tests.support.e2e.people import DATABASE, make_database
 from tests.support.e2e.web import PASSWORD, log_in, open_browser, open_page, running_web
@@ -107,18 +108,23 @@ def slow_backup(cluster: Cluster) -> Iterator[Job]:
 
 
 @contextlib.contextmanager
-def read_load(cluster: Cluster) -> Iterator[None]:
+def read_and_write_load(cluster: Cluster) -> Iterator[None]:
     stop = threading.Event()
     failures: list[QuiesceError] = []
     with cluster.client() as client:
         reader = threading.Thread(target=read_until, args=(client, stop, failures, []))
+        writer = RecordingWriter(client, first=1_000)
         reader.start()
+        writer.start()
         try:
             yield
         finally:
             stop.set()
+            writer.ended.set()
             reader.join()
+            writer.join()
     assert failures == []
+    assert writer.failures == []
 
 
 def list_backups(cluster: Cluster) -> list[Job]:
@@ -184,8 +190,32 @@ def test_double_click_on_back_up_now_makes_one_audited_snapshot(cluster: Cluster
     expect(page.get_by_role("rowheader", name=job.snapshot_id)).to_be_visible()
 
 
+def test_back_up_now_takes_a_label_and_a_policy(cluster: Cluster, page: Page) -> None:
+    log_in(page)
+    page.get_by_label("Label").fill("latest")
+    page.get_by_role("button", name="Back up now").click()
+    expect(page.locator(".headline").get_by_role("alert")).to_contain_text("latest")
+
+    label = "x" * 100
+    page.get_by_label("Label").fill(label)
+    page.get_by_label("Policy").select_option("leap-day")
+    page.get_by_role("button", name="Back up now").click()
+    row = page.get_by_role("table", name="Jobs").get_by_role("row", name=label)
+    expect(row).to_contain_text("succeeded")
+    expect(row).to_contain_text("leap-day, by ada")
+    expect(page.get_by_label("Label")).to_be_empty()
+    job = list_backups(cluster)[0]
+    assert (job.policy, job.backup.request.label) == ("leap-day", label)
+
+    page.set_viewport_size({"width": 1280, "height": 800})
+    page.get_by_role("link", name="Snapshots").click()
+    expect(page.get_by_role("rowheader", name=label)).to_be_visible()
+    expect(page.get_by_role("columnheader", name="After the next backup")).to_be_in_viewport(ratio=1)
+
+
 def test_page_shows_progress_and_drain_and_cancels_the_backup(cluster: Cluster, page: Page) -> None:
-    with read_load(cluster), cluster.client() as client:
+    """The README's picture shows the same: one node serves nothing, and the others serve reads and writes."""
+    with read_and_write_load(cluster), cluster.client() as client:
         for node_id in cluster.members:
             until(lambda: any(client.admin.request_rate(node_id).reads), 60, "each node serves reads")  # noqa: B023
         with slow_backup(cluster) as job:
@@ -206,6 +236,10 @@ def test_page_shows_progress_and_drain_and_cancels_the_backup(cluster: Cluster, 
             expect(page.locator(".traffic canvas")).to_be_visible()
             expect(get_reads_cell(page, drained_node)).to_have_text("0")
             expect(page.get_by_role("row", name=f"Node {drained_node} drained")).to_be_visible()
+            for node_id in cluster.members.keys() - {drained_node}:
+                expect(get_reads_cell(page, node_id)).to_have_text(re.compile("^[1-9]"))
+            leader_row = page.get_by_role("row", name=f"Node {cluster.leader()} (leader)")
+            expect(leader_row.get_by_role("cell").last).to_have_text(re.compile("^[1-9]"))
 
             running = page.get_by_role("region", name="Running backup")
             expect(running).to_contain_text("Step snapshot")

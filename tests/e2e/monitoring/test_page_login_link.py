@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import re
@@ -18,7 +19,10 @@ from dev.harness.cli import quiesce
 from dev.harness.cluster import free_port_range
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
+from quiesce.v1.conditions_pb2 import GetHealthRequest, HealthReport
 from quiesce_cli.terminal.commands.cluster.status_page import LOCAL_PAGE_PORT
+from quiesce_coordinator.health.report import ask_coordinators
+from quiesce_core.server.daemon_certificate import DaemonCertificate
 from tests.support.e2e.web import open_browser, open_page
 
 # Runs the command that follows it in a terminal, and copies the terminal's output to its own.
@@ -33,8 +37,10 @@ def environment(tmp_path: Path) -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def running_up(tmp_path: Path, environment: dict[str, str], through: tuple[str, ...] = ()) -> Iterator[Daemon]:
-    arguments = ["up", f"--data={tmp_path / 'data'}", "--nodes=1", f"--first-port={free_port_range(2)}"]
+def running_up(
+    tmp_path: Path, environment: dict[str, str], through: tuple[str, ...] = (), nodes: int = 1
+) -> Iterator[Daemon]:
+    arguments = ["up", f"--data={tmp_path / 'data'}", f"--nodes={nodes}", f"--first-port={free_port_range(nodes + 1)}"]
     up = Daemon(arguments, tmp_path / "up.log", through=through, environment=environment)
     up.start()
     try:
@@ -62,7 +68,19 @@ def test_up_serves_the_page_despite_a_busy_port_and_writes_no_link_to_a_file(
             assert b'"user":null' in response.read()
         assert up.stop() == 0
     assert "#login" not in up.log.read_text()
+    assert "Password for" not in up.log.read_text()
     assert "Traceback" not in up.log.read_text()
+
+
+def test_first_health_report_after_up_knows_the_leader(tmp_path: Path, environment: dict[str, str]) -> None:
+    """The status page shows this report, which the coordinator first builds before the election."""
+    with running_up(tmp_path, environment, nodes=3) as up:
+        (address,) = re.findall(r"coordinator +(127\S+)", up.log.read_text())
+        credentials = DaemonCertificate(tmp_path / "data" / "certs" / "coordinator").credentials
+        report = asyncio.run(ask_coordinators(address, credentials, GetHealthRequest()))
+        assert up.stop() == 0
+    assert isinstance(report, HealthReport)
+    assert {condition.kind for condition in report.conditions} <= {"no-policy"}
 
 
 @pytest.mark.long

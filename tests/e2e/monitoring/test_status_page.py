@@ -288,9 +288,13 @@ def use_repositories_view(page: Page, site: Production) -> None:
     default, offsite = (page.locator("tbody tr").nth(index).get_by_role("cell") for index in (0, 1))
     today = re.compile("^today")
     protection = ["encrypted", "locked for 1 d"]
-    expect(default).to_have_text([format_size(stored_bytes), "1", today, *protection, POLICY, "–"])
+    expect(default).to_have_text(
+        [format_size(stored_bytes), f"+{format_size(stored_bytes)} in 30 d", "1", today, *protection, POLICY, "–"]
+    )
     copies = f"{POLICY}, from default: 1"
-    expect(offsite).to_have_text([re.compile("iB$"), "2", today, *protection, SECOND_POLICY, copies])
+    expect(offsite).to_have_text(
+        [re.compile("iB$"), re.compile("iB in 30 d$"), "2", today, *protection, SECOND_POLICY, copies]
+    )
     expect(get_headline(page)).to_have_text("The newest snapshot is stored only in the offsite repository.")
     take_screenshot(page, site, "repositories")
 

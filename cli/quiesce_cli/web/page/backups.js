@@ -18,7 +18,7 @@ const RECENT_MS = 600_000;
 const formatWholeSeconds = (ms) => formatDuration(Math.max(1000, 1000 * Math.round(ms / 1000)));
 
 /** The state of a button that sends a request. `run` ignores further clicks until the response arrives. */
-function useAction(path, onAnswer) {
+function useAction(path, onAnswer, body = {}) {
   const [state, setState] = useState({});
   // Two clicks can arrive before the button is drawn as disabled.
   const isSending = useRef(false);
@@ -27,7 +27,7 @@ function useAction(path, onAnswer) {
     if (isSending.current || event.detail > 1) return;
     isSending.current = true;
     setState({ busy: true });
-    const error = await fetchJson(path, {}).then(() => undefined, (requestError) => requestError);
+    const error = await fetchJson(path, body).then(() => undefined, (requestError) => requestError);
     setState({ error, answeredMs: getServerTime() });
     isSending.current = false;
     onAnswer();
@@ -42,13 +42,25 @@ const Refusal = ({ action: { error, answeredMs } }) => error && html`<p role="al
   <${Message} text=${error.message} /> <small><${Time} unixMs=${answeredMs} withSeconds withoutAge /></small></p>`;
 
 function StartButton({ jobs, isRunning }) {
-  const start = useAction("start-backup", jobs.reload);
+  const [label, setLabel] = useState("");
+  const [policy, setPolicy] = useState("");
+  const start = useAction("start-backup", jobs.reload, { label: label.trim(), policy });
+  // A label that two snapshots share no longer names either of them.
+  useEffect(() => { if (start.answeredMs && !start.error) setLabel(""); }, [start.answeredMs]);
   // Keep the button disabled until the job list is reloaded and shows the new backup.
   const awaitsList = !start.error && jobs.fetchedMs < start.answeredMs;
   return html`<div class="next">
-    <p class="start"><button type="button" class="primary" disabled=${start.busy || awaitsList || isRunning}
-      onClick=${start.run}>Back up now</button>
-      <small>Backs up all databases to the main repository. The snapshot is kept until you delete it.</small></p>
+    <p class="start">
+      <label>Label <input size="18" maxlength="100" placeholder="optional" autocapitalize="off" value=${label}
+        onInput=${({ target }) => setLabel(target.value)} /></label>
+      <label>Policy <select value=${policy} onChange=${({ target }) => setPolicy(target.value)}>
+        <option value="">none</option>
+        ${jobs.data.schedules.map(({ name }) => html`<option key=${name} value=${name}>${name}</option>`)}</select></label>
+      <button type="button" class="primary" disabled=${start.busy || awaitsList || isRunning}
+        onClick=${start.run}>Back up now</button></p>
+    <small>${policy
+      ? `Uses the databases, repositories and retention rules of policy ${policy}.`
+      : "Backs up all databases to the main repository. The snapshot is kept until you delete it."}</small>
     <${Refusal} action=${start} />
   </div>`;
 }
@@ -116,7 +128,7 @@ function Traffic({ jobs, nodes }) {
     values: rates,
   }));
   const backupPeriods = jobs.map((job) => ({ startMs: job.started_ms, endMs: job.ended_ms || endMs }));
-  const getState = (nodeId) => nodes.data?.nodes.find(({ node_id }) => node_id === nodeId)?.serving;
+  const findNode = (nodeId) => nodes.data?.nodes.find(({ node_id }) => node_id === nodeId);
   const formatRate = (rate) => (rate === null || resource.error ? "–" : formatNumber(rate));
   // This table is narrow enough for a phone, so it has no TableHead, which would wrap its rows there.
   return html`<section class="traffic" aria-label="Requests per second">
@@ -126,8 +138,8 @@ function Traffic({ jobs, nodes }) {
     <div><table>
       <thead><tr><th>Now</th><th>State</th><th class="number">Reads</th><th class="number">Writes</th></tr></thead>
       <tbody>${traffic.nodes.map(({ node_id, reads, writes }, index) => html`<tr key=${node_id}>
-        <th scope="row"><${LineLabel} ...${lines[index]} /></th>
-        <td class="nowrap">${getState(node_id)}</td>
+        <th scope="row"><${LineLabel} ...${lines[index]} />${findNode(node_id)?.role === "leader" && " (leader)"}</th>
+        <td class="nowrap">${findNode(node_id)?.serving}</td>
         <td class="number">${formatRate(reads)}</td><td class="number">${formatRate(writes)}</td></tr>`)}</tbody>
     </table>
     <p class="legend"><span><span class="swatch shade"></span>backup in progress</span></p>

@@ -19,6 +19,8 @@ const PROXY_REMEDIES = {
   504: "Raise the proxy's timeout, which is `proxy_read_timeout` in nginx.",
 };
 
+// Smaller differences from the server's clock are ignored, because the Date header has a resolution of one second.
+const CLOCK_TOLERANCE_MS = 2000;
 let clockOffsetMs = 0;
 
 /** Return the current time on the `quiesce web` server, because the browser's clock may be wrong. */
@@ -33,9 +35,8 @@ export async function fetchJson(path, body, method = body === undefined ? "GET" 
   } catch {
     throw new RequestError(0, "`quiesce web` is not responding.");
   }
-  // Ignore small offsets, because the Date header has a resolution of one second.
   const offsetMs = Date.parse(response.headers.get("date")) - Date.now();
-  clockOffsetMs = Math.abs(offsetMs) > 2000 ? offsetMs : 0;
+  clockOffsetMs = Math.abs(offsetMs) > CLOCK_TOLERANCE_MS ? offsetMs : 0;
   if (response.status === 204) return null;
   const content = await response.json().catch(() => null);
   if (response.ok && content) return content;
@@ -134,7 +135,9 @@ export function formatDuration(ms) {
 
 function formatAge(ms) {
   const distanceMs = Math.abs(getServerTime() - ms);
-  const [amount, largestUnit] = formatDuration(Math.max(distanceMs, 1000)).split(" ");
+  // Our clock is too imprecise to tell whether such a time is past or future.
+  if (distanceMs < 2 * CLOCK_TOLERANCE_MS) return "now";
+  const [amount, largestUnit] = formatDuration(distanceMs).split(" ");
   const text = `${Math.trunc(Number(amount))} ${largestUnit}`;
   return ms > getServerTime() ? `in ${text}` : `${text} ago`;
 }
@@ -215,10 +218,15 @@ const ICON_BY_JOB_STATE = {
 export const JobState = ({ state }) =>
   html`<span class="nowrap"><${StatusIcon} status=${ICON_BY_JOB_STATE[state]} /> ${state}</span>`;
 
+// The requesters that are not users.
+const REQUESTER_TEXTS = new Map([["(schedule)", "scheduled"], ["(coordinator)", "automatic"], ["(anonymous)", "manual"]]);
+
 /** Who requested a backup or snapshot, with its policy and label. */
-export const Origin = ({ of: { policy, requested_by, label } }) => html`<small>
-  ${[policy, requested_by && `by ${requested_by}`].filter(Boolean).join(" ") || "manual"}</small>
-  ${label && html`${" "}<small><strong>${label}</strong></small>`}`;
+export function Origin({ of: { policy, requested_by, label } }) {
+  const requester = REQUESTER_TEXTS.get(requested_by) ?? (requested_by && `by ${requested_by}`);
+  return html`<small>${[policy, requester].filter(Boolean).join(", ") || "manual"}</small>
+    ${label && html`${" "}<small class="label"><strong>${label}</strong></small>`}`;
+}
 
 /** A message from the server. Text between backticks is shown as code. */
 export const Message = ({ text }) =>

@@ -90,15 +90,19 @@ def _files_differ(source: Archive, target: Archive, number: int) -> bool:
         return False
 
 
-def measure_archive_bytes(repository: Repository) -> int:
-    """Return the total size of all change files. Only groups without a summary need a listing."""
-    total = 0
+def list_archive_sizes(repository: Repository) -> Iterator[tuple[int, int]]:
+    """Yield the time in Unix milliseconds and the size of all change files, singly or in groups.
+
+    Only groups without a summary need a listing. The others have the time of their last change.
+    """
     for timeline_id in list_archived_timelines(repository):
         archive = Archive(repository, timeline_id)
         summaries = read_summary_headers(archive)
         for group in archive.list_groups():
-            total += summaries[group].group_bytes if group in summaries else sum(archive.list_files(group).values())
-    return total
+            if summary := summaries.get(group):
+                yield max((span.until_ms for span in summary.spans), default=0), summary.group_bytes
+            else:
+                yield from ((info.modified_ms, info.size) for info in archive.list_file_objects(group).values())
 
 
 class ArchiveCopy(NamedTuple):

@@ -9,16 +9,17 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
+from itertools import accumulate, chain
 
 import msgspec
 
 from quiesce.errors import DamagedObject, RepositoryUnusable
-from quiesce.text import clock_ms
+from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1 import node_pb2, snapshots_pb2
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
 from quiesce_core.repository.archive.window import compute_window
-from quiesce_core.repository.maintenance.archive_upkeep import measure_archive_bytes
+from quiesce_core.repository.maintenance.archive_upkeep import list_archive_sizes
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.snapshots.targets import check_is_snapshot, find_point
@@ -26,6 +27,8 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
 from quiesce_core.snapshot.manifest import Manifest, Time
+
+GROWTH_DAYS = 30
 
 FORMAT_VERSION = 1
 
@@ -228,8 +231,16 @@ def summarise_all_snapshots(
     return unreadable + summaries
 
 
-def measure_stored_bytes(repository: Repository) -> int:
-    """Return the repository's size, as in `CheckReport.stored_bytes`, from listings and archive summary headers."""
+def measure_daily_sizes(repository: Repository) -> list[int]:
+    """Return `RepositoryStatus.daily_sizes`, from listings and archive summary headers.
+
+    The last item is the repository's size, as in `CheckReport.stored_bytes`.
+    """
     folders = storage.PACKS, storage.TABLES, storage.SNAPSHOTS
-    snapshot_bytes = sum(info.size for folder in folders for info in repository.objects.list_objects(folder))
-    return snapshot_bytes + measure_archive_bytes(repository)
+    objects = ((info.modified_ms, info.size) for folder in folders for info in repository.objects.list_objects(folder))
+    now_ms = clock_ms()
+    bytes_by_age = [0] * (GROWTH_DAYS + 1)
+    for written_ms, size in chain(objects, list_archive_sizes(repository)):
+        age_days = max(now_ms - written_ms, 0) // DAY_MS
+        bytes_by_age[min(age_days, GROWTH_DAYS)] += size
+    return list(accumulate(reversed(bytes_by_age)))

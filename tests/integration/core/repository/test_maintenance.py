@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from quiesce.errors import DamagedObject, RepositoryFull, RepositoryUnusable, UnknownDatabase
+from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.records_pb2 import ScanResponse
 from quiesce_cli.terminal.main import run
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.records.scans import PointExportClient
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.maintenance import summary
 from quiesce_core.repository.maintenance.copying import copy_snapshot
 from quiesce_core.repository.maintenance.damage import report_damage
 from quiesce_core.repository.maintenance.garbage import collect_garbage
-from quiesce_core.repository.maintenance.summary import measure_stored_bytes
+from quiesce_core.repository.maintenance.summary import measure_daily_sizes
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.storage import storage
@@ -25,9 +28,6 @@ from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import list_object_names, overwrite_object
 from tests.support.repository.fixtures import LOCAL_STORAGE_KINDS
 from tests.support.repository.verification import verify_snapshot
-
-DAY_MS = 24 * 3_600_000
-
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost")
 
@@ -68,11 +68,20 @@ def test_intact_repository_is_checked_incrementally(repository: Repository, monk
     assert report_damage(repository, 1, 99).read_bytes == pack_bytes
 
 
+def test_daily_sizes_count_each_object_from_the_day_of_its_creation(
+    repository: Repository, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stored_bytes = report_damage(repository, 0, 1).stored_bytes
+    for age_days, days_with_data in ((0, 1), (2, 3), (400, 31)):
+        monkeypatch.setattr(summary, "clock_ms", partial(int, clock_ms() + age_days * DAY_MS))
+        assert measure_daily_sizes(repository) == [0] * (31 - days_with_data) + [stored_bytes] * days_with_data
+
+
 def test_statistics_report_saved_and_unused_bytes(repository: Repository) -> None:
     before = report_damage(repository, 0, 1)
     assert (before.snapshots, before.unused_bytes) == (5, 0)
     assert before.raw_bytes > 2 * before.unique_bytes > 4 * before.compressed_bytes
-    assert before.compressed_bytes < before.stored_bytes == measure_stored_bytes(repository)
+    assert before.compressed_bytes < before.stored_bytes == measure_daily_sizes(repository)[-1]
     assert before.objects == len(list_object_names(repository))
     # The first snapshot has nothing of its own: its changed page is the base of deltas.
     remove_snapshot(repository, "s0", lambda _: None, now_ms=1)
