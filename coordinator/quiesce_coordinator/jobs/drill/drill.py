@@ -110,10 +110,15 @@ def build_step_error(job: Job, detail: str) -> QuiesceError:
 
 
 class RunningDrill:
-    """A single attempt of a restore drill."""
+    """A single attempt of a restore drill. `stopped_cluster_id` is this cluster's id if it has no continuous backup."""
 
     def __init__(
-        self, runner: JobRunner, timeouts: DrillTimeouts, repository: RepositoryHandle, cluster: TemporaryCluster
+        self,
+        runner: JobRunner,
+        timeouts: DrillTimeouts,
+        repository: RepositoryHandle,
+        cluster: TemporaryCluster,
+        stopped_cluster_id: str = "",
     ) -> None:
         self._runner = runner
         self._job = runner.job
@@ -122,6 +127,7 @@ class RunningDrill:
         self._timeouts = timeouts
         self._repository = repository
         self._cluster = cluster
+        self._stopped_cluster_id = stopped_cluster_id
         self._started_ms = clock_ms()
 
     async def run(self) -> Job:
@@ -205,6 +211,7 @@ class RunningDrill:
             self._repository.address_with_profile,
             self._repository.expected_protection,
             self._job.snapshot_id,
+            self._stopped_cluster_id,
         )
         result = await self._run_step(DrillStep.PROVE, self._cluster.prove_archive(task, self._report_proof_progress))
         self._report.proven_from_snapshot_id = result.base_id

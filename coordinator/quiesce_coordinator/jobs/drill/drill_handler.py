@@ -12,6 +12,7 @@ from quiesce.errors import DrillRunning, QuiesceError
 from quiesce.v1.drill_job_pb2 import DrillReport
 from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.jobs_pb2 import JOB_KIND_DRILL, Job
+from quiesce_coordinator.cluster_state.change_log import fetch_change_log
 from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.jobs.drill.drill import DrillStep, DrillTimeouts, RunningDrill, build_step_error
 from quiesce_coordinator.jobs.drill.temporary_cluster import TemporaryCluster
@@ -19,6 +20,7 @@ from quiesce_coordinator.jobs.manager import JobHandler, generate_id
 from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_coordinator.repositories.access import Repositories
+from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.repository.storage.gateway import limit_retries
 from quiesce_core.server.calls import get_caller_timeout_s
 from quiesce_core.server.daemon_client import DaemonClient
@@ -99,4 +101,9 @@ class DrillHandler(JobHandler):
             raise build_step_error(job, f"the coordinator running it stopped {MAX_ATTEMPTS} times")
         job.drill.CopyFrom(DrillReport(assertions=job.drill.assertions))
         repository = self._repositories.get(job.repository)
-        return await RunningDrill(runner, self._timeouts, repository, self._make_cluster()).run()
+        stopped_cluster_id = ""
+        # The answer only saves a wait, so the drill does not depend on it.
+        with warn_on_error("could not find out whether continuous backup is on", QuiesceError):
+            if not (await fetch_change_log(self._client)).enabled:
+                stopped_cluster_id = self._client.cluster_id or ""
+        return await RunningDrill(runner, self._timeouts, repository, self._make_cluster(), stopped_cluster_id).run()
