@@ -7,7 +7,6 @@ import io
 import os
 import sys
 from collections.abc import Sequence
-from itertools import groupby
 from typing import Any
 
 import click
@@ -17,6 +16,7 @@ from quiesce_cli.terminal.commands.completion import COMPLETION_CLASSES
 from quiesce_cli.terminal.encodings import TEXT
 from quiesce_cli.terminal.options import (
     AddressOption,
+    RunbookGroup,
     ServerCommand,
     build_context_option,
     build_help_all_option,
@@ -25,57 +25,72 @@ from quiesce_cli.terminal.options import (
 )
 from quiesce_cli.terminal.output import EXIT_INTERRUPTED, Output
 from quiesce_core.base import event_log
-from quiesce_core.base.advanced_option import AdvancedOption
+from quiesce_core.base.advanced_option import HELP_ALL_KEY, AdvancedOption
 from quiesce_core.base.imports import freeze_imports
 
-# Maps each command name to its `module:function` under quiesce_cli.terminal, and its short help. A module is imported
-# only when its command is used, so that `quiesce --help` starts quickly.
-# Everyday commands come first. Adjacent commands with identical help share one line in `quiesce --help`.
+# The headings of `quiesce --help`, which begins with the three main uses. Each maps the names of its commands to their
+# `module:function` under quiesce_cli.terminal, and their short help. A module is imported only when its command is
+# used, so that `quiesce --help` starts quickly.
 # The console and the doctor build on other commands, so they have their own packages next to `commands`.
-_COMMANDS = {
-    "status": ("doctor.status:show_status", "Show cluster health and the recovery window."),
-    "doctor": ("doctor.command:run_doctor", "Check the setup for problems and suggest fixes."),
-    "backup": ("commands.backups.backup:run_backup", "Take an online backup of the cluster."),
-    "restore-points": (
-        "commands.backups.restore_points:restore_points_group",
-        "Mark the current state, to return to it later.",
-    ),
-    "snapshots": (
-        "commands.backups.snapshots:snapshots_group",
-        "List, compare, save, pin and delete snapshots.",
-    ),
-    "restore": ("commands.backups.restore:restore_snapshot", "Create a new cluster from a backup; fail over to it."),
-    "standby": ("commands.cluster.standby:standby_group", "Create a new cluster from a backup; fail over to it."),
-    "recover": ("commands.backups.recover:recover_snapshot", "Recover a database or records into the live cluster."),
-    "history": ("commands.backups.history:show_history", "Find a past statement and revert it."),
-    "undo": ("commands.backups.undo:undo_statement", "Find a past statement and revert it."),
-    "console": ("console.command:run_console", "Run SQL against the cluster or a snapshot."),
-    "policies": ("commands.backups.policies:policies_group", "Schedule backups, and set their retention."),
-    "jobs": ("commands.backups.job_commands:jobs_group", "Monitor or cancel backups, recoveries and drills."),
-    "drill": ("commands.backups.drills:run_drill", "Test that a snapshot can be restored."),
-    "repository": (
-        "commands.backups.repository:repository_group",
-        "Check, repair and copy repositories; manage their keys.",
-    ),
-    "databases": (
-        "commands.data.databases:databases_group",
-        "List, create, drop and watch databases; compare exports.",
-    ),
-    "import": ("commands.data.import_:run_import", "Import from OrientDB; export to OrientDB or Parquet."),
-    "export": ("commands.data.export:run_export", "Import from OrientDB; export to OrientDB or Parquet."),
-    "nodes": ("commands.cluster.nodes:nodes_group", "List, add, remove, drain, check and salvage nodes."),
-    "users": ("commands.access.users:users_group", "Log in; manage users and tokens; read the audit log."),
-    "context": ("commands.access.context:context_group", "Save cluster connections and switch between them."),
-    "up": ("commands.cluster.up:start_local_cluster", "Start a local cluster, or configure one for deployment."),
-    "init": ("commands.cluster.init:init_cluster", "Start a local cluster, or configure one for deployment."),
-    "certs": ("commands.access.certs:certs_group", "Create and renew the daemons' TLS certificates."),
-    "node": ("commands.cluster.node:start_node", "Run a daemon."),
-    "coordinator": ("commands.cluster.coordinator:start_coordinator", "Run a daemon."),
-    "web": ("commands.cluster.web:run_web_server", "Serve a status page and OrientDB's HTTP interface."),
-    "health": ("commands.cluster.health:check_health", "Check whether a single daemon is serving requests."),
-    "support-bundle": ("doctor.support_bundle:write_support_bundle", "Collect diagnostics for a bug report."),
-    "completion": ("commands.completion:print_completion_script", "Print a shell completion script."),
+_SECTIONS = {
+    "Run the daemons": {
+        "up": ("commands.cluster.up:start_local_cluster", "Start a whole cluster on this machine."),
+        "init": ("commands.cluster.init:init_cluster", "Configure a cluster for deployment."),
+        "node": ("commands.cluster.node:start_node", "Run a node daemon."),
+        "coordinator": ("commands.cluster.coordinator:start_coordinator", "Run a coordinator daemon."),
+        "nodes": ("commands.cluster.nodes:nodes_group", "List, add, remove and drain nodes."),
+    },
+    "Take snapshots": {
+        "backup": ("commands.backups.backup:run_backup", "Take an online backup of the cluster."),
+        "snapshots": ("commands.backups.snapshots:snapshots_group", "List, compare, save, pin and delete snapshots."),
+        "restore-points": (
+            "commands.backups.restore_points:restore_points_group",
+            "Mark the current state, to return to it later.",
+        ),
+        "jobs": ("commands.backups.job_commands:jobs_group", "Monitor or cancel backups, recoveries and drills."),
+    },
+    "Back up on a schedule": {
+        "policies": ("commands.backups.policies:policies_group", "Schedule backups, and set their retention."),
+        "drill": ("commands.backups.drills:run_drill", "Test that a snapshot can be restored."),
+        "repository": (
+            "commands.backups.repository:repository_group",
+            "Check, repair and copy repositories; manage their keys.",
+        ),
+    },
+    "Get data back": {
+        "history": ("commands.backups.history:show_history", "Find a past statement."),
+        "undo": ("commands.backups.undo:undo_statement", "Revert a statement or a migration."),
+        "recover": (
+            "commands.backups.recover:recover_snapshot",
+            "Recover a database or records into the live cluster.",
+        ),
+        "restore": ("commands.backups.restore:restore_snapshot", "Create a new cluster from a backup."),
+        "standby": ("commands.cluster.standby:standby_group", "Fail over to a cluster at a second site."),
+    },
+    "Work with data": {
+        "console": ("console.command:run_console", "Run SQL against the cluster or a snapshot."),
+        "databases": (
+            "commands.data.databases:databases_group",
+            "List, create, drop and watch databases; compare exports.",
+        ),
+        "import": ("commands.data.import_:run_import", "Import a database from OrientDB."),
+        "export": ("commands.data.export:run_export", "Export a database to OrientDB or Parquet."),
+    },
+    "Monitor": {
+        "status": ("doctor.status:show_status", "Show cluster health and the recovery window."),
+        "doctor": ("doctor.command:run_doctor", "Check the setup for problems and suggest fixes."),
+        "web": ("commands.cluster.web:run_web_server", "Serve a status page and OrientDB's HTTP interface."),
+        "health": ("commands.cluster.health:check_health", "Check whether a single daemon is serving requests."),
+        "support-bundle": ("doctor.support_bundle:write_support_bundle", "Collect diagnostics for a bug report."),
+    },
+    "Set up access": {
+        "users": ("commands.access.users:users_group", "Log in; manage users and tokens; read the audit log."),
+        "certs": ("commands.access.certs:certs_group", "Create and renew the daemons' TLS certificates."),
+        "context": ("commands.access.context:context_group", "Save cluster connections and switch between them."),
+        "completion": ("commands.completion:print_completion_script", "Print a shell completion script."),
+    },
 }
+_COMMANDS = {name: entry for commands in _SECTIONS.values() for name, entry in commands.items()}
 _SHORT_HELPS = [(name, short_help) for name, (_, short_help) in _COMMANDS.items()]
 # These commands run until they are stopped, and their output is a log.
 _DAEMON_COMMANDS = ("node", "coordinator", "web", "up")
@@ -122,11 +137,16 @@ class LazyCommandGroup(click.Group):
             sys.stdout = None
             return _EXIT_BROKEN_PIPE
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
-        """Write the list of commands without importing them."""
-        with formatter.section("Commands"):
-            groups = groupby(_SHORT_HELPS, key=lambda row: row[1])
-            formatter.write_dl([(", ".join(name for name, _ in rows), text) for text, rows in groups])
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the commands under their headings. Only `--help-all` imports them, to find the runbook commands."""
+        name_width = max(map(len, _COMMANDS))
+        for heading, commands in _SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(name_width), text) for name, (_, text) in commands.items()])
+        if HELP_ALL_KEY in ctx.meta:
+            for name in _COMMANDS:
+                if isinstance(group := self.get_command(ctx, name), RunbookGroup):
+                    group.format_runbook_commands(formatter, f"Subcommands of `{name}` for runbooks")
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete the name of a command without importing the commands."""
@@ -149,8 +169,10 @@ def _add_shared_options(command: click.Command) -> click.Command:
             command.params.append(build_timeout_option())
     if "output" not in names:
         command.params.append(build_output_option())
-    if "help_all" not in names and any(isinstance(parameter, AdvancedOption) for parameter in command.params):
-        command.params.append(build_help_all_option())
+    if "help_all" not in names:
+        has_advanced_options = any(isinstance(parameter, AdvancedOption) for parameter in command.params)
+        shows_more = has_advanced_options or isinstance(command, RunbookGroup | LazyCommandGroup)
+        command.params.append(build_help_all_option(hidden=not shows_more))
     if isinstance(command, click.Group):
         for subcommand in command.commands.values():
             _add_shared_options(subcommand)

@@ -8,7 +8,7 @@ functions that need them.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
@@ -497,6 +497,30 @@ def skip_address_resolution(ctx: click.Context, _param: click.Parameter, value: 
     return value
 
 
+class RunbookGroup(click.Group):
+    """A group with `runbook_commands`: subcommands that only a runbook needs, and that only `--help-all` lists."""
+
+    def __init__(self, *, runbook_commands: Sequence[str], **attributes: Any) -> None:
+        super().__init__(**attributes)
+        self._runbook_commands = runbook_commands
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the everyday subcommands, followed by the others with `--help-all`."""
+        self._format_section(formatter, "Commands", self.commands.keys() - self._runbook_commands)
+        if HELP_ALL_KEY in ctx.meta:
+            self.format_runbook_commands(formatter, "Commands for runbooks")
+
+    def format_runbook_commands(self, formatter: click.HelpFormatter, heading: str) -> None:
+        """Write the subcommands that `--help` omits."""
+        self._format_section(formatter, heading, self._runbook_commands)
+
+    def _format_section(self, formatter: click.HelpFormatter, heading: str, names: Iterable[str]) -> None:
+        with formatter.section(heading):
+            formatter.write_dl(
+                [(name, self.commands[name].get_short_help_str(formatter.width)) for name in sorted(names)]
+            )
+
+
 class ServerCommand(click.Command):
     """A command that serves other clients. It has no `--timeout`, because its requests have their own limits."""
 
@@ -579,15 +603,16 @@ def _show_full_help(ctx: click.Context, _param: click.Parameter, value: bool) ->
         ctx.exit()
 
 
-def build_help_all_option() -> click.Option:
-    """Return the `--help-all` option, which is added to every command with an `AdvancedOption`."""
+def build_help_all_option(*, hidden: bool) -> click.Option:
+    """Return the `--help-all` option. Every command accepts it, but it is `hidden` where it shows nothing more."""
     return click.Option(
         ["--help-all"],
         is_flag=True,
         expose_value=False,
         is_eager=True,
         callback=_show_full_help,
-        help="Show all options, including advanced ones.",
+        hidden=hidden,
+        help="Also show what is rarely needed.",
     )
 
 

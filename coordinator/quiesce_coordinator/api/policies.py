@@ -19,6 +19,7 @@ from quiesce_coordinator.api.policy_editor import PolicyEdit, PolicyEditor, Save
 from quiesce_coordinator.scheduling.policies import BackupPolicy, RunKind
 from quiesce_coordinator.scheduling.scheduler import Scheduler
 from quiesce_coordinator.scheduling.spec import apply_spec_update, normalize_spec
+from quiesce_coordinator.scheduling.weakening import describe_ineffective_rules
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.results import UpkeepResults
 from quiesce_core.server.access import CALLER
@@ -169,6 +170,7 @@ class PoliciesService(PoliciesServicer):
             change.policy.warnings.append(
                 "only restore drills check assertions, but this policy has no drill schedule. Add `drill_every=`"
             )
+        change.policy.warnings.extend(describe_ineffective_rules(edit.policy.spec))
         return change
 
     async def _pause_or_resume(self, request: policies_pb2.UpdatePolicyRequest) -> policies_pb2.Policy:

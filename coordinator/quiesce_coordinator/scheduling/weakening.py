@@ -156,6 +156,21 @@ def _list_rule_spans(rules: RetentionRules, cadence: Cadence) -> list[_RuleSpan]
     return spans
 
 
+def describe_ineffective_rules(spec: PolicySpec) -> Iterator[str]:
+    """Yield a warning for each retention rule that keeps nothing beyond what continuous backup keeps anyway."""
+    if not spec.continuous_ms:
+        return
+    cadence = measure_cadence(spec.schedule)
+    window = format_exact_duration(spec.continuous_ms)
+    kept = format_amount(round(spec.continuous_ms / cadence.interval_ms), "snapshots")
+    for span in _list_rule_spans(spec.retention, cadence):
+        if 0 < span.length_ms < spec.continuous_ms and span.name != "minimum":
+            yield (
+                f"the rule `{span.name}` has no effect, because continuous backup keeps every snapshot of the last "
+                f"{window}, which is about {kept}. To keep fewer, back up less often"
+            )
+
+
 def _describe_displaced_rules(old: PolicySpec, new: PolicySpec) -> Iterator[str]:
     """Yield a sentence for each rule that counts snapshots, and so keeps less because backups become more frequent."""
     old_spans = _list_rule_spans(old.retention, measure_cadence(old.schedule))

@@ -44,7 +44,7 @@ from quiesce_core.base.imports import freeze_imports
 with freeze_imports():
     import {module}
     from quiesce_core.daemon import process_pool
-process_pool._serve_tasks({parent_pid})
+process_pool.serve_tasks({parent_pid})
 """
 
 
@@ -301,7 +301,7 @@ def _start_member(module: str, inherited_files: Sequence[int]) -> _PoolMember:
         return _PoolMember(process, _Connection(own_end.dup()))
 
 
-def _serve_tasks(parent_pid: int) -> None:
+def serve_tasks(parent_pid: int) -> None:
     """The worker's main function. Its standard input is the connection to the parent."""
     set_parent_death_signal(signal.SIGKILL)
     # The kernel sends no signal if the parent exited before the call above.

@@ -179,6 +179,7 @@ def test_backup_runs_from_console(cluster: Cluster) -> None:
             "line 2, column 25: found `<end of statement>`",
         ),
         ("MATCH {as: a} RETURN a", errors.StatementNotSupported, "MATCH is not supported"),
+        ("SELECT FROM (MATCH {as: a} RETURN a)", errors.StatementNotSupported, "MATCH is not supported"),
         ("SELECT shortestPath(1) FROM V", errors.StatementNotSupported, "shortestPath()"),
         ("RESTORE DATABASE", errors.InvalidRequest, "requires a file name"),
         ("SELECT FROM Ghost", errors.UnknownClass, "Ghost"),

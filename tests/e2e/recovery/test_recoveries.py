@@ -251,13 +251,15 @@ def test_console_saves_a_file_and_restores_it(cluster: Cluster, people: Client, 
     for number in range(9):
         people.database(DATABASE).write([create(person(number, noise=os.urandom(1 << 19).hex()), class_name="Person")])
     original = read_bodies(people, DATABASE)
-    file = tmp_path / "people.snapshot"
+    # OrientDB's manual uses this extension.
+    file = tmp_path / "people.zip"
     passphrase = tmp_path / "passphrase"
     passphrase.write_text("a passphrase for this test")
     addresses = ("--cluster", cluster.addresses, "--coordinator", cluster.coordinator_address)
     console = ("console", *addresses, "--database", DATABASE, "--passphrase-file", str(passphrase))
     saved = quiesce(*console, "--yes", "-c", f"BACKUP DATABASE {file}; DELETE FROM Person")
     assert saved.code == 0, saved.error
+    assert "not a ZIP archive" in saved.output + saved.error
     refused(quiesce(*console, "-c", f"RESTORE DATABASE {file}; LIST CLASSES"), ConfirmationRequired, "replaces")
     restored = quiesce(*console, "--yes", "-c", f"RESTORE DATABASE {file}; CHECK DATABASE")
     assert restored.code == 0, restored.error

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 from pathlib import Path
 
@@ -68,6 +69,8 @@ def run_console(
     """
     if file and statements:
         raise click.UsageError("Specify either FILE or --command, not both.")
+    if " " in file and not os.path.exists(file):  # noqa: PTH110 - Path.exists can raise an error
+        raise click.UsageError(f"There is no file `{file}`. To run a statement, put -c before it.")
     backup_source = source.select_optional(snapshot, *targets)
     if backup_source and not database:
         option = "--at or --before" if targets else "--snapshot"

@@ -633,6 +633,11 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
         )
     if file and not overwrite and Path(file).exists():
         raise InvalidRequest(detail=f"`{file}` already exists. Choose another name, or add -overwrite")
+    if file.lower().endswith(".zip"):
+        output.print_message(
+            f"Note: `{file}` will be a snapshot file, not a ZIP archive. For a file that OrientDB can read, use "
+            "EXPORT DATABASE."
+        )
 
     # After CONNECT, the session may use a cluster that the coordinator does not manage, so send the cluster id with the
     # request. Fetching the schema makes the client learn that id, and checks that the database exists.

@@ -118,6 +118,7 @@ _TOKEN_DESCRIPTIONS = {
 }
 # The placeholders of psycopg and other DB-API drivers.
 _FORMAT_PLACEHOLDER = re.compile(r"%(\([A-Za-z0-9_]+\))?s")
+_MATCH_SUBQUERY = re.compile(r"\(\s*MATCH\s*\{", re.IGNORECASE)
 _WORD = re.compile(r"\w+|\S")
 _COMMENT = re.compile(r"\s+|/\*.*?\*/|--[^\n]*", re.DOTALL)
 
@@ -196,6 +197,12 @@ def _translate_syntax_error(error: UnexpectedInput, text: str, first_line: int, 
     `first_line` and `first_column` are where the statement starts in its script, and offset the reported position.
     """
     unsupported = _detect_unsupported_statement(text)
+    # In an expression, the parser takes MATCH for the name of a field, and fails only after that word.
+    error_position = error.pos_in_stream or 0
+    if unsupported is None and any(
+        match.start() <= error_position < match.end() for match in _MATCH_SUBQUERY.finditer(text)
+    ):
+        unsupported = _detect_unsupported_statement("MATCH")
     if unsupported is not None:
         return unsupported
 

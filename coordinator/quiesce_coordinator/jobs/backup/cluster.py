@@ -131,7 +131,7 @@ def _build_replica_status(
         # A follower learns of the end of its drain slightly later than the leader.
         is_drain_ending = find_drain_lease(response, member.node_id) and not find_drain_lease(leader, member.node_id)
         transient = response.serving == SERVING_STATE_CATCHING_UP or bool(is_drain_ending)
-        state_name = ServingState.Name(response.serving).removeprefix("SERVING_STATE_")
+        state_name = ServingState.Name(response.serving).removeprefix("SERVING_STATE_").lower().replace("_", " ")
         detail = f"is {state_name}"
 
     diverged = member.node_id in leader.diverged_nodes

@@ -95,7 +95,7 @@ def test_help_lists_every_command_and_imports_none() -> None:
     )
     found = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert found.returncode == 0, found.stderr
-    listed = re.findall(r"[\w-]+(?=, |  )", found.stdout.partition("Commands:")[2])
+    listed = re.findall(r"(?m)^  ([\w-]+)  ", found.stdout.partition("Run the daemons:")[2])
     assert {"up", "nodes", "backup", "restore", "import", "export", "node", "coordinator", "completion"} <= {*listed}
 
 

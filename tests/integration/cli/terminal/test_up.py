@@ -33,6 +33,7 @@ from quiesce_cli.terminal.commands.cluster import up
 from quiesce_cli.terminal.commands.cluster.up import build_daemon_commands, check_addresses_free
 from quiesce_cli.terminal.doctor.support_bundle import redact_secrets
 from quiesce_cli.terminal.main import run
+from quiesce_cli.terminal.output import Output
 from quiesce_cli.terminal.supervisor import COORDINATOR, HEALTHY_AFTER_S, Supervisor
 from quiesce_node.offline.cluster_layout import (
     ClusterLayout,
@@ -304,6 +305,7 @@ def test_new_administrator_gets_a_free_name_and_a_password_that_bundles_redact(
     for name in ("check_addresses_free", "use_certificates", "write_contexts"):
         monkeypatch.setattr(up, name, Mock())
     monkeypatch.setattr(os, "umask", Mock())
+    monkeypatch.setattr(Output, "is_terminal", True)
     assert run(["up", "--data", str(tmp_path / "data")]) == 0
     password = client.users.create.call_args.kwargs["password"]
     output = capsys.readouterr().out

@@ -16,7 +16,7 @@ import pytest
 from quiesce import errors, records
 from quiesce.client import AsyncCoordinator
 from quiesce.text import DAY_MS
-from quiesce.v1.policies_pb2 import PolicySpec, Schedule
+from quiesce.v1.policies_pb2 import PolicySpec, RetentionRules, Schedule
 from quiesce_coordinator.cluster_state.documents import DocumentStore
 from quiesce_coordinator.incidents import IncidentLog
 from quiesce_coordinator.scheduling.policies import BackupPolicy
@@ -24,7 +24,12 @@ from quiesce_coordinator.scheduling.retention import RetentionCandidate, keeps_a
 from quiesce_coordinator.scheduling.spec import build_schedule, normalize_spec
 from quiesce_coordinator.scheduling.store import POLICIES
 from quiesce_coordinator.scheduling.watch import PolicyWatch
-from quiesce_coordinator.scheduling.weakening import COMPARED_FIELDS, HARMLESS_FIELDS, describe_weakening
+from quiesce_coordinator.scheduling.weakening import (
+    COMPARED_FIELDS,
+    HARMLESS_FIELDS,
+    describe_ineffective_rules,
+    describe_weakening,
+)
 from quiesce_core.schema.system import POLICY, POLICY_KEY, SYSTEM
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import new_repository
@@ -321,3 +326,21 @@ async def test_change_that_reaches_less_is_confirmed_and_reported(site: WatchedP
             await site.client.policies.apply([spec])
     # A rule that reports every change would pass the checks above.
     assert min(outcomes["lost"], outcomes["silent"]) > 10, outcomes
+
+
+@pytest.mark.parametrize(
+    ("retention", "continuous_days", "rule"),
+    [
+        (RetentionRules(keep_last=10), 7, "keep_last"),
+        (RetentionRules(hourly=24, daily=14), 7, "hourly"),
+        (RetentionRules(daily=7), 7, ""),
+        (RetentionRules(keep_last=10), 0, ""),
+    ],
+)
+def test_rule_that_the_recovery_window_overrides_is_named(
+    retention: RetentionRules, continuous_days: int, rule: str
+) -> None:
+    spec = PolicySpec(schedule=Schedule(every_ms=60_000), retention=retention, continuous_ms=continuous_days * DAY_MS)
+    warnings = list(describe_ineffective_rules(spec))
+    assert len(warnings) == bool(rule)
+    assert all(f"`{rule}` has no effect" in warning and "10,080 snapshots" in warning for warning in warnings)

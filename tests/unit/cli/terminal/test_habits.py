@@ -57,6 +57,15 @@ def test_hint_fits_the_command(line: str, hint: str, read_error: ReadError) -> N
     assert hint in read_error(line)
 
 
+def test_backup_with_a_verb_points_to_the_snapshots(read_error: ReadError) -> None:
+    assert "use `quiesce snapshots`" in read_error("backup list")
+
+
+def test_console_with_a_statement_in_place_of_a_file_mentions_its_option(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["console", "SELECT 1"]) == 2
+    assert "put -c before it" in capsys.readouterr().err
+
+
 def test_backup_of_a_path_explains_that_it_backs_up_databases(read_error: ReadError) -> None:
     error = read_error("backup /etc")
     assert "Unexpected argument `/etc`" in error

@@ -43,3 +43,21 @@ def test_help_fits_80_columns_and_begins_with_an_example_that_works(
         invoked.clear()
         assert run(shlex.split(example)[2:]) == 0, example
         assert ctx.command in invoked, example
+
+
+def test_help_all_is_accepted_everywhere_and_lists_every_subcommand(capsys: pytest.CaptureFixture[str]) -> None:
+    for ctx in iter_command_contexts(cli, click.Context(cli, info_name="quiesce")):
+        assert run([*ctx.command_path.split()[1:], "--help-all"]) == 0, ctx.command_path
+        text = capsys.readouterr().out
+        if isinstance(ctx.command, click.Group):
+            assert all(f"\n  {name}  " in text for name in ctx.command.list_commands(ctx)), text
+
+
+@pytest.mark.parametrize(
+    ("group", "subcommand"), [("nodes", "salvage"), ("snapshots", "hand-over"), ("repository", "accept")]
+)
+def test_only_help_all_lists_a_runbook_command(group: str, subcommand: str, capsys: pytest.CaptureFixture[str]) -> None:
+    for path in ([], [group]):
+        for option in ("--help", "--help-all"):
+            run([*path, option])
+            assert (f"\n  {subcommand}  " in capsys.readouterr().out) is (option == "--help-all")

@@ -88,6 +88,18 @@ def test_host_directories_work_at_any_path_and_lack_the_recovery_secrets(tmp_pat
     assert not (moved / "repository.key").stat().st_mode & 0o077
 
 
+@pytest.mark.parametrize(("second_host", "is_local"), [("127.0.0.2", True), ("db2", False)])
+def test_only_a_loopback_cluster_gets_commands_that_start_its_daemons_here(
+    second_host: str, is_local: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    hosts = ["--host", "127.0.0.1", "--host", second_host, "--host", "127.0.0.3"]
+    assert run(["init", "shop", *hosts, "--repository", "./first"]) == 0
+    steps = capsys.readouterr().out
+    directory = Path("shop").absolute()
+    assert (f"quiesce node --config {directory}/127.0.0.3/node.toml --data {directory}/data-3 &" in steps) == is_local
+    assert ("systemctl" in steps) != is_local
+
+
 def test_init_keeps_the_context_of_another_cluster() -> None:
     assert run(INIT) == 0
     contexts = read_contexts()

@@ -315,8 +315,10 @@ async def test_import_counts_omitted_records(file: Path, dry_run: bool) -> None:
 def test_import_command_reports_omitted_records(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["import", str(file), "--database", "x", "--dry-run", "--cluster", InProcessCluster().addresses]
     assert run(arguments) == 0
-    said = capsys.readouterr().out
-    assert "3 internal OrientDB records would not be imported: 2 of `internal`, 1 of `index`." in said
+    assert "would not be imported" not in capsys.readouterr().out
+    assert run([*arguments, "--exclude-class", "B"]) == 0
+    omitted = "5 records in the file would not be imported: 2 of `internal`, 1 of `index`, 2 of `b`; 3 of them are"
+    assert omitted in capsys.readouterr().out
     assert run([*arguments, "--output", "json"]) == 0
     assert json.loads(capsys.readouterr().out.splitlines()[-1])["left_out"] == {"internal": 2, "index": 1}
 

@@ -28,6 +28,7 @@ from quiesce_cli.terminal.formatting import (
     format_job_event,
     format_properties,
 )
+from quiesce_cli.terminal.habits import VERB_HABITS
 from quiesce_cli.terminal.options import (
     NAMED_REPOSITORY,
     RATE,
@@ -80,18 +81,22 @@ def add_backup_options(function: Decorated) -> Decorated:
 
 
 class _BackupCommand(MutatingCommand):
-    """Explains why a path is rejected, because users of file backup tools such as restic tend to pass one."""
+    """Explains why an argument is rejected, because users of other backup tools tend to pass a path or a verb."""
 
     allow_extra_args = True
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         extra_args = super().parse_args(ctx, args)
-        if extra_args and not ctx.resilient_parsing:
-            ctx.fail(
-                f"Unexpected argument `{extra_args[0]}`. This command backs up the cluster's databases, not files. "
+        if not extra_args or ctx.resilient_parsing:
+            return extra_args
+        if extra_args[0] in VERB_HABITS:
+            hint = "This command takes a backup, and has no subcommands. For existing backups, use `quiesce snapshots`."
+        else:
+            hint = (
+                "This command backs up the cluster's databases, not files. "
                 "Use --database NAME to select a database, or --repository NAME to choose where the backup is stored."
             )
-        return extra_args
+        raise click.UsageError(f"Unexpected argument `{extra_args[0]}`. {hint}", ctx)
 
 
 @click.command(name="backup", cls=_BackupCommand)
@@ -266,7 +271,7 @@ def _build_brief_properties(job: Job, summary: SnapshotSummary) -> dict[str, str
     properties = build_snapshot_properties(summary)
     size = f"{format_amount(summary.records, 'records')}, {format_size(summary.bytes_raw)}"
     if job.backup.drained:
-        source = f"node {summary.node_id}, which was drained for the backup"
+        source = f"node {summary.node_id}, which was drained"
     else:
         source = f"node {summary.node_id}, which was not drained ({job.backup.drain_reason})"
     if job.attempts > 1:

@@ -33,6 +33,7 @@ from quiesce_cli.terminal.options import (
     RATE,
     REPOSITORY,
     MutatingCommand,
+    RunbookGroup,
     add_source_cluster_option,
     add_yes_option,
     coordinator_option,
@@ -66,7 +67,7 @@ from quiesce_core.snapshot.manifest import Manifest
 _repository_argument = click.argument("repository", type=REPOSITORY, metavar="ADDRESS")
 
 
-@click.group(name="repository")
+@click.group(name="repository", cls=RunbookGroup, runbook_commands=("accept",))
 def repository_group() -> None:
     """Create, check, repair and copy backup repositories, and manage their keys.
 

@@ -30,6 +30,7 @@ from quiesce_cli.terminal.options import (
     KEYS_STAY_IN_COORDINATOR,
     RETENTION_PERIOD,
     MutatingCommand,
+    RunbookGroup,
     add_bucket_time_option,
     add_source_cluster_option,
     add_yes_option,
@@ -54,7 +55,9 @@ _MAX_LISTED_DATABASES = 3
 _label_option = click.option("--label", metavar="LABEL", help="List only the snapshots with this label.")
 
 
-@click.group(name="snapshots", invoke_without_command=True)
+@click.group(
+    name="snapshots", cls=RunbookGroup, runbook_commands=("accept-loss", "hand-over"), invoke_without_command=True
+)
 @_label_option
 @add_source_options
 @click.pass_context

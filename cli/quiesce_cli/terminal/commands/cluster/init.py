@@ -20,7 +20,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from quiesce.addresses import parse_cluster_name
+from quiesce.addresses import is_loopback, parse_cluster_name
 from quiesce.contexts import ClusterContext, read_contexts
 from quiesce.errors import (
     DamagedObject,
@@ -768,7 +768,7 @@ def _format_next_steps(
     kit_file = directory / DEFAULT_KIT_FILE
     lines += ["", f"1. Store {kit_file} off-site. {read_kit(kit_file).describe_secrecy()}"]
     if plan.hosts:
-        lines += _format_host_steps(plan)
+        lines += _format_host_steps(directory, plan)
         third_step = "Restore the data" if plan.await_restore else "Schedule backups"
     else:
         lines += _format_helm_steps(directory)
@@ -785,7 +785,9 @@ def _format_next_steps(
     return "\n".join(lines)
 
 
-def _format_host_steps(plan: ClusterPlan) -> list[str]:
+def _format_host_steps(directory: Path, plan: ClusterPlan) -> list[str]:
+    if all(is_loopback(host.node_address) for host in plan.hosts):
+        return _format_loopback_steps(directory, plan)
     lines = [
         "2. Copy each directory's contents to /etc/quiesce on its host, owned by user `quiesce`. Start the daemons:"
     ]
@@ -793,6 +795,18 @@ def _format_host_steps(plan: ClusterPlan) -> list[str]:
         units = "quiesce-node quiesce-coordinator" if host.coordinator_address else "quiesce-node"
         lines.append(f"     {host.directory_name}/  systemctl enable --now {units}")
     return lines
+
+
+def _format_loopback_steps(directory: Path, plan: ClusterPlan) -> list[str]:
+    """Return the commands that start all daemons on this machine, where they cannot share /etc/quiesce."""
+    commands = []
+    for host in plan.hosts:
+        configuration = directory / host.directory_name
+        data = directory / f"data-{host.node_id}"
+        commands.append(["node", "--config", str(configuration / "node.toml"), "--data", str(data)])
+        if host.coordinator_address:
+            commands.append(["coordinator", "--config", str(configuration / "coordinator.toml")])
+    return ["2. Start the daemons on this machine:", *(f"     quiesce {shlex.join(command)} &" for command in commands)]
 
 
 def _format_helm_steps(directory: Path) -> list[str]:

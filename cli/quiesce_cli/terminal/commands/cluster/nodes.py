@@ -46,6 +46,7 @@ from quiesce_cli.terminal.options import (
     DURATION,
     MutatingCommand,
     ParsedValue,
+    RunbookGroup,
     add_yes_option,
     cluster_option,
     get_long_timeout_s,
@@ -58,11 +59,16 @@ from quiesce_node.levels import describe_level, explain_blocked_level
 _node_id_argument = click.argument("node_id", shell_complete=complete_nodes, type=click.IntRange(min=1))
 
 
-@click.group(name="nodes", invoke_without_command=True)
+@click.group(
+    name="nodes",
+    cls=RunbookGroup,
+    runbook_commands=("level", "release-space", "resolve-tie", "salvage"),
+    invoke_without_command=True,
+)
 @cluster_option
 @click.pass_context
 def nodes_group(ctx: click.Context, cluster: str) -> None:
-    """List, add, replace, remove, drain, check and salvage nodes. Lists the nodes by default.
+    """List, add, replace, remove, drain and check nodes. Lists the nodes by default.
 
     $ quiesce nodes
     """

@@ -38,10 +38,11 @@ from quiesce.errors import (
     QuiesceError,
 )
 from quiesce.text import format_amount
+from quiesce.v1.conditions_pb2 import GetHealthRequest
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
-from quiesce_cli.administrators import obtain_admin_token
 from quiesce_cli.context_file import write_contexts
 from quiesce_cli.terminal.child_command import QUIESCE_COMMAND
+from quiesce_cli.terminal.commands.access.administrators import obtain_admin_token
 from quiesce_cli.terminal.commands.cluster.status_page import (
     create_login_links,
     open_local_page_socket,
@@ -75,6 +76,8 @@ _ADMIN_USER = "admin"
 # The certificates are renewed on every start.
 _CERTIFICATE_DAYS = 825
 _DEFAULT_PORT = 7100
+# It exists only if the command runs in the source tree.
+_SAMPLE_EXPORT = Path("examples/world-3.2.49.json.gz")
 
 
 @click.command(name="up")
@@ -311,7 +314,7 @@ async def _announce_and_serve_page(
             "directory": str(directory),
             **access,
         }
-        output.print_result(json_form, _format_welcome(layout, leader, access, page_url, is_new=is_new))
+        output.print_result(json_form, _format_welcome(output, layout, leader, access, page_url, is_new=is_new))
 
         # This process has a daemon's rights, which the web server must not get.
         credentials = get_daemon_credentials() | {"token": context.token}
@@ -363,7 +366,9 @@ async def _store_cluster_context(
     return context, access
 
 
-def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], page_url: str, *, is_new: bool) -> str:
+def _format_welcome(
+    output: Output, layout: ClusterLayout, leader: int, access: dict[str, str], page_url: str, *, is_new: bool
+) -> str:
     """Format the startup message: the addresses, a new administrator's password, and commands to try next.
 
     `access` contains the name of the saved `context`, plus `user` and `password` if an administrator was created.
@@ -373,8 +378,11 @@ def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], 
     lines += [f"  coordinator  {layout.coordinator}", f"  snapshots    {layout.repository}"]
     lines += [f"  {name:11}  {address}" for name, address in layout.repositories.items()]
     lines += [f"  status page  {page_url}", ""]
-    if "password" in access:
+    if "password" in access and output.is_terminal:
         lines += [f"Password for administrator `{access['user']}` (shown only once): {access['password']}", ""]
+    elif "password" in access:
+        # Pipes and files usually end up in logs that other people can read.
+        lines += [f"To log in to the status page, first set a password: quiesce users password {access['user']}", ""]
 
     lines.append("Next, in another terminal:")
     # Suggest environment variables instead of switching the current context, which other terminals may be using.
@@ -384,7 +392,8 @@ def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], 
     if _resolve_current_addresses("coordinator") != layout.coordinator:
         lines.append(f"  export QUIESCE_COORDINATOR={layout.coordinator}")
 
-    commands = ["nodes", "import examples/world-3.2.49.json.gz --database world" if is_new else "databases"]
+    suggests_sample = is_new and _SAMPLE_EXPORT.exists()
+    commands = ["nodes", f"import {_SAMPLE_EXPORT} --database world" if suggests_sample else "databases"]
     if len(layout.members) > 1:
         commands.append("backup")
     # Commands look up their credentials by address. After a test restore, that may find the original cluster's context,
@@ -475,8 +484,14 @@ def _is_node_ready(status: NodeStatus) -> bool:
 
 
 async def _wait_for_coordinator(layout: ClusterLayout) -> None:
+    # Imported here because a node that awaits a restore imports this module, and should start quickly.
+    from quiesce_coordinator.health.report import ask_coordinators
+
     async with AsyncCoordinator(layout.coordinator, timeout=QUICK_TIMEOUT_S, **get_daemon_credentials()) as coordinator:
         await retry(lambda: coordinator.backups.list(limit=1), QuiesceError, max_pause_s=POLL_S)
+    # The coordinator first looked at the nodes before their election. Without a refresh, the status page would report
+    # that there is no leader until the coordinator looks again.
+    await ask_coordinators(layout.coordinator, get_daemon_credentials(), GetHealthRequest(refresh=True))
 
 
 def build_daemon_commands(

@@ -159,10 +159,9 @@ def _describe_omitted_records(report: dict[str, Any]) -> str:
     by_cluster = ", ".join(f"{records:,} of `{name}`" for name, records in report["left_out"].items())
     count = sum(report["left_out"].values())
     internal_count = report["engine_records"]
-    subject = "internal OrientDB records" if internal_count == count else "records in the file"
     verb = "would not be" if report["dry_run"] else "were not"
-    text = f"{count:,} {subject} {verb} imported: {by_cluster}"
-    if 0 < internal_count < count:
+    text = f"{count:,} records in the file {verb} imported: {by_cluster}"
+    if internal_count:
         text += f"; {internal_count:,} of them are internal OrientDB records"
     return f"{text}."
 
@@ -177,7 +176,8 @@ def _format_report_lines(report: dict[str, Any]) -> list[str]:
         f"{format_amount(report['links'], 'links')} resolved."
     )
     lines = [summary]
-    if report["left_out"]:
+    # Every export has a few records of OrientDB's engine, such as its copy of the schema. No data is lost with them.
+    if sum(report["left_out"].values()) > report["engine_records"]:
         lines.append(_describe_omitted_records(report))
     if report["moved_clusters"]:
         moved = ", ".join(f"{old} to {new}" for old, new in list(report["moved_clusters"].items())[:MAX_LISTED])
