@@ -27,7 +27,7 @@ async def measure(plan: Plan, directory: Path) -> Findings:
             "backup": partial(quiesce.back_up, full=True),
             "undrained": partial(quiesce.back_up, full=True, drain="never"),
         }
-        cycles = Cycles(RATES, backups, ["baseline", "control"])
+        cycles = Cycles(RATES, backups)
         os.sync()
         await cycles.warm_up()
         for _ in range(plan.cycles):
@@ -38,7 +38,7 @@ async def measure(plan: Plan, directory: Path) -> Findings:
 
         # The fourth node takes processor time even between backups, so these cycles have baselines of their own.
         await quiesce.add_backup_replica()
-        learner_cycles = Cycles(RATES, {"backup": backups["backup"]}, ["baseline", "control"])
+        learner_cycles = Cycles(RATES, {"backup": backups["backup"]})
         os.sync()
         await learner_cycles.warm_up()
         for _ in range(plan.cycles):

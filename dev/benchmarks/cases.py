@@ -139,6 +139,7 @@ def _list_etcd_drain_rows(layout: drain.Layout) -> list[Row]:
     for operation in ("reads", "writes"):
         rows.append(compare(f"p99 of {operation}", f"{operation} backup p99_ms", "etcd's `snapshot save`"))
         rows.append(compare(f"p99 of {operation} without a backup", f"{operation} baseline p99_ms", "etcd"))
+        rows.append(compare(f"p99 of {operation}, control", f"{operation} control p99_ms", "etcd's control"))
     return rows
 
 
@@ -146,7 +147,7 @@ _DRAIN = Case(
     "drain",
     "A full backup under load, with limits for each node",
     drain.measure,
-    minutes=20,
+    minutes=23,
     peers=["etcd"],
     needs_load_generator=True,
     rows=[row for layout in drain.LAYOUTS for row in _list_drain_rows(layout) + _list_etcd_drain_rows(layout)],

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from itertools import permutations
 from random import Random
@@ -24,6 +24,7 @@ from dev.benchmarks.measure import Backup, Findings
 SETTLE_S = 1.2
 # A shorter window could be without any request.
 _MIN_QUIET_S = 0.5
+_QUIET_KINDS = ("baseline", "control")
 # The kinds of windows by which the others are divided.
 _REFERENCES = ("baseline", "undrained")
 
@@ -65,7 +66,6 @@ class Cycles:
 
     rates: Rates
     backups: Mapping[str, Callable[[], Awaitable[Backup]]]
-    quiet_kinds: Sequence[str]
     recording: Recording = field(default_factory=Recording, init=False)
     # The duration of the latest backup of each kind.
     durations_s: dict[str, float] = field(default_factory=dict, init=False)
@@ -77,7 +77,7 @@ class Cycles:
 
     async def run_cycle(self, target: Target) -> None:
         """Add one window of each kind to the recording."""
-        kinds = [*self.backups, *self.quiet_kinds]
+        kinds = [*self.backups, *_QUIET_KINDS]
         self._random.shuffle(kinds)
         with (
             send_at_rate(target, "write", self.rates.writes) as writes,

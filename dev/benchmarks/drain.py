@@ -1,7 +1,7 @@
 """What clients gain from the drain if each node has limits of its own, as with pods and cloud volumes.
 
-Each node is in a container of cgroups. The coordinator, etcdctl and the clients have no limits. In each layout, Quiesce
-has the windows `baseline`, `control`, `backup` (with the drain) and `undrained`. etcd has `baseline` and `backup`.
+Each node is in a container of cgroups. The coordinator, etcdctl and the clients have no limits. In each layout, both
+systems have the windows `baseline`, `control` and `backup`. Quiesce's `backup` drains, and its `undrained` does not.
 
 A CPU limit does not reserve a core, so a worker still competes with the other nodes for the cores of this machine. The
 CPU layout therefore also has the window `isolated`, in which the worker gets only cores that nothing else needs.
@@ -43,7 +43,7 @@ class Layout:
     name: str
     description: str
     limits: Limits
-    # Quiesce runs this many times the cycles of the plan.
+    # Each system runs this many times the cycles of the plan.
     cycle_factor: int = 1
 
 
@@ -106,19 +106,13 @@ class _Experiment:
             }
             if layout is CPU_LAYOUT:
                 backups["isolated"] = partial(self._back_up_with_isolated_worker, quiesce, idle_container)
-            cycle_count = self._plan.cycles * layout.cycle_factor
-            recordings[layout] = await self._measure_layout(
-                quiesce, layout, backups, ["baseline", "control"], cycle_count
-            )
+            recordings[layout] = await self._measure_layout(quiesce, layout, backups)
         return recordings
 
     async def measure_etcd(self, etcd: EtcdSystem) -> dict[Layout, Recording]:
         """Measure `etcdctl snapshot save` in each layout."""
         backups = {"backup": partial(etcd.back_up, full=True)}
-        return {
-            layout: await self._measure_layout(etcd, layout, backups, ["baseline"], self._plan.cycles)
-            for layout in LAYOUTS
-        }
+        return {layout: await self._measure_layout(etcd, layout, backups) for layout in LAYOUTS}
 
     async def _back_up_with_isolated_worker(self, quiesce: QuiesceSystem, idle_container: Container) -> Backup:
         # A worker starts in the container of its fork server.
@@ -130,25 +124,20 @@ class _Experiment:
         return backup
 
     async def _measure_layout(
-        self,
-        system: QuiesceSystem | EtcdSystem,
-        layout: Layout,
-        backups: Mapping[str, BackUp],
-        quiet_kinds: Sequence[str],
-        cycle_count: int,
+        self, system: QuiesceSystem | EtcdSystem, layout: Layout, backups: Mapping[str, BackUp]
     ) -> Recording:
         # Modified pages cannot be evicted, and writing them later would disturb a window.
         os.sync()
         if layout.limits.read_bytes_per_s:
             _evict_data(system)
             backups = {kind: partial(_back_up_and_evict, system, back_up) for kind, back_up in backups.items()}
-        cycles = Cycles(RATES, backups, quiet_kinds)
+        cycles = Cycles(RATES, backups)
         target = system.build_target()
         subject = f"{layout.name} {target.protocol}"
 
         self._set_limits(layout.limits)
         await cycles.warm_up()
-        for _ in range(cycle_count):
+        for _ in range(self._plan.cycles * layout.cycle_factor):
             await cycles.run_cycle(target)
             cycles.add_durations(self.findings, subject)
         self._set_limits(Limits())
@@ -189,14 +178,13 @@ async def _back_up_and_evict(system: QuiesceSystem | EtcdSystem, back_up: BackUp
 
 
 def _add_ratios_to_etcd(findings: Findings, layout: Layout, quiesce: Recording, etcd: Recording) -> None:
-    """Compare etcd's cycles with equally many of Quiesce's, because the estimates need pairs."""
-    cycle_count = len(etcd.windows["backup"])
+    """Compare the durations of the backups, and the p99 latencies in each kind of window that etcd has."""
     ours, theirs = (f"{layout.name} {system} backup_s" for system in ("quiesce", "etcd"))
-    duration_ratio = estimate_ratio(findings.samples[ours][:cycle_count], findings.samples[theirs])
+    duration_ratio = estimate_ratio(findings.samples[ours], findings.samples[theirs])
     findings.ratios[f"{ours} / {theirs}"] = duration_ratio
     for operation in etcd.requests:
         for kind in etcd.windows:
             ours, theirs = (f"{layout.name} {system} {operation} {kind} p99_ms" for system in ("quiesce", "etcd"))
             findings.ratios[f"{ours} / {theirs}"] = estimate_p99_ratio(
-                quiesce.list_latencies_ms(operation, kind)[:cycle_count], etcd.list_latencies_ms(operation, kind)
+                quiesce.list_latencies_ms(operation, kind), etcd.list_latencies_ms(operation, kind)
             )

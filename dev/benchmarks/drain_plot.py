@@ -1,70 +1,98 @@
-"""Draws the result of the case `drain` as SVG text: the p99 latency with and without a backup, beside etcd's."""
+"""Draws the result of the case `drain` as SVG text: the time of a backup, and the latencies with their controls."""
 
 from __future__ import annotations
 
 import statistics
+from dataclasses import dataclass
 
-from dev.benchmarks.drain import CPU_LAYOUT
+from dev.benchmarks.drain import CPU_LAYOUT, RATES
 from dev.benchmarks.plot import draw_document, draw_text
-from dev.benchmarks.summary import Result, is_disturbed
+from dev.benchmarks.summary import Result, format_sizes, is_disturbed
 
-_TITLE = "Client latency during a full backup (p99, shorter is better)"
-_OPERATIONS = {"reads": "Reads", "writes": "Writes"}
-_SYSTEMS = {"quiesce": "Quiesce", "etcd": "etcd"}
-# The kinds of windows, which are also the CSS classes of their bars.
-_KINDS = {"baseline": "no backup", "backup": "during a backup"}
-_WIDTH = 680
-_TOP = 72
-_BARS_LEFT = 150
+
+@dataclass(frozen=True)
+class _Bar:
+    label: str
+    system: str
+    # The kind of window. It is also the CSS class of the bar.
+    kind: str
+
+
+_BACKUP_BARS = [
+    _Bar("Quiesce, drained", "quiesce", "backup"),
+    _Bar("Quiesce, not drained", "quiesce", "undrained"),
+    _Bar("etcd, snapshot save", "etcd", "backup"),
+]
+_QUIET_BARS = [
+    _Bar("Quiesce, no backup", "quiesce", "baseline"),
+    _Bar("Quiesce, control", "quiesce", "control"),
+    _Bar("etcd, no backup", "etcd", "baseline"),
+    _Bar("etcd, control", "etcd", "control"),
+]
+_TITLE = f"A full backup of {{drain_records}} records, with {CPU_LAYOUT.description} for each node (shorter is better)"
+_NOTES = [
+    f"Three nodes on one machine with two cores, under {RATES.reads} reads and {RATES.writes} writes per second.",
+    "A control is a second measurement without a backup. Its difference from the first shows the noise.",
+]
+_WIDTH = 720
+_TOP = 58
+_BARS_LEFT = 180
 _LONGEST_BAR = 460
-_BAR_HEIGHT = 16
-_BAR_STEP = 19
+_BAR_HEIGHT = 15
+_LINE_HEIGHT = 19
 _GAP = 12
 _STYLE = """\
-.baseline{fill:#afb8c1}.backup{fill:#0969da}.note{color:#59636e}
-@media(prefers-color-scheme:dark){.baseline{fill:#59636e}.backup{fill:#4493f8}.note{color:#9198a1}}
+.baseline,.control{fill:#afb8c1}.backup,.undrained{fill:#0969da}.note{color:#59636e}
+@media(prefers-color-scheme:dark){.baseline,.control{fill:#59636e}.backup,.undrained{fill:#4493f8}.note{color:#9198a1}}
 """
 
 
 def draw_drain(result: Result) -> str:
-    """Return a bar chart of the layout with a CPU limit. A system that was not measured has no bars."""
-    systems = [system for system in _SYSTEMS if f"{CPU_LAYOUT.name} {system} backup_s" in result["samples"]]
-    p99s_ms = {
-        (operation, system, kind): statistics.median(
-            result["samples"][f"{CPU_LAYOUT.name} {system} {operation} {kind} p99_ms"]
-        )
-        for operation in _OPERATIONS
-        for system in systems
-        for kind in _KINDS
-    }
-    pixels_per_ms = _LONGEST_BAR / max(p99s_ms.values())
-    parts = _draw_legend()
-    y = _TOP
-    for operation, heading in _OPERATIONS.items():
-        parts.append(draw_text(14, y + _BAR_STEP, heading, "title"))
-        for system in systems:
-            parts.append(draw_text(84, y + _BAR_STEP, _SYSTEMS[system]))
-            for kind in _KINDS:
-                p99_ms = p99s_ms[operation, system, kind]
-                parts += _draw_bar(_BARS_LEFT, y, round(p99_ms * pixels_per_ms), kind, f"{p99_ms:.0f} ms")
-                y += _BAR_STEP
-            y += _GAP
-        y += _GAP
-    note = f"Three nodes on one machine, each limited to {CPU_LAYOUT.description}. The backup reads a follower."
-    parts.append(draw_text(14, y, note, "note"))
-    title = f"{_TITLE}, in a disturbed run" if is_disturbed(result) else _TITLE
-    return draw_document(title, _WIDTH, y + 20, parts, _STYLE)
+    """Return a bar chart of the layout with a CPU limit. What was not measured has no bar."""
+    durations_s = _read_medians(result, _BACKUP_BARS, "{kind}_s")
+    latency_bars = [*_BACKUP_BARS, *_QUIET_BARS]
+    reads_ms = _read_medians(result, latency_bars, "reads {kind} p99_ms")
+    writes_ms = _read_medians(result, latency_bars, "writes {kind} p99_ms")
+    # Reads and writes share one scale.
+    longest_ms = max(*reads_ms.values(), *writes_ms.values())
+    panels = [
+        ("Time of the backup", durations_s, max(durations_s.values()), "{:.1f} s"),
+        ("p99 latency of reads", reads_ms, longest_ms, "{:.0f} ms"),
+        ("p99 latency of writes", writes_ms, longest_ms, "{:.0f} ms"),
+    ]
 
-
-def _draw_legend() -> list[str]:
     parts = []
-    for number, (kind, label) in enumerate(_KINDS.items()):
-        parts += _draw_bar(_BARS_LEFT + 120 * number, 42, _BAR_HEIGHT, kind, label)
-    return parts
+    y = _TOP
+    for heading, values, full_scale, value_format in panels:
+        parts.append(draw_text(14, y, heading, "title"))
+        y += _LINE_HEIGHT
+        for bar, value in values.items():
+            parts += _draw_bar(bar, y, round(_LONGEST_BAR * value / full_scale), value_format.format(value))
+            y += _LINE_HEIGHT
+        y += _GAP
+    for note in _NOTES:
+        parts.append(draw_text(14, y, note, "note"))
+        y += _LINE_HEIGHT
+
+    title = format_sizes(_TITLE, result)
+    if is_disturbed(result):
+        title += ", in a disturbed run"
+    return draw_document(title, _WIDTH, y, parts, _STYLE)
 
 
-def _draw_bar(x: int, y: int, width: int, kind: str, label: str) -> list[str]:
+def _read_medians(result: Result, bars: list[_Bar], fact: str) -> dict[_Bar, float]:
+    """Return the value of each bar that was measured. `fact` has a placeholder for the kind of window."""
+    medians = {}
+    for bar in bars:
+        if samples := result["samples"].get(f"{CPU_LAYOUT.name} {bar.system} {fact.format(kind=bar.kind)}"):
+            medians[bar] = statistics.median(samples)
+    return medians
+
+
+def _draw_bar(bar: _Bar, middle_y: int, width: int, value_text: str) -> list[str]:
+    top = middle_y - _BAR_HEIGHT // 2
     return [
-        f'<rect class="{kind}" x="{x}" y="{y}" width="{width}" height="{_BAR_HEIGHT}" rx="2"/>',
-        draw_text(x + width + 6, y + _BAR_HEIGHT // 2, label),
+        draw_text(26, middle_y, bar.label),
+        f'<rect class="{bar.kind}" x="{_BARS_LEFT}" y="{top}" width="{width}" height="{_BAR_HEIGHT}" rx="2"/>',
+        draw_text(_BARS_LEFT + width + 6, middle_y, value_text),
     ]

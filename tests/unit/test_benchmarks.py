@@ -130,10 +130,11 @@ def test_drain_plot_has_a_linear_scale_and_needs_no_etcd() -> None:
     for operation, baseline_ms, backup_ms in (("reads", 10, 20), ("writes", 20, 40)):
         samples[f"cpu quiesce {operation} baseline p99_ms"] = [baseline_ms]
         samples[f"cpu quiesce {operation} backup p99_ms"] = [backup_ms]
-    plot = ET.fromstring(draw_drain({"noise": [], "steal": 0, "samples": samples}))  # noqa: S314 - our own text
-    _legend, reads, writes = (int(bar.attrib["width"]) for bar in plot.findall("*[@class='backup']"))
+    result = {"noise": [], "steal": 0, "sizes": {"drain_records": 10}, "samples": samples}
+    plot = ET.fromstring(draw_drain(result))  # noqa: S314 - our own text
+    _duration, reads, writes = (int(bar.attrib["width"]) for bar in plot.findall("*[@class='backup']"))
     assert writes == 2 * reads
-    assert [text for text in plot.itertext() if text.endswith(" ms")] == ["10 ms", "20 ms", "20 ms", "40 ms"]
+    assert [text for text in plot.itertext() if text.endswith(" ms")] == ["20 ms", "10 ms", "40 ms", "20 ms"]
 
 
 def test_changes_are_scattered_and_have_new_texts() -> None:
