@@ -1,4 +1,4 @@
-# Builds what a user installs without a compiler. A tag such as v0.6.0 also pushes the image, and drafts a release.
+# Builds what a user installs without a compiler. A tag such as v0.7.0 also pushes the image, and drafts a release.
 name: Release
 
 on:

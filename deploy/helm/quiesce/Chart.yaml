@@ -1,4 +1,4 @@
 apiVersion: v2
 name: quiesce
 description: A replicated record store that backs itself up while it serves
-version: 0.6.0
+version: 0.7.0
