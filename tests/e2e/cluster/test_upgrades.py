@@ -100,7 +100,7 @@ def test_node_of_the_last_version_backs_up_between_the_installation_and_its_rest
         harness.check_repository()
 
 
-@pytest.mark.parametrize("version", ["0.6.0"])
+@pytest.mark.parametrize("version", ["0.6.0", "0.7.0"])
 def test_recorded_data_directory_is_opened_with_its_records_and_jobs(version: str, tmp_path: Path) -> None:
     shutil.unpack_archive(get_archive_path(version), tmp_path)
     cluster_name = json.loads((tmp_path / "node" / "identity.json").read_text())["cluster_name"]
