@@ -2,7 +2,7 @@
 
     .venv/bin/python -m tests.compat.upgrade.record_continuous VERSION_OR_COMMIT
 
-`expected.json` has a token, and for three recovery points the argument of `quiesce restore` and the content.
+`expected.json` has a token, and for each recovery point the argument of `quiesce restore` and the content.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import time
 from datetime import UTC, datetime
 
 from dev.harness import archiving
+from dev.harness.cli import quiesce
 from quiesce_core.repository import open_repository
 from tests.compat.upgrade.record import CHANGES, back_up, read_content, record_cluster
 
@@ -50,6 +51,9 @@ def main() -> None:
         shop.command("INSERT INTO Person SET name = 'person 4', city = 'Bonn'")
         for statement in _EDGE_CHANGES:
             shop.command(statement)
+        answer = quiesce("restore-points", "create", "marked", f"--coordinator={cluster.coordinator_address}")
+        assert answer.code == 0, answer.error
+        record_point("restore point", "--at=marked")
         client.create_database("later")
         client.database("later").command("CREATE CLASS Note")
         client.database("later").command("INSERT INTO Note SET text = 'after the last snapshot'")

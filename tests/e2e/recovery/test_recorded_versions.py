@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import shutil
+import tarfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -60,8 +62,19 @@ def test_snapshot_restores_and_new_cluster_backs_up(
         check_policy_and_new_backup(cluster)
 
 
-@pytest.mark.parametrize("point_name", [pytest.param("snapshot", marks=pytest.mark.long), "time", "end"])
-@pytest.mark.parametrize("file_name", sorted(path.name for path in ARCHIVES.glob("continuous-*")))
+def list_recorded_points() -> Iterator[object]:
+    """Yield the name of each recorded archive with each of its recovery points, which differ between versions."""
+    for path in sorted(ARCHIVES.glob("continuous-*")):
+        with tarfile.open(path) as archive:
+            [member] = [member for member in archive if Path(member.name) == Path("expected.json")]
+            file = archive.extractfile(member)
+            assert file is not None
+            point_names = sorted(json.load(file).keys() - {"token"})
+        for name in point_names:
+            yield pytest.param(path.name, name, marks=[pytest.mark.long] if name == "snapshot" else [])
+
+
+@pytest.mark.parametrize(("file_name", "point_name"), list(list_recorded_points()))
 def test_continuous_backup_restores_with_users_and_policies(
     file_name: str, point_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
