@@ -53,9 +53,11 @@ def main() -> None:
 
     try:
         # Imported here: the import takes a third of a second, and Ctrl-C during it must not print a traceback.
+        from quiesce.interrupts import repeat_ignored_interrupts
         from quiesce_cli.terminal.encodings import configure_terminal, restart_in_utf8_mode
 
         restart_in_utf8_mode()
+        repeat_ignored_interrupts()
         from quiesce_cli.terminal.main import is_daemon_command, run
 
         if is_daemon_command(sys.argv[1:]):

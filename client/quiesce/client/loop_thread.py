@@ -15,10 +15,10 @@ from contextvars import Context
 from typing import Any, Generic, NoReturn, TypeVar
 
 from quiesce import clocks
-from quiesce.client.interrupts import repeat_ignored_interrupts
 from quiesce.client.lifecycle import ProcessLocal, process
 from quiesce.durations import CANCEL_GRACE_S, STOP_TIMEOUT_S
 from quiesce.errors import ClientClosed
+from quiesce.interrupts import repeat_ignored_interrupts
 
 Result = TypeVar("Result")
 

@@ -32,6 +32,23 @@ def run():
 cli.run = run
 main()
 """
+_INTERRUPTED_FINALIZER = """
+import time
+from quiesce_cli.__main__ import main
+from quiesce_cli.terminal import main as cli
+
+class Interrupted:
+    def __del__(self):
+        raise KeyboardInterrupt
+
+def run():
+    Interrupted()
+    time.sleep(30)
+    return 0
+
+cli.run = run
+main()
+"""
 # -E ignores PYTHONUNBUFFERED, so that the output needs a flush.
 _PYTHON = (sys.executable, "-E", "-c")
 
@@ -42,6 +59,11 @@ def test_finalization_cannot_change_the_exit_code(code: int) -> None:
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == code, result.stderr
     assert result.stdout.split() == ["command", "thread", "cleanup"]
+
+
+def test_ctrl_c_that_hits_a_finalizer_ends_a_command_without_a_client() -> None:
+    result = subprocess.run([*_PYTHON, _INTERRUPTED_FINALIZER], capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (130, "")
 
 
 def test_lost_output_is_a_failure() -> None:

@@ -285,6 +285,7 @@ def test_command_reports_the_outage_and_exits_on_ctrl_c(address: str, proxy: Pro
         assert process.stderr is not None
         message = process.stderr.readline()
         process.send_signal(signal.SIGINT)
-        assert process.wait(60) == 128 + signal.SIGINT
+        _, later_messages = process.communicate()
+    assert process.returncode == 128 + signal.SIGINT, message + later_messages
     assert message.startswith(f"Waiting for repository {address}")
     assert "503 SlowDown" in message

@@ -1,4 +1,4 @@
-"""Keeps Ctrl-C from being lost while the client cleans up in a finalizer.
+"""Keeps Ctrl-C from being lost in a finalizer, in the `quiesce` command and in programs that use the client.
 
 A query that is not read to its end releases its view when its generator is garbage-collected. Python cannot raise an
 exception from such a finalizer, so it would print "Exception ignored in" for a KeyboardInterrupt, and continue.
