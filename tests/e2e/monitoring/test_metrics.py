@@ -22,6 +22,9 @@ from tests.support.e2e.metrics import dashboard_queries, exported, rule_expressi
 def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path, project_root: Path) -> None:
     with Cluster(tmp_path, metrics=True, node_options=STABLE_LEADER, repositories=["offsite"]) as cluster:
         coordinator = cluster.metrics[cluster.coordinator_address]
+        # The metric of the conditions has a value only while something is wrong, such as the missing policy.
+        until(lambda: "condition" in scrape(coordinator), 30, "a condition among the metrics")
+        known = exported([coordinator])
         with Coordinator(cluster.coordinator_address) as coordinator_client:
             coordinator_client.policies.create("yearly", cron="@yearly", drill_cron="@yearly", copy_to=["offsite"])
             until(lambda: value(coordinator, "policy_failures", "yearly") == 0, 30, "the policy among the metrics")
@@ -36,9 +39,7 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
         assert shown["node_diverged"] == {"1": 0, "2": 0, "3": 0}
         assert shown["jobs"]["succeeded"] == 1
 
-        known = exported(cluster.metrics[one] for one in (cluster.coordinator_address, *cluster.members.values()))
-        # It has no value without clients. A unit test checks it.
-        known["quiesce_backup_client_p99_seconds"] = {"policy", "call", "when"}
+        known |= exported(cluster.metrics[one] for one in (cluster.coordinator_address, *cluster.members.values()))
         # These need continuous backup. test_archiver.py checks them.
         names = [metric.name for metric in build_metrics(HealthState(now_ms=0), (), 0, leads=True)]
         known |= {

@@ -316,7 +316,7 @@ def use_restore_view(page: Page, site: Production) -> None:
     shutil.rmtree(site.operator / "restored")
     for calendar in (page.locator(".policy", has_text=policy) for policy in (POLICY, SECOND_POLICY)):
         calendar.get_by_role("radio").last.check()
-        expect(calendar.locator("code")).to_contain_text("quiesce restore")
+        expect(calendar.locator(".command code")).to_contain_text("quiesce restore")
 
 
 def use_backups_view(page: Page, site: Production) -> None:
@@ -326,12 +326,13 @@ def use_backups_view(page: Page, site: Production) -> None:
     slow_job = site.run_json("backup", "--full", "--rate-limit", "10B", "--detach")
     page.get_by_role("button", name="Cancel").click()
     expect(jobs.get_by_role("row", name=slow_job["id"])).to_contain_text("cancelled")
+    page.get_by_label("Label").fill("from-the-page")
+    page.get_by_label("Policy").select_option(POLICY)
     with page.expect_response("**/status/start-backup") as answer:
         page.get_by_role("button", name="Back up now").click()
     job_id = answer.value.json()["job_id"]
     expect(jobs.get_by_role("row", name=job_id)).to_contain_text("succeeded")
-    jobs.get_by_role("row", name=job_id).get_by_role("link").click()
-    expect(page.get_by_role("combobox")).to_have_value(job_id)
+    expect(jobs.get_by_role("row", name=job_id)).to_contain_text("from-the-page")
 
 
 def use_conditions(page: Page, site: Production) -> None:
