@@ -237,7 +237,7 @@ class _IncomingCall:
                 while True:
                     reading = run_until_first_completes(anext(responses, None), asyncio.shield(self._upload_failure))
                     response = await connections.wait_for_response(
-                        reading, leader.address, is_replaced, _LAST_RESPONSE_S
+                        reading, leader.address, is_replaced, grace_s=_LAST_RESPONSE_S
                     )
                     if response is None:
                         return

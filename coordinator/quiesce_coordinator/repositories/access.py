@@ -438,7 +438,7 @@ class RepositoryHandle:
         result to fall back to, is awaited in full.
 
         Raises:
-            RepositoryStalled: the repository is not responding.
+            RepositoryStalled, RepositoryUnreachable: the repository is not responding.
             QuiesceError: the repository could not be opened.
         """
 

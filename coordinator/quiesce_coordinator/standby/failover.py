@@ -226,8 +226,9 @@ class Failover:
 
     async def _call_repository(self, name: str, call: Callable[[Repository], Result]) -> Result:
         timeout_s = max(REPOSITORY_TIMEOUT_S, self.wait_s * _WAIT_SHARE)
-        async with limit_repository_wait(name, timeout_s):
-            return await self.context.repositories.get(name).run(call)
+        repository = self.context.repositories.get(name)
+        async with limit_repository_wait(repository.location, timeout_s):
+            return await repository.run(call)
 
     async def _fetch_position(self) -> ChangePosition:
         return ChangePosition.from_message((await self.context.client.admin.get_replication()).cursor.position)

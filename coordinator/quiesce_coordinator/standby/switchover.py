@@ -100,8 +100,9 @@ class StandbyService(StandbyServicer):
     async def _try_repository(self, name: str, call: Callable[[Repository], object]) -> None:
         """Run a best-effort call on a repository. If it fails or hangs, only log a warning."""
         with warn_on_error("skipping a repository during the role change", QuiesceError):
-            async with limit_repository_wait(name, get_caller_timeout_s(_OPTIONAL_CALL_SHARE)):
-                await self._repositories.get(name).run(call)
+            repository = self._repositories.get(name)
+            async with limit_repository_wait(repository.location, get_caller_timeout_s(_OPTIONAL_CALL_SHARE)):
+                await repository.run(call)
 
     # --- on the primary
 
@@ -249,7 +250,7 @@ class StandbyService(StandbyServicer):
 
     async def _announce_promotion(self, name: str, warnings: list[str]) -> None:
         try:
-            async with limit_repository_wait(name, REPOSITORY_TIMEOUT_S):
+            async with limit_repository_wait(self._repositories.get(name).location, REPOSITORY_TIMEOUT_S):
                 await self._fencing.announce_promotion(name)
         except (QuiesceError, WorkPostponed):
             warnings.append(

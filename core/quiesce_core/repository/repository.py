@@ -44,7 +44,7 @@ from quiesce_core.repository.storage.format_file import (
     open_store,
     parse_format_file,
 )
-from quiesce_core.repository.storage.gateway import TrackedStore, guard_reads
+from quiesce_core.repository.storage.gateway import TrackedStore, ignore_read_guard
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import (
     ANY_PROTECTION,
@@ -108,11 +108,10 @@ class ObjectLockSettings(NamedTuple):
 
         return BucketVersions(self.bucket)
 
+    @ignore_read_guard()
     def lock(self, stored_names: Iterable[str], until_ms: int, on_locked: Callable[[], None] = lambda: None) -> None:
         """Lock objects, given their names in the bucket. Raises RepositoryUnusable if that fails."""
-        # Locking is part of a write, so an abandoned thread must not skip it.
-        with guard_reads(None):
-            self.open_versions().lock(stored_names, until_ms, on_locked)
+        self.open_versions().lock(stored_names, until_ms, on_locked)
 
 
 def open_repository(
@@ -633,6 +632,7 @@ def list_snapshot_tables(manifest: SnapshotContent) -> dict[str, TableSummary | 
     return tables
 
 
+@ignore_read_guard()
 def publish_snapshot(
     repository: Repository, manifest: Manifest, now_ms: int, on_locked: Callable[[], None] = lambda: None
 ) -> None:

@@ -88,7 +88,7 @@ class LeaderConnections(ConnectionPool):
             raise build_unsent_error(address, cause)
 
     async def wait_for_response(
-        self, response: Awaitable[Result], address: str, is_replaced: Callable[[], bool], grace_s: float = math.inf
+        self, response: Awaitable[Result], address: str, is_replaced: Callable[[], bool], *, grace_s: float
     ) -> Result:
         """Return a forwarded call's response, or raise Unavailable if its receiver was replaced and does not respond.
 
@@ -106,9 +106,13 @@ class LeaderConnections(ConnectionPool):
                     deadline_s = min(deadline_s, clock() + grace_s)
                     probe = self._watchdog.probe_server(address, self._probe_timeout_s)
                     is_dead = await run_until_first_completes(probe, asyncio.wait([waiting]))
-                    if (is_dead or clock() >= deadline_s) and not waiting.done():
+                    if waiting.done():
+                        break
+                    if is_dead:
                         seconds = f"{self._probe_timeout_s:g}"
                         raise Unavailable(addresses=address, seconds=seconds, detail="it has stopped responding")
+                    if clock() >= deadline_s:
+                        raise Unavailable(addresses=address, seconds=f"{grace_s:g}", detail="it no longer leads")
                 await asyncio.wait([waiting], timeout=FAST_POLL_S)
             return waiting.result()
         finally:

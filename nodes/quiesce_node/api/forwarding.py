@@ -12,6 +12,7 @@ A call about a particular node names that node in its metadata, and is relayed t
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
@@ -232,7 +233,8 @@ class NodeForwarder:
 
         context.set_trailing_metadata(((LEADER_KEY, address),))
         response = self._send(call, address, get_remaining_timeout_s(context))
-        return await self._connections.wait_for_response(response, address, is_replaced)
+        # A former leader may have committed the call before its handover, and can take long to apply it.
+        return await self._connections.wait_for_response(response, address, is_replaced, grace_s=math.inf)
 
     async def _send(self, call: RpcCall[ResponseT], address: str, timeout_s: float) -> ResponseT:
         def select_method(connection: Connection) -> Any:

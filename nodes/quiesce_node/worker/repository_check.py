@@ -2,28 +2,26 @@
 
 from __future__ import annotations
 
-import time
 from functools import partial
 
 import structlog
 
-from quiesce.durations import NODE_STATUS_TIMEOUT_S, PROBE_TIMEOUT_S
 from quiesce.errors import (
+    DeadlineExceeded,
     NodeCannotWrite,
     NodeRefusesRepository,
     QuiesceError,
     RepositoryChanged,
     RepositoryMissing,
     RepositoryNotEncrypted,
+    RepositoryStalled,
     RepositoryUnreachable,
 )
 from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository, strip_profile
-from quiesce_core.base.store_timeouts import get_store_timeouts
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.storage.gateway import limit_retries
-from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection
-from quiesce_core.repository.storage.waiting import start_in_thread, wait_for_repositories
+from quiesce_core.repository.storage.waiting import limit_repository_wait, start_in_thread
+from quiesce_core.server.calls import get_caller_timeout_s
 
 _log = structlog.get_logger("worker")
 
@@ -39,13 +37,13 @@ class RepositoryWriteChecks:
         self._checking: list[str] = []
 
     async def run(self, node_id: int, repository: str, expected_protection: Protection = ANY_PROTECTION) -> None:
-        """Perform a test write to a repository in a thread, and give up early if the repository is down or hangs.
+        """Perform a test write to a repository in a thread, and give up in time for the caller to learn the cause.
 
         Raises:
             NodeCannotWrite: the test write failed.
             NodeRefusesRepository: the repository does not have the expected protection, or the required encryption.
-            RepositoryUnreachable: the repository is not responding, which is not necessarily this node's fault.
-            RepositoryStalled: the repository's file system hangs.
+            RepositoryUnreachable: requests to the repository fail, which is not necessarily this node's fault.
+            DeadlineExceeded: the repository is slow, or hangs.
         """
         # Each running check ties up a thread, so do not pile them up. A second check of the same repository is allowed
         # only for a bucket, whose requests eventually time out, whereas a file system can hang forever.
@@ -53,20 +51,17 @@ class RepositoryWriteChecks:
         if is_hanging or len(self._checking) >= _MAX_REPOSITORY_CHECKS:
             detail = "an earlier check is still running. Make sure that this node's file systems are responding"
             raise RepositoryUnreachable(repository=repository, detail=detail)
-        started_s = time.monotonic()
-        location = strip_profile(repository)
-
-        def check_for_outage() -> None:
-            # The coordinator must learn the cause before its call times out, even if each attempt fails slowly.
-            if (outage := get_link(location).find_outage(PROBE_TIMEOUT_S, started_s)) is not None:
-                raise outage
 
         try_write = partial(_try_repository_write, repository, expected_protection)
-        with limit_retries(NODE_STATUS_TIMEOUT_S):
-            write = start_in_thread(try_write, on_end=lambda: self._checking.remove(repository))
-        self._checking.append(repository)
-        hang_s = get_store_timeouts().hang_s
-        error = await wait_for_repositories(write, [location], hang_s=hang_s, on_poll=check_for_outage)
+        timeout_s = get_caller_timeout_s()
+        try:
+            async with limit_repository_wait(strip_profile(repository), timeout_s):
+                write = start_in_thread(try_write, on_end=lambda: self._checking.remove(repository))
+                self._checking.append(repository)
+                error = await write
+        except RepositoryStalled as stall:
+            # The link may only be slow, so the coordinator must not take this for an outage.
+            raise DeadlineExceeded(operation="The test write", seconds=f"{timeout_s:g}") from stall
         if error is None:
             return
 

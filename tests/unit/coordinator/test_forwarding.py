@@ -55,7 +55,11 @@ async def test_replaced_leader_that_is_alive_may_still_answer() -> None:
     assert (await run_policy_during_takeover("second:7100", answer_s=1)).paused
 
 
-@pytest.mark.parametrize("is_silent", [True, False], ids=["suspended", "cut off from the nodes"])
-async def test_replaced_leader_that_does_not_respond_is_abandoned(is_silent: bool) -> None:
-    with pytest.raises(OutcomeUnknown):
+@pytest.mark.parametrize(
+    ("is_silent", "cause"),
+    [(True, "it has stopped responding"), (False, "it no longer leads")],
+    ids=["suspended", "cut off from the nodes"],
+)
+async def test_replaced_leader_that_does_not_respond_is_abandoned(is_silent: bool, cause: str) -> None:
+    with pytest.raises(OutcomeUnknown, match=cause):
         await run_policy_during_takeover("second:7100", answer_s=60, is_silent=is_silent)

@@ -40,7 +40,7 @@ from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.repository import Repository, list_snapshot_objects, list_snapshot_tables, open_repository
 from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.storage.gateway import guard_reads
+from quiesce_core.repository.storage.gateway import ignore_read_guard
 from quiesce_core.repository.storage.link import Channel, get_link
 from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection
 from quiesce_core.repository.storage.request_pool import RequestPool
@@ -158,15 +158,12 @@ def copy_snapshot(
             else:
                 if manifest_damaged:
                     target.objects.delete(storage.format_manifest_name(snapshot_id))
-                # No later copy looks at a published snapshot again, so an abandoned thread must finish these steps.
-                with guard_reads(None):
-                    _publish_copy(target, manifest, copy_again=lambda: copy_objects(registration))
+                _publish_copy(target, manifest, copy_again=lambda: copy_objects(registration))
         except BaseException:
             with event_log.warn_on_error("could not remove the marker of a failed copy", QuiesceError):
                 registration.abandon()
             raise
-        with guard_reads(None):
-            _copy_drills(source, target, snapshot_id)
+        _copy_drills(source, target, snapshot_id)
     return True
 
 
@@ -345,7 +342,9 @@ def _blame_errors_on_object(name: str) -> Iterator[None]:
         raise ObjectNotCopied(object=name, repository=repository, detail=detail) from error
 
 
+@ignore_read_guard()
 def _copy_drills(source: Repository, target: Repository, snapshot_id: str) -> None:
+    """Copy a snapshot's drill records. This must finish, because no later repair looks at an intact snapshot."""
     folder = f"{storage.DRILLS}/{snapshot_id}"
     target_names = {info.name for info in target.objects.list_objects(folder)}
     for info in list(source.objects.list_objects(folder)):

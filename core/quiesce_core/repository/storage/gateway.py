@@ -13,8 +13,9 @@ repeats the attempt, as it does after any temporary failure, and finally raises 
   more than an hour for a full pack. Meanwhile the `Link` shows the problem, which the job reports instead of timing
   out. A backup returns its replica to service once it has made no progress for the length of its lease.
 * *A command that opens the bucket itself* behaves like a job.
-* *A gRPC call, such as that of `quiesce snapshots`, has a deadline.* It retries for 5 s, or fails after the first
+* *A gRPC call, for example from `quiesce snapshots`, has a deadline.* It retries for 5 s, or fails after the first
   attempt that hangs. The command line then repeats the whole call for ten minutes, and says what it is waiting for.
+  A step that must end sooner than one attempt stops waiting for its thread (`limit_repository_wait`).
 * *The status* never waits for long. It reports a request that has been failing for 15 s, or a probe that has taken as
   long. Until then, it shows the result of the previous probe (`RepositoryHandle.get_status`).
 
@@ -33,9 +34,10 @@ download consists of many requests, and must keep what it has received (promise 
 **Other repositories** have their own `Link`, which limits parallel transfers, and their own threads in the coordinator.
 Only backups share a queue. A backup joins it once its repository responds, but keeps its turn if that hangs later.
 
-**A thread that nobody waits for** can be given a *read guard*, which stops or pauses it before its next read. Writes,
-locks and deletions ignore the guard, and so does the cleanup after a stop. Like the deadline, the guard is a context
-variable, because many callers share an open repository. `RequestPool` and `start_in_thread` pass both on.
+**A thread that nobody waits for** can be given a *read guard*, which stops or pauses it before its next read. A change
+that must not be left half done ignores the guard (`ignore_read_guard`), and so does the cleanup after a stop. Like the
+deadline, the guard is a context variable, because many callers share an open repository. `RequestPool` and
+`start_in_thread` pass both on.
 """
 
 from __future__ import annotations
@@ -75,7 +77,13 @@ _FIRST_REPORT_S = 2.0
 _FULL_SCAN_S = 600.0
 _LISTING_BATCH = 100
 _CALLER_TIMEOUT = ContextVar("caller_timeout_s", default=math.inf)
-_READ_GUARD = ContextVar[ReadGuard | None]("read_guard", default=None)
+
+
+def _allow_read() -> None:
+    """The guard of a thread that must never stop."""
+
+
+_READ_GUARD = ContextVar[ReadGuard]("read_guard", default=_allow_read)
 
 
 class ReadAbandoned(BaseException):
@@ -93,8 +101,8 @@ def limit_retries(timeout_s: float) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def guard_reads(guard: ReadGuard | None) -> Iterator[None]:
-    """Run `guard` before each read request of the block. With None, nothing can stop the block."""
+def guard_reads(guard: ReadGuard) -> Iterator[None]:
+    """Run `guard` before each read request of the block."""
     token = _READ_GUARD.set(guard)
     try:
         yield
@@ -102,8 +110,16 @@ def guard_reads(guard: ReadGuard | None) -> Iterator[None]:
         _READ_GUARD.reset(token)
 
 
+@contextlib.contextmanager
+def ignore_read_guard() -> Iterator[None]:
+    """Let a block or a decorated function run to its end, even if nobody waits for its thread any longer."""
+    with guard_reads(_allow_read):
+        yield
+
+
 def _check_read_wanted() -> None:
-    if (guard := _READ_GUARD.get()) is not None and not isinstance(sys.exception(), ReadAbandoned):
+    if not isinstance(sys.exception(), ReadAbandoned):
+        guard = _READ_GUARD.get()
         guard()
 
 
@@ -131,6 +147,7 @@ class Retrier:
         self.operation = operation
         self._link = link
         self._caller_timeout_s = _CALLER_TIMEOUT.get()
+        self._has_deadline = self._caller_timeout_s < math.inf
         self._timeouts = get_store_timeouts()
         # The number of failures since the last progress, and how much of the retry period they have used.
         self._failure_count = 0
@@ -199,9 +216,10 @@ class Retrier:
         self._link.is_address_confirmed |= failure.is_connected
         limit_s = self._choose_limit_s()
         can_extend = failure.is_timeout and self._deadline is not None and self._deadline.extend()
+        has_hung = failure.is_timeout and time.monotonic() - self._attempt_began_s >= limit_s
         # A caller with a deadline has no time for a second attempt that hangs.
-        has_caller_waited = self._caller_timeout_s < math.inf and time.monotonic() - self._attempt_began_s >= limit_s
-        if (self._outage_s >= limit_s or (failure.is_timeout and has_caller_waited)) and not can_extend:
+        is_out_of_time = self._outage_s >= limit_s or (has_hung and self._has_deadline)
+        if is_out_of_time and not can_extend:
             raise self._give_up(failure, limit_s) from failure.__cause__
 
         self._count_failure(failure, can_extend=can_extend)
@@ -224,8 +242,7 @@ class Retrier:
         # retry period, because the markers also expire on their own. `_is_cleanup` sees only the exception that this
         # thread is handling, so the link also remembers a failure for the job's other threads and later steps.
         has_just_given_up = time.monotonic() - self._link.gave_up_s < timeouts.short_outage_s
-        has_deadline = self._caller_timeout_s < math.inf
-        if has_deadline or not self._link.is_address_confirmed or has_just_given_up or self._is_cleanup:
+        if self._has_deadline or not self._link.is_address_confirmed or has_just_given_up or self._is_cleanup:
             return min(timeouts.short_outage_s, timeouts.outage_s, self._caller_timeout_s)
         return timeouts.outage_s
 
@@ -244,7 +261,7 @@ class Retrier:
     def _report_outage(self, failure: TransientFailure, limit_s: float) -> None:
         now_s = time.monotonic()
         # A caller with a deadline receives the error soon anyway.
-        if self._caller_timeout_s < math.inf or self._outage_s < _FIRST_REPORT_S:
+        if self._has_deadline or self._outage_s < _FIRST_REPORT_S:
             return
         if now_s - self._link.reported_s < OUTAGE_REPORT_INTERVAL_S:
             return
@@ -321,7 +338,7 @@ class TrackedStore:
     @contextlib.contextmanager
     def _track_change(self, operation: str, *, size: int = 0, extra_s: float = 0.0) -> Iterator[None]:
         # An abandoned read must still be able to clean up.
-        with guard_reads(None), self._track(operation, size=size, extra_s=extra_s):
+        with ignore_read_guard(), self._track(operation, size=size, extra_s=extra_s):
             yield
 
     @property

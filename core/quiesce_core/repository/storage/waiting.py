@@ -63,17 +63,24 @@ def start_in_thread(call: Callable[[], Result], on_end: Callable[[], None] = lam
 
 
 @contextlib.asynccontextmanager
-async def limit_repository_wait(repository: str, timeout_s: float) -> AsyncIterator[None]:
-    """Cancel the block and raise RepositoryStalled after `timeout_s`, even if the repository is merely slow.
+async def limit_repository_wait(location: str, timeout_s: float) -> AsyncIterator[None]:
+    """Cancel the block after `timeout_s`, even if the repository at `location` is merely slow.
 
     Any TimeoutError in the block, such as ETIMEDOUT from a network file system, is attributed to the repository.
+
+    Raises:
+        RepositoryUnreachable: the time is up, and requests to the bucket are failing. The error gives their cause.
+        RepositoryStalled: the time is up, and the cause is unknown.
     """
+    started_s = time.monotonic()
     try:
         async with asyncio.timeout(timeout_s):
             with limit_retries(timeout_s):
                 yield
     except TimeoutError:
-        raise RepositoryStalled(repository=repository, seconds=f"{timeout_s:g}") from None
+        link = get_link(location)
+        outage = link.find_outage(min_s=0, since_s=started_s) if link.is_bucket else None
+        raise outage or RepositoryStalled(repository=location, seconds=f"{timeout_s:g}") from None
 
 
 async def wait_for_repositories(

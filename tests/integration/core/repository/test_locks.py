@@ -81,12 +81,15 @@ def test_all_snapshots_restore_from_a_time_before_an_attack(s3: S3Server, addres
         take_snapshot(store, past, "s3")
 
 
-def test_abandoned_thread_still_locks_what_it_has_written(address: str) -> None:
+def test_abandoned_thread_still_writes_locks_and_publishes(address: str) -> None:
     def abandon() -> None:
         raise ReadAbandoned
 
     repository = open_repository(address)
+    back_up(build_sample_store(pages=1), repository, "s1")
+    manifest = repository.read_manifest("s1")
     with guard_reads(abandon):
+        repository.publish_manifest(manifest)
         repository.objects.put_if_absent("pins/a", b"x")
         repository.lock_object("pins/a")
         with pytest.raises(ReadAbandoned):

@@ -12,13 +12,14 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
 from dev.harness.s3_proxy import Fault, Outage, Proxy, running_proxy
 from dev.harness.s3_server import BucketServer, S3Server
 from dev.harness.waiting import until
-from quiesce.errors import RepositoryMissing, RepositoryUnreachable
+from quiesce.errors import DeadlineExceeded, RepositoryMissing, RepositoryUnreachable
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository import ObjectStore, open_repository
 from quiesce_core.repository.storage import gateway
@@ -26,6 +27,8 @@ from quiesce_core.repository.storage.format_file import open_store
 from quiesce_core.repository.storage.gateway import limit_retries
 from quiesce_core.repository.storage.link import MAX_PARALLEL_UPLOADS, get_link
 from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.server.calls import CallScope
+from quiesce_node.worker.repository_check import RepositoryWriteChecks
 from tests.support.repository.timeouts import set_store_timeouts
 
 pytestmark = [pytest.mark.extended, pytest.mark.xdist_group("s3"), pytest.mark.timeout(120)]
@@ -223,6 +226,27 @@ def test_caller_with_a_deadline_waits_for_only_one_hanging_attempt(store: Object
     assert len(proxy.requests) == 1
 
 
+async def test_node_names_the_cause_of_slow_failures_before_its_caller_gives_up(
+    address: str, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each attempt takes a second to fail, and the retries would end after the deadline."""
+    set_store_timeouts(monkeypatch, short_outage_s=100)
+    open_repository(address, create=True)
+    call = CallScope(Mock(time_remaining=lambda: 5.0), is_read_only=False)
+    with call, proxy.failing(Fault.HANG), pytest.raises(RepositoryUnreachable):
+        await RepositoryWriteChecks().run(1, address)
+
+
+async def test_node_does_not_report_a_slow_link_as_an_outage(
+    address: str, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_store_timeouts(monkeypatch, silence_s=30)
+    open_repository(address, create=True)
+    call = CallScope(Mock(time_remaining=lambda: 0.5), is_read_only=False)
+    with call, proxy.failing(Fault.HANG), pytest.raises(DeadlineExceeded):
+        await RepositoryWriteChecks().run(1, address)
+
+
 def test_upload_that_hangs_is_repeated_before_later_ones_begin(
     store: ObjectStore, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -285,7 +309,12 @@ def test_command_reports_the_outage_and_exits_on_ctrl_c(address: str, proxy: Pro
         assert process.stderr is not None
         message = process.stderr.readline()
         process.send_signal(signal.SIGINT)
-        _, later_messages = process.communicate()
+        try:
+            _, later_messages = process.communicate(timeout=60)
+        except subprocess.TimeoutExpired:
+            # The assertion below then shows what the command has printed.
+            process.kill()
+            _, later_messages = process.communicate()
     assert process.returncode == 128 + signal.SIGINT, message + later_messages
     assert message.startswith(f"Waiting for repository {address}")
     assert "503 SlowDown" in message
