@@ -139,6 +139,8 @@ class _RuleSpan(NamedTuple):
     # How long the rule keeps a snapshot, and how far apart the snapshots that it keeps are.
     length_ms: float
     spacing_ms: float
+    # Whether the rule is meant for a time when backups have stopped, so that the schedule does not show its effect.
+    is_safeguard: bool = False
 
 
 def _list_rule_spans(rules: RetentionRules, cadence: Cadence) -> list[_RuleSpan]:
@@ -148,7 +150,7 @@ def _list_rule_spans(rules: RetentionRules, cadence: Cadence) -> list[_RuleSpan]
         _RuleSpan("within", rules.within_ms, interval_ms),
         _RuleSpan("keep_last", rules.keep_last * interval_ms, interval_ms),
         # Every policy has a minimum of 1, which keeps the newest snapshot whatever the schedule is.
-        _RuleSpan("minimum", rules.minimum * interval_ms if rules.minimum > 1 else 0, interval_ms),
+        _RuleSpan("minimum", rules.minimum * interval_ms if rules.minimum > 1 else 0, interval_ms, is_safeguard=True),
     ]
     for rule in PERIOD_RULES:
         spacing_ms = cadence.period_spacings_ms[rule.name]
@@ -162,12 +164,12 @@ def describe_ineffective_rules(spec: PolicySpec) -> Iterator[str]:
         return
     cadence = measure_cadence(spec.schedule)
     window = format_exact_duration(spec.continuous_ms)
-    kept = format_amount(round(spec.continuous_ms / cadence.interval_ms), "snapshots")
+    snapshot_count_text = format_amount(round(spec.continuous_ms / cadence.interval_ms), "snapshots")
     for span in _list_rule_spans(spec.retention, cadence):
-        if 0 < span.length_ms < spec.continuous_ms and span.name != "minimum":
+        if 0 < span.length_ms < spec.continuous_ms and not span.is_safeguard:
             yield (
                 f"the rule `{span.name}` has no effect, because continuous backup keeps every snapshot of the last "
-                f"{window}, which is about {kept}. To keep fewer, back up less often"
+                f"{window}, which is about {snapshot_count_text}. To keep fewer, back up less often"
             )
 
 

@@ -13,7 +13,6 @@ import time
 from pathlib import Path
 
 from dev.harness.builds import Build
-from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import NodeBelowLevel, QuiesceError
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.backup_job_pb2 import TRIGGER_SCHEDULE
@@ -100,7 +99,7 @@ class Upgrade:
             raise InvariantViolated(f"only nodes {list(job.backup.confirmed_nodes)} have confirmed the backup")
         field.check_writers()
         self._check_archive()
-        self._check_repository()
+        field.check_repository()
         self._cluster_ids |= {status.cluster_id for status in map(field.status, self._builds) if status is not None}
         if len(self._cluster_ids) != 1:
             raise InvariantViolated(f"the id of the cluster has changed: {sorted(self._cluster_ids)}")
@@ -108,15 +107,6 @@ class Upgrade:
         print(
             f"  {versions:<28} level {self.level()}, backup of node {job.backup.node_id}, {_since(began)}", flush=True
         )
-
-    def _check_repository(self) -> None:
-        """Compare the snapshots with the jobs and the writes. A scheduled backup can end between the two listings."""
-        field = self._field
-        try:
-            field.check_repository()
-        except InvariantViolated:
-            field.expect(lambda: not any(map(is_unfinished, field.jobs())), _SERVES_S, "no backup runs")
-            field.check_repository()
 
     def _check_archive(self) -> None:
         """Wait until the archive has the writes that are acknowledged now. It must have no gap."""

@@ -221,21 +221,28 @@ class CrashHarness:
 
     def check_repository(self) -> int:
         """Check that the snapshots are those of the jobs, and that each has the writes before its log position."""
-        succeeded = [job for job in self.jobs() if job.state == jobs_pb2.JOB_STATE_SUCCEEDED]
-        made = {job.snapshot_id for job in succeeded}
-        # Those of a policy may have been let go.
-        stay = {job.snapshot_id for job in succeeded if not job.policy}
+        # Retention may have deleted the snapshots of a policy.
+        required_ids = {job.snapshot_id for job in self._list_succeeded_jobs() if not job.policy}
         with self.cluster.snapshots() as snapshots:
-            there = {summary.id for summary in snapshots.list()}
-        if not stay <= there <= made:
+            stored_ids = {summary.id for summary in snapshots.list()}
+        # A scheduled backup may be running, and publishes its snapshot before its job ends.
+        for job in filter(is_unfinished, self.jobs()):
+            if job.snapshot_id in stored_ids:
+                self.ended(job.id)
+        allowed_ids = {job.snapshot_id for job in self._list_succeeded_jobs()}
+        if not required_ids <= stored_ids <= allowed_ids:
             raise InvariantViolated(
-                f"snapshots {sorted(there - made)} are there of no job, {sorted(stay - there)} of jobs are not"
+                f"snapshots without a job: {sorted(stored_ids - allowed_ids)}; "
+                f"missing snapshots: {sorted(required_ids - stored_ids)}"
             )
-        for snapshot_id in sorted(there - self._judged):
+        for snapshot_id in sorted(stored_ids - self._judged):
             if complaints := judge(self.cluster.repository, snapshot_id, self.writers):
                 raise InvariantViolated("; ".join(complaints[:5]))
             self._judged.add(snapshot_id)
-        return len(there)
+        return len(stored_ids)
+
+    def _list_succeeded_jobs(self) -> list[jobs_pb2.Job]:
+        return [job for job in self.jobs() if job.state == jobs_pb2.JOB_STATE_SUCCEEDED]
 
 
 @contextlib.contextmanager

@@ -42,7 +42,7 @@ class ProofTask(msgspec.Struct, frozen=True):
     protection: Protection
     snapshot_id: str
     # See `prove_snapshot`.
-    stopped_cluster_id: str = ""
+    is_archiving_off: bool = False
 
 
 class ProofResult(msgspec.Struct, frozen=True):
@@ -59,13 +59,13 @@ PROOF = ChildProgram("proof", f"{__name__}:prove_archive", ProofResult)
 
 
 def prove_snapshot(
-    repository: Repository, snapshot: Manifest, on_progress: Callable[[], None], stopped_cluster_id: str = ""
+    repository: Repository, snapshot: Manifest, on_progress: Callable[[], None], *, is_archiving_off: bool = False
 ) -> str:
     """Replay the archived changes on top of the previous snapshot, and check that the result equals `snapshot`.
 
     A match proves that the archive recorded the changes between the two snapshots correctly, which point-in-time
     recovery depends on. If the archiver has not reached `snapshot` yet, wait up to `ARCHIVE_WAIT_S` for it.
-    `stopped_cluster_id` names a cluster whose continuous backup is known to be off, so that waiting would be pointless.
+    `is_archiving_off` means that the snapshot's cluster has no continuous backup now, so waiting would be pointless.
 
     Return the id of the previous snapshot. Return an empty string if there is nothing to compare, because `snapshot` is
     the first one in the archive or after a gap, or because the archive does not reach it.
@@ -84,7 +84,7 @@ def prove_snapshot(
         # The archive ends before the snapshot. Continue only if it may still catch up.
         has_gap = any(gap.after >= base.end for gap in timeline.coverage.gaps)
         is_far_behind = snapshot.log_position.time_ms > base.end_ms + _MAX_IDLE_MS
-        if has_gap or is_far_behind or snapshot.cluster_id == stopped_cluster_id:
+        if has_gap or is_far_behind or is_archiving_off:
             return ""
     archive = timeline.archive
 
@@ -150,7 +150,7 @@ def prove_archive(task: ProofTask, parent: Parent[ProofResult]) -> None:
     with report_bucket_waits(address, lambda wait: parent.report(ProofResult(repository_wait=wait))):
         repository = open_repository(address, expected=task.protection)
         snapshot = repository.read_manifest(task.snapshot_id)
-        base_id = prove_snapshot(repository, snapshot, report_progress, task.stopped_cluster_id)
+        base_id = prove_snapshot(repository, snapshot, report_progress, is_archiving_off=task.is_archiving_off)
         selector = build_exact_selector(repository.list_snapshots(lambda _: None), snapshot.cluster_id)
         end = resolve_target(repository, RecoveryTarget(end=True), source_cluster=selector)
     parent.report(ProofResult(base_id, end.SerializeToString()))

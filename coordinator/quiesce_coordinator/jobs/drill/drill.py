@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from enum import StrEnum
 from typing import Any, TypeVar
 
@@ -110,7 +110,10 @@ def build_step_error(job: Job, detail: str) -> QuiesceError:
 
 
 class RunningDrill:
-    """A single attempt of a restore drill. `stopped_cluster_id` is this cluster's id if it has no continuous backup."""
+    """A single attempt of a restore drill.
+
+    `is_archiving_off` takes a cluster id, and returns whether that cluster is known to have no continuous backup.
+    """
 
     def __init__(
         self,
@@ -118,7 +121,7 @@ class RunningDrill:
         timeouts: DrillTimeouts,
         repository: RepositoryHandle,
         cluster: TemporaryCluster,
-        stopped_cluster_id: str = "",
+        is_archiving_off: Callable[[str], Awaitable[bool]],
     ) -> None:
         self._runner = runner
         self._job = runner.job
@@ -127,7 +130,7 @@ class RunningDrill:
         self._timeouts = timeouts
         self._repository = repository
         self._cluster = cluster
-        self._stopped_cluster_id = stopped_cluster_id
+        self._is_archiving_off = is_archiving_off
         self._started_ms = clock_ms()
 
     async def run(self) -> Job:
@@ -137,11 +140,12 @@ class RunningDrill:
             QuiesceError: a step failed for a reason that does not prove the snapshot bad, such as a local problem.
         """
         try:
-            has_archive = await self._restore_and_check()
+            manifest, has_archive = await self._run_step(DrillStep.CHOOSE, self._find_snapshot())
+            await self._restore_and_check(manifest)
             # The snapshot counts as verified only once the result is stored in the repository.
             await self._store_result_in_repository(error=None)
             if has_archive:
-                await self._test_archive()
+                await self._test_archive(manifest)
         except SnapshotRejected as rejected:
             with warn_on_error("could not record a failed restore drill in the repository", QuiesceError):
                 await self._store_result_in_repository(rejected.error)
@@ -152,10 +156,8 @@ class RunningDrill:
             await self._remove_temporary_cluster()
         return Job(state=JOB_STATE_SUCCEEDED)
 
-    async def _restore_and_check(self) -> bool:
+    async def _restore_and_check(self, manifest: Manifest) -> None:
         """Restore the snapshot into a temporary node, and check its record counts, assertions and content id.
-
-        Return whether the repository also contains an archive for the snapshot, which the caller then tests.
 
         Raises:
             SnapshotRejected: the snapshot is damaged, or the restored data differs from it.
@@ -163,7 +165,6 @@ class RunningDrill:
             QuiesceError: a step failed for another reason.
         """
         cluster = self._cluster
-        manifest, has_archive = await self._run_step(DrillStep.CHOOSE, self._find_snapshot())
         self._report.content_id = manifest.content_id
         self._report.bytes_raw = manifest.totals.bytes_raw
 
@@ -196,7 +197,6 @@ class RunningDrill:
         if assertion_error is not None:
             # The snapshot is an exact copy of bad data, so the drill neither verifies nor rejects it.
             raise assertion_error
-        return has_archive
 
     async def _find_snapshot(self) -> tuple[Manifest, bool]:
         """Return the snapshot's manifest, and whether there is an archive to test with it."""
@@ -205,13 +205,13 @@ class RunningDrill:
             has_archive = manifest.complete and await self._repository.has_archive(manifest.timeline_id)
             return manifest, has_archive
 
-    async def _test_archive(self) -> None:
+    async def _test_archive(self, manifest: Manifest) -> None:
         """Verify the archived changes that lead up to the snapshot, and then restore the end of the archive."""
         task = ProofTask(
             self._repository.address_with_profile,
             self._repository.expected_protection,
             self._job.snapshot_id,
-            self._stopped_cluster_id,
+            is_archiving_off=await self._is_archiving_off(manifest.cluster_id),
         )
         result = await self._run_step(DrillStep.PROVE, self._cluster.prove_archive(task, self._report_proof_progress))
         self._report.proven_from_snapshot_id = result.base_id

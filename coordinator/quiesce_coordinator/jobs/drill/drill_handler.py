@@ -101,9 +101,13 @@ class DrillHandler(JobHandler):
             raise build_step_error(job, f"the coordinator running it stopped {MAX_ATTEMPTS} times")
         job.drill.CopyFrom(DrillReport(assertions=job.drill.assertions))
         repository = self._repositories.get(job.repository)
-        stopped_cluster_id = ""
+        drill = RunningDrill(runner, self._timeouts, repository, self._make_cluster(), self._is_archiving_off)
+        return await drill.run()
+
+    async def _is_archiving_off(self, cluster_id: str) -> bool:
+        """Return whether `cluster_id` is this cluster, and its continuous backup is off."""
         # The answer only saves a wait, so the drill does not depend on it.
         with warn_on_error("could not find out whether continuous backup is on", QuiesceError):
-            if not (await fetch_change_log(self._client)).enabled:
-                stopped_cluster_id = self._client.cluster_id or ""
-        return await RunningDrill(runner, self._timeouts, repository, self._make_cluster(), stopped_cluster_id).run()
+            if cluster_id == self._client.cluster_id:
+                return not (await fetch_change_log(self._client)).enabled
+        return False

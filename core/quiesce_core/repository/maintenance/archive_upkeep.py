@@ -33,6 +33,7 @@ from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.deletion import Deleter
 from quiesce_core.repository.storage.request_pool import run_ahead
+from quiesce_core.repository.storage.storage import ObjectInfo
 
 # If an archive gets no new file for this long, assume that no archiver is still waiting for its first snapshot.
 ORPHANED_ARCHIVE_MS = 7 * DAY_MS
@@ -90,19 +91,21 @@ def _files_differ(source: Archive, target: Archive, number: int) -> bool:
         return False
 
 
-def list_archive_sizes(repository: Repository) -> Iterator[tuple[int, int]]:
-    """Yield the time in Unix milliseconds and the size of all change files, singly or in groups.
+def list_archive_objects(repository: Repository) -> Iterator[ObjectInfo]:
+    """Yield the size and the time of all change files.
 
-    Only groups without a summary need a listing. The others have the time of their last change.
+    A group that has a summary is not listed, but yields one entry for its folder, with the time of its last change.
     """
     for timeline_id in list_archived_timelines(repository):
         archive = Archive(repository, timeline_id)
         summaries = read_summary_headers(archive)
         for group in archive.list_groups():
             if summary := summaries.get(group):
-                yield max((span.until_ms for span in summary.spans), default=0), summary.group_bytes
+                last_change_ms = max((span.until_ms for span in summary.spans), default=0)
+                folder = archive_format.format_group_name(timeline_id, group)
+                yield ObjectInfo(folder, summary.group_bytes, last_change_ms)
             else:
-                yield from ((info.modified_ms, info.size) for info in archive.list_file_objects(group).values())
+                yield from archive.list_file_objects(group).values()
 
 
 class ArchiveCopy(NamedTuple):

@@ -19,7 +19,7 @@ from quiesce.v1 import node_pb2, snapshots_pb2
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
 from quiesce_core.repository.archive.window import compute_window
-from quiesce_core.repository.maintenance.archive_upkeep import list_archive_sizes
+from quiesce_core.repository.maintenance.archive_upkeep import list_archive_objects
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.snapshots.targets import check_is_snapshot, find_point
@@ -237,10 +237,10 @@ def measure_daily_sizes(repository: Repository) -> list[int]:
     The last item is the repository's size, as in `CheckReport.stored_bytes`.
     """
     folders = storage.PACKS, storage.TABLES, storage.SNAPSHOTS
-    objects = ((info.modified_ms, info.size) for folder in folders for info in repository.objects.list_objects(folder))
+    objects = chain.from_iterable(map(repository.objects.list_objects, folders))
     now_ms = clock_ms()
     bytes_by_age = [0] * (GROWTH_DAYS + 1)
-    for written_ms, size in chain(objects, list_archive_sizes(repository)):
-        age_days = max(now_ms - written_ms, 0) // DAY_MS
-        bytes_by_age[min(age_days, GROWTH_DAYS)] += size
+    for info in chain(objects, list_archive_objects(repository)):
+        age_days = max(now_ms - info.modified_ms, 0) // DAY_MS
+        bytes_by_age[min(age_days, GROWTH_DAYS)] += info.size
     return list(accumulate(reversed(bytes_by_age)))

@@ -337,8 +337,8 @@ def test_proof_waits_for_the_archive_and_skips_a_gap(source: ArchivedReplica, mo
     source.write_file()
     source.apply_ok(write(entries.delete(6, 0)))
     snapshot = source.back_up("s2")
-    assert prove_snapshot(source.repository, snapshot, source.write_file, stopped_cluster_id=snapshot.cluster_id) == ""
-    assert prove_snapshot(source.repository, snapshot, source.write_file, stopped_cluster_id="another") == "idle"
+    assert prove_snapshot(source.repository, snapshot, source.write_file, is_archiving_off=True) == ""
+    assert prove_snapshot(source.repository, snapshot, source.write_file) == "idle"
     source.apply_ok(write(entries.delete(6, 1)))
     source.lose_changes()
     assert prove_snapshot(source.repository, source.back_up("s3"), lambda: None) == ""

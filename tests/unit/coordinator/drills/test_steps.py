@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -95,7 +96,7 @@ class DrillHarness:
         job = build_drill_job(RunDrillRequest(repository=location, snapshot_id="s1", assertions=assertions))
         job.state = JOB_STATE_RUNNING
         self.runner = JobRunner(self.recorded, StoredDocument(None, 1, job))
-        self.running = RunningDrill(self.runner, limits, self, self.cluster)
+        self.running = RunningDrill(self.runner, limits, self, self.cluster, AsyncMock(return_value=False))
 
     async def perform(self, step: DrillStep) -> None:
         self.begun.append(step)
