@@ -1,5 +1,6 @@
 """Closes resources at the end of the test that has opened them, like `t.Cleanup` in Go."""
 
+import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -30,7 +31,10 @@ def _clean_up(memory_directory: object) -> Iterator[None]:
     """Depends on `memory_directory`, so that stores are closed before their files are deleted."""
     global _running_test
     with ExitStack() as _running_test:
-        # A test that starts a daemon in this process changes the log level.
+        # A test that starts a daemon in this process changes the log level. The daemon also ignores the stop signals
+        # when it ends, and every process that a later test starts would inherit that.
         _running_test.callback(structlog.configure, **structlog.get_config())
+        for signal_number in (signal.SIGINT, signal.SIGTERM):
+            _running_test.callback(signal.signal, signal_number, signal.getsignal(signal_number))
         yield
         _running_test = None

@@ -156,10 +156,11 @@ async def test_second_stop_request_kills_immediately(monkeypatch: pytest.MonkeyP
 async def test_stop_cancels_pending_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     host = FakeHost(monkeypatch)
     await host.end_child(COORDINATOR, 1, after_s=1)
-    await host.stop(after_s=0.25)
+    # Even with jitter, the first pause is longer than this.
+    await host.stop(after_s=0.125)
     await host.end_child("node", 0, after_s=1)
     await host.task
-    assert host.events[2:] == ["1.25 SIGTERM node"]
+    assert host.events[2:] == ["1.125 SIGTERM node"]
 
 
 @in_virtual_time
