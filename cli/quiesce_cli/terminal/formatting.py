@@ -190,7 +190,7 @@ class RepositoryWaitPrinter:
         if time.monotonic() < self._next_message_s.get(key, 0.0):
             return
         self._next_message_s[key] = time.monotonic() + OUTAGE_REPORT_INTERVAL_S
-        cause = wait.problem or "the link is slow"
+        cause = wait.problem or "the link is slow, or the server does not respond"
         duration = format_duration(wait.elapsed_ms // 1000)
         self._output.print_message(f"{subject} for the repository ({duration}): {wait.operation}: {cause}")
 

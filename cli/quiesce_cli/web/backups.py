@@ -268,8 +268,9 @@ class BackupReader:
         policies, jobs = await self._fetch_policies_and_jobs()
         inventory = await self._build_inventory(jobs, measure=True)
         newest = find_newest_snapshot(inventory.select_by_lineage(lineage))
+        copies = inventory.list_intact_copies(newest.id) if newest else []
         return {
-            "answer": build_repositories_headline(inventory.list_intact_copies(newest.id) if newest else []),
+            "answer": build_repositories_headline(copies, unreadable=inventory.repository_errors),
             "repositories": [inventory.describe_repository(name, policies, lineage) for name in inventory.repositories],
         }
 

@@ -373,13 +373,20 @@ def build_retention_headline(plans: Mapping[str, Sequence[RetentionDecision]]) -
 # --- Where are my backups?
 
 
-def build_repositories_headline(repositories: Sequence[str]) -> Headline:
-    """Report where the newest snapshot is stored, given the repositories that hold an intact copy."""
+def build_repositories_headline(repositories: Sequence[str], unreadable: Collection[str]) -> Headline:
+    """Report where the newest snapshot is stored, given the repositories that hold an intact copy.
+
+    Nothing is claimed about the `unreadable` repositories, which may hold further copies or newer snapshots.
+    """
+    if unreadable:
+        text = f"Unknown, because repository {min(unreadable)} cannot be read."
+        note = f"The newest readable snapshot is stored in {' and '.join(repositories)}."
+        return Headline(Urgency.WARN, (text,), notes=((note,),) if repositories else ())
     if not repositories:
-        return Headline(Urgency.NOTE, ("No readable repository contains a snapshot of this cluster.",))
+        return Headline(Urgency.NOTE, ("No repository contains an intact snapshot of this cluster.",))
     if len(repositories) == 1:
         text = f"The newest snapshot is stored only in the {repositories[0]} repository."
-        remedy = "If that repository is lost, so is the backup. To keep an off-site copy, add `--copy-to` to a policy."
+        remedy = "If that repository is lost, so is the backup. Only a policy with `--copy-to` copies its snapshots."
         return Headline(Urgency.WARN, (text,), notes=((remedy,),))
     names = " and ".join(repositories)
     return Headline(Urgency.GOOD, (f"The newest snapshot is stored in the {names} repositories.",))

@@ -46,12 +46,14 @@ def _compare_databases(old: PolicySpec, new: PolicySpec) -> Iterator[str]:
 
 
 def _compare_recovery_windows(old: PolicySpec, new: PolicySpec) -> Iterator[str]:
-    if new.continuous_ms < old.continuous_ms:
-        effect = f"shrinks to {format_exact_duration(new.continuous_ms)}" if new.continuous_ms else "is turned off"
-        yield (
-            f"The recovery window of policy `{new.name}`, which is {format_exact_duration(old.continuous_ms)} long, "
-            f"{effect}, so earlier times can no longer be restored."
-        )
+    if new.continuous_ms >= old.continuous_ms:
+        return
+    if new.continuous_ms:
+        effect = f"shrinks to {format_exact_duration(new.continuous_ms)}, so earlier times can no longer be restored"
+    else:
+        effect = "is turned off, so new writes are not archived, and archived ones expire with their snapshots"
+    old_length = format_exact_duration(old.continuous_ms)
+    yield f"The recovery window of policy `{new.name}`, which is {old_length} long, {effect}."
 
 
 def _describe_slowdown(old: Schedule, new: Schedule) -> str:

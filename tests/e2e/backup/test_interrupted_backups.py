@@ -175,6 +175,7 @@ def test_cancel_does_not_wait_for_an_upload(site: ClusterWithRepository) -> None
     with site.proxy.failing(Fault.HANG, "PUT", "/packs/"):
         site.run_command("backup", "--detach")
         job = site.wait_for_job(lambda job: job.progress.repository_wait.problem, "the worker waits")
+        assert job.progress.repository_wait.problem.startswith(f"node {job.backup.node_id} reports: ")
         site.run_command("jobs", "cancel", job.id)
         assert site.wait_for_end().state == JOB_STATE_CANCELLED
     assert not site.count_writer_notes()

@@ -379,3 +379,10 @@ def test_label_names_a_snapshot_in_the_address_of_a_view(cluster: Cluster, addre
     # The label could become ambiguous before the user runs the command.
     expect(changes).to_contain_text(f"quiesce recover {snapshot_id} ")
     expect(page.get_by_label("As of")).to_contain_text("(ada@release/1.2)")
+
+    # A headline that repeats a long name or address must still fit on a phone.
+    unknown_label = "w" * 80
+    page.set_viewport_size({"width": 390, "height": 800})
+    page.goto(f"http://{address}/#/data/{DATABASE}%40{unknown_label}%40default")
+    expect(page.locator(".headline .first")).to_contain_text(unknown_label)
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")

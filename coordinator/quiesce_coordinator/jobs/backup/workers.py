@@ -105,10 +105,13 @@ async def _follow_upload(
     async with contextlib.aclosing(responses):  # type: ignore[type-var]
         async for response in responses:
             wait = copy.deepcopy(response.repository_wait)
+            if wait.problem:
+                # The problem may be on this node alone, so the operator must learn which machine to check.
+                wait.problem = f"node {node_id} reports: {wait.problem}"
             runner.report_repository_wait(wait if response.HasField("repository_wait") else None)
             # Require two reports in a row, because every request looks overdue right after the worker was suspended.
             if wait.is_overdue and was_overdue:
-                detail = f"node {node_id} is {wait.operation}: {wait.problem}"
+                detail = f"node {node_id} is {wait.operation}: {response.repository_wait.problem}"
                 raise RepositoryUnreachable(repository=repository_location, detail=detail)
             was_overdue = wait.is_overdue
 

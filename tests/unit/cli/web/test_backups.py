@@ -32,19 +32,13 @@ def make_snapshot(index: int, cluster_id: str = "old") -> SnapshotSummary:
     return SnapshotSummary(id=f"s{index}", cluster_id=cluster_id, complete=True, log_position=position)
 
 
-async def read_overview(
-    repositories: list[RepositoryStatus],
-    snapshots: dict[str, list[SnapshotSummary]],
-    lineage: Lineage | None = None,
-    archive: ArchiveStatus | None = None,
-) -> dict[str, Any]:
-    """Return the overview for a coordinator that has these repositories, no jobs, and a policy only with `archive`."""
+def build_reader(
+    repositories: list[RepositoryStatus], snapshots: dict[str, list[SnapshotSummary]], *, has_policy: bool = False
+) -> BackupReader:
+    """Return a reader for a coordinator that has these repositories, and no jobs."""
 
     async def list_policies() -> list[models.Policy]:
-        return [models.Policy.from_proto(Policy(spec=PolicySpec(name="p", continuous_ms=1)))] if archive else []
-
-    async def fetch_report() -> HealthReport:
-        return HealthReport(archive=archive)
+        return [models.Policy.from_proto(Policy(spec=PolicySpec(name="p", continuous_ms=1)))] if has_policy else []
 
     async def list_nothing(*_arguments: object, **_: object) -> list[object]:
         return []
@@ -60,7 +54,22 @@ async def read_overview(
         policies=SimpleNamespace(list=list_policies, list_next_runs=list_nothing),
         snapshots=SimpleNamespace(list=list_snapshots, list_repositories=list_repositories),
     )
-    return await BackupReader(coordinator).read_overview(lineage, ZoneInfo("UTC"), fetch_report)
+    return BackupReader(coordinator)
+
+
+async def read_overview(
+    repositories: list[RepositoryStatus],
+    snapshots: dict[str, list[SnapshotSummary]],
+    lineage: Lineage | None = None,
+    archive: ArchiveStatus | None = None,
+) -> dict[str, Any]:
+    """Return the overview for a coordinator that has a policy only with `archive`."""
+
+    async def fetch_report() -> HealthReport:
+        return HealthReport(archive=archive)
+
+    reader = build_reader(repositories, snapshots, has_policy=archive is not None)
+    return await reader.read_overview(lineage, ZoneInfo("UTC"), fetch_report)
 
 
 async def test_restored_cluster_has_the_snapshots_of_its_history() -> None:
@@ -81,6 +90,14 @@ async def test_repository_that_hangs_is_not_asked_again() -> None:
     overview = await read_overview([stalled, REPOSITORIES[0]], {"offsite": [make_snapshot(5)]})
     assert (overview["answer"].parts, overview["answer"].notes) == (("Yes, to ", 5, "."), ())
     assert "Repository default" in overview["answer"].detail
+
+
+async def test_snapshot_is_not_reported_as_missing_from_an_unreadable_repository() -> None:
+    stalled = RepositoryStatus(name="default", error_reason=RepositoryStalled.reason)
+    reader = build_reader([stalled, REPOSITORIES[0]], {"offsite": [make_snapshot(5)]})
+    headline = (await reader.read_repositories(None))["answer"]
+    assert headline.parts == ("Unknown, because repository default cannot be read.",)
+    assert headline.notes == (("The newest readable snapshot is stored in offsite.",),)
 
 
 async def test_no_command_is_offered_without_the_address() -> None:
