@@ -15,7 +15,7 @@ repeats the attempt, as it does after any temporary failure, and finally raises 
 * *A command that opens the bucket itself* behaves like a job.
 * *A gRPC call, for example from `quiesce snapshots`, has a deadline.* It retries for 5 s, or fails after the first
   attempt that hangs. The command line then repeats the whole call for ten minutes, and says what it is waiting for.
-  A step that must end sooner than one attempt stops waiting for its thread (`limit_repository_wait`).
+  A step with a tighter limit, such as a node's test write, stops waiting for its thread (`limit_repository_wait`).
 * *The status* never waits for long. It reports a request that has been failing for 15 s, or a probe that has taken as
   long. Until then, it shows the result of the previous probe (`RepositoryHandle.get_status`).
 
