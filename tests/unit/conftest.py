@@ -23,6 +23,10 @@ def _refuse(action: str, *_arguments: object, **_options: object) -> None:
         pytest.fail(f"a unit test may not use {action}: move the test to tests/integration")
 
 
+def _skip_pause(_seconds: float) -> None:
+    os.sched_yield()
+
+
 sys.addaudithook(lambda event, _: event in _FORBIDDEN_EVENTS and _refuse(event))
 
 
@@ -33,12 +37,14 @@ def pytest_runtest_call() -> Generator[None]:
     try:
         with pytest.MonkeyPatch.context() as patch:
             # The product pauses between retries and between writes.
-            patch.setattr(time, "sleep", lambda _seconds: os.sched_yield())
+            patch.setattr(time, "sleep", _skip_pause)
             # gRPC opens its sockets in native code, which raises no audit event.
             for module in (grpc, grpc.aio):
                 for name in ("server", "secure_channel", "insecure_channel"):
                     patch.setattr(module, name, partial(_refuse, f"grpc.{name}"))
             yield
+            # A fixture would later put `_skip_pause` back, for all the remaining tests of this process.
+            assert time.sleep is _skip_pause, "replace `time` in the module under test, instead of `time.sleep`"
         # A thread or a task may have caught the failure.
         assert not _attempts, "move the test to tests/integration"
     finally:

@@ -22,8 +22,11 @@ LEADERLESS = -1
 def script_cluster(monkeypatch: pytest.MonkeyPatch, steps: list[tuple[int, dict[str, Any]]]) -> None:
     """Refuse to promote node 4 once a second. Each step is its match index, and the fields of its state transfer."""
     now = [0.0]
-    monkeypatch.setattr(nodes.time, "monotonic", lambda: now[0])
-    monkeypatch.setattr(nodes.time, "sleep", lambda _: now.__setitem__(0, now[0] + 1))
+
+    def sleep(_seconds: float) -> None:
+        now[0] += 1
+
+    monkeypatch.setattr(nodes, "time", SimpleNamespace(monotonic=lambda: now[0], sleep=sleep))
     members = to_model(MemberList(members=[{"node_id": 1, "address": "a:1"}], leader_id=1))
 
     def promote(_node: int) -> object:
