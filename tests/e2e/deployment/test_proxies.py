@@ -32,9 +32,11 @@ from dev.harness.paths import ROOT
 from dev.harness.waiting import until
 from quiesce import Client, Coordinator, Database, Transaction, create
 from quiesce.addresses import split_address
+from quiesce.client.connections import ROUTING_KEY
 from quiesce.client.coordinator.snapshot_records import ServedDatabase
+from quiesce.durations import PROBE_TIMEOUT_S
 from quiesce.errors import CertificateRejected, NoAnswer, TransactionAborted, ViewMisrouted, ViewUnreachable
-from quiesce.v1.node_pb2 import GetStatusRequest
+from quiesce.v1.node_pb2 import GetStatusRequest, NodeStatus
 from quiesce.v1.node_pb2_grpc import NodeStub
 from quiesce_core.server.access import generate_token
 from quiesce_core.server.signed_tokens import sign_token
@@ -451,6 +453,30 @@ def test_calls_leave_a_daemon_that_hangs(access: CompanyAccess, cluster: Cluster
             daemon.pause()
             stack.callback(daemon.resume)
         call_all()
+
+
+@pytest.mark.promise("P28", fault="a node hangs with a call, and the proxy notices")
+@pytest.mark.usefixtures("proxy")
+def test_probe_does_not_succeed_while_a_call_with_its_key_hangs(access: CompanyAccess, cluster: Cluster) -> None:
+    """A client waits for as long as its probes are answered, so they must not go to another node than its call."""
+    follower = cluster.followers()[0]
+    credentials = grpc.ssl_channel_credentials(access.ca.read_bytes())
+    with grpc.secure_channel(access.node_address, credentials) as channel, contextlib.ExitStack() as stack:
+
+        def start_call(key: str, timeout_s: float) -> grpc.Future[NodeStatus]:
+            metadata = (("authorization", f"Bearer {access.token}"), (ROUTING_KEY, key))
+            return NodeStub(channel).GetStatus.future(GetStatusRequest(), metadata=metadata, timeout=timeout_s)
+
+        keys = map(str, itertools.count())
+        key = next(key for key in keys if start_call(key, 30).result().node_id == follower)
+        cluster.nodes[follower].pause()
+        stack.callback(cluster.nodes[follower].resume)
+        call = start_call(key, 120)
+
+        # The proxy learns that the node hangs at the latest when it has passed this call to another node.
+        until(lambda: start_call(key, 5).exception() is None, 20, "the proxy turns to another node")
+        if start_call(key, PROBE_TIMEOUT_S).exception() is None:
+            until(call.done, 5, "the proxy ends the call that hangs")
 
 
 @pytest.mark.promise("P28", fault="the proxy closes its connections after a few calls")
