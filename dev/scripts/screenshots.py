@@ -142,7 +142,7 @@ def main(minutes: float) -> None:
 
         page.get_by_role("link", name="Nodes").click()
         page.locator("tbody").first.get_by_text("drained").first.wait_for()
-        take_picture(page, "nodes", "table >> nth=1")
+        take_picture(page, "nodes", "table >> nth=2")
 
 
 if __name__ == "__main__":
