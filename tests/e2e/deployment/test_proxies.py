@@ -471,12 +471,16 @@ def test_probe_does_not_succeed_while_a_call_with_its_key_hangs(access: CompanyA
         key = next(key for key in keys if start_call(key, 30).result().node_id == follower)
         cluster.nodes[follower].pause()
         stack.callback(cluster.nodes[follower].resume)
-        call = start_call(key, 120)
+        hanging_call = start_call(key, 120)
 
-        # The proxy learns that the node hangs at the latest when it has passed this call to another node.
+        # Once the proxy has passed a later call with the same key to another node, it knows that the follower hangs.
         until(lambda: start_call(key, 5).exception() is None, 20, "the proxy turns to another node")
-        if start_call(key, PROBE_TIMEOUT_S).exception() is None:
-            until(call.done, 5, "the proxy ends the call that hangs")
+
+        # A proxy can free the client in two ways. nginx still tries the follower first, so the probe times out, and
+        # the client gives up the call. HAProxy passes the probe to another node, so it must end the call itself.
+        probe = start_call(key, PROBE_TIMEOUT_S)
+        if probe.exception() is None:
+            until(hanging_call.done, 5, "the proxy ends the call that hangs")
 
 
 @pytest.mark.promise("P28", fault="the proxy closes its connections after a few calls")

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import RestoreProgress
+from quiesce.v1.recovery_target_pb2 import ResolvedTarget
+from quiesce_coordinator.jobs.drill.archive_proof import ProofResult, ProofTask
 from quiesce_coordinator.jobs.drill.assertions import DrillAssertion
 from quiesce_coordinator.jobs.drill.temporary_cluster import DrillCheckResult
 from quiesce_core.repository import open_repository
@@ -21,11 +24,14 @@ from quiesce_core.snapshot.manifest import (
 )
 from quiesce_core.snapshot.pages import PageTable, compute_table_content_id
 from quiesce_node.levels import LEVEL
+from tests.support.cluster import CLUSTER_ID
 
 RECORDS = {"people": 10}
+# The log index of every snapshot that `put_snapshot` stores.
+SNAPSHOT_INDEX = 50
 
 
-def put_snapshot(location: str, snapshot_id: str, records: Mapping[str, int] = RECORDS) -> None:
+def put_snapshot(location: str, snapshot_id: str, cluster_id: str = CLUSTER_ID) -> None:
     """Put a manifest without pages into a repository."""
     repository = open_repository(location)
     table = PageTable([], [], [])
@@ -33,17 +39,17 @@ def put_snapshot(location: str, snapshot_id: str, records: Mapping[str, int] = R
     repository.publish_manifest(
         Manifest(
             snapshot_id=snapshot_id,
-            cluster_id="c1",
-            cluster_name="c1",
+            cluster_id=cluster_id,
+            cluster_name=cluster_id,
             source=SourceState(LEVEL, 1, [], 0),
             node_id=1,
-            log_position=ManifestPosition(1, 50, 5, 7),
+            log_position=ManifestPosition(1, SNAPSHOT_INDEX, 5, 7),
             content_id=compute_table_content_id(table),
             complete=True,
-            databases=[DatabaseSummary(name, 1, count, 1, 100) for name, count in records.items()],
+            databases=[DatabaseSummary(name, 1, count, 1, 100) for name, count in RECORDS.items()],
             table=TableSummary(digest, size, 0),
             packs=[],
-            totals=Totals(sum(records.values()), 0, 0, 0, 0, 500, 0, 0, 0),
+            totals=Totals(sum(RECORDS.values()), 0, 0, 0, 0, 500, 0, 0, 0),
             base=None,
             started_ms=1,
             ended_ms=2,
@@ -67,6 +73,7 @@ class FakeTemporaryCluster:
         self.alive = 0
         # Why an assertion fails, by its query.
         self.assertion_problems: dict[str, str] = {}
+        self.proof_tasks: list[ProofTask] = []
 
     async def run_step(self, name: str) -> None:
         self.calls.append(name)
@@ -95,8 +102,12 @@ class FakeTemporaryCluster:
         await self.run_step("assert")
         return [self.assertion_problems.get(assertion.query, "") for assertion in assertions]
 
-    async def prove_archive(self, _task: object, _on_progress: object) -> None:
+    async def prove_archive(self, task: ProofTask, _on_progress: object) -> ProofResult:
+        """Record the task, and report an archive that ends at the snapshot, so that there is nothing to replay."""
+        self.proof_tasks.append(task)
         await self.run_step("prove")
+        end = ResolvedTarget(snapshot_id=task.snapshot_id, position=ChangePosition(SNAPSHOT_INDEX).to_message())
+        return ProofResult(end=end.SerializeToString())
 
     async def stop(self) -> None:
         await self.run_step("stop")

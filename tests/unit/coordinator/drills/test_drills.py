@@ -17,6 +17,7 @@ from quiesce import errors
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.backups import AsyncDrills
 from quiesce.client.coordinator.jobs import is_unfinished
+from quiesce.records.changes import ChangePosition
 from quiesce.v1 import drills_pb2_grpc, jobs_pb2_grpc
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR
 from quiesce.v1.drill_job_pb2 import Assertion
@@ -34,14 +35,16 @@ from quiesce_coordinator.scheduling.scheduler import Scheduler
 from quiesce_coordinator.upkeep.queue import WorkQueue
 from quiesce_coordinator.upkeep.results import UpkeepResults
 from quiesce_core.repository import open_repository
+from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.maintenance.summary import read_verified_times
 from quiesce_core.repository.storage.storage import format_manifest_name
 from quiesce_core.server.access import CALLER, Caller
-from tests.support.cluster import InProcessCluster
+from tests.support.cluster import CLUSTER_ID, InProcessCluster
 from tests.support.cluster.network import MemoryServer
-from tests.support.coordinator.drills import FakeTemporaryCluster, put_snapshot
+from tests.support.coordinator.drills import SNAPSHOT_INDEX, FakeTemporaryCluster, put_snapshot
 from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_context, new_repository
 from tests.support.coordinator.specs import make_spec
+from tests.support.nodes.changes import set_change_log
 
 HOUR = 3_600_000
 START = 1_795_000_000_000 // HOUR * HOUR
@@ -170,6 +173,27 @@ async def test_a_failed_drill_raises_its_error_and_unverifies_a_damaged_snapshot
         with pytest.raises(errors.UnknownSnapshot):
             await run_drill(client, "s9")
         assert temporary.alive == 0
+
+
+@pytest.mark.parametrize(
+    ("cluster_id", "has_continuous_backup", "should_wait"),
+    [
+        pytest.param(CLUSTER_ID, True, True, id="this cluster still archives"),
+        pytest.param(CLUSTER_ID, False, False, id="this cluster has stopped archiving"),
+        pytest.param("another", False, True, id="another cluster may still archive"),
+    ],
+)
+async def test_drill_waits_for_the_archive_unless_its_cluster_has_stopped_archiving(
+    coordinator: Coordinator, repository: str, cluster_id: str, *, has_continuous_backup: bool, should_wait: bool
+) -> None:
+    put_snapshot(repository, "s2", cluster_id)
+    Archive(open_repository(repository), cluster_id).start(ChangePosition(SNAPSHOT_INDEX), START)
+    coordinator.cluster.apply(set_change_log(enabled=has_continuous_backup))
+    async with serving(coordinator) as client:
+        await run_drill(client, "s2")
+    # The replay tests show that `prove_snapshot` waits unless this field is set.
+    [task] = coordinator.temporary.proof_tasks
+    assert task.is_archiving_off is not should_wait
 
 
 async def test_only_one_drill_runs_across_coordinators(coordinator: Coordinator, repository: str) -> None:
