@@ -7,6 +7,8 @@ If a limit is exceeded, make the common case cheaper. Raise the limit only after
 from __future__ import annotations
 
 import asyncio
+import itertools
+import statistics
 import sys
 import threading
 from collections import Counter
@@ -27,19 +29,32 @@ from tests.support.nodes.whole_node import run_node
 __all__ = ["cluster"]
 
 # About 5 % above the counts on Python 3.11. Later versions need no call for a comprehension.
-MAX_CALLS = {"read": 218, "read of 100 records": 412, "write": 332}
-MAX_CLIENT_CALLS = {"read": 222, "write": 228}
+MAX_CALLS = {"read": 209, "read of 100 records": 405, "write": 333}
+MAX_CLIENT_CALLS = {"read": 200, "write": 207}
 PACKAGES = {"quiesce_node", "quiesce", "quiesce_core"}
+# These functions look for events. How often they run depends on when the events arrive, and thus on the machine's load.
+POLLING_FUNCTIONS = {
+    "ClientLoop.time",
+    "CompletionQueueServer._run_iteration",
+    "CompletionQueueServer._wait_for_events",
+    "CompletionQueueServer.handle_waiting_events",
+}
 REPETITIONS = 100
 
 
 @pytest.fixture
 def calls() -> Iterator[list[str]]:
-    """The Python functions that start or resume in this thread and in new ones: ours, and those that ours call."""
+    """The Python functions that start or resume in this thread and in new ones: ours, and those that ours call.
+
+    The polling functions, and the functions that they call directly, are left out.
+    """
     names: list[str] = []
 
     def record_call(frame: FrameType, event: str, _: object) -> None:
-        if event == "call" and (is_product_frame(frame) or is_product_frame(frame.f_back)):
+        if event != "call":
+            return
+        frames = (frame, frame.f_back)
+        if any(map(is_product_frame, frames)) and not any(map(is_polling_frame, frames)):
             names.append(frame.f_code.co_qualname)
 
     threading.setprofile(record_call)
@@ -53,19 +68,24 @@ def is_product_frame(frame: FrameType | None) -> bool:
     return frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in PACKAGES
 
 
+def is_polling_frame(frame: FrameType | None) -> bool:
+    return frame is not None and frame.f_code.co_qualname in POLLING_FUNCTIONS
+
+
 def count_calls(send: Callable[[], object], calls: list[str]) -> Counter[str]:
     """Return how often one request calls each function, without the calls that the node's timers make meanwhile.
 
-    On a busy machine, some timer fires during almost every repetition, but rarely the same one during all. So each
-    function is counted in its own cheap repetition. The very cheapest may lack the calls that follow the response.
+    On a busy machine, some timer fires during almost every repetition, but rarely the same one during most. The calls
+    that follow the response may also slip into the next repetition. The median of each function ignores both.
     """
-    samples = []
+    calls.clear()
+    boundaries = [0]
     for _ in range(REPETITIONS):
-        calls.clear()
         send()
-        samples.append(Counter(calls.copy()))
+        boundaries.append(len(calls))
+    samples = [Counter(calls[start:end]) for start, end in itertools.pairwise(boundaries)]
     functions = {function for sample in samples for function in sample}
-    counts = {function: sorted(sample[function] for sample in samples)[REPETITIONS // 20] for function in functions}
+    counts = {function: statistics.median_low(sample[function] for sample in samples) for function in functions}
     return +Counter(counts)
 
 
