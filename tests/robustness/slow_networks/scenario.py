@@ -149,23 +149,32 @@ class _Scenario:
         self._first_restorable_index = self._read_log_index(_PRIMARY, first_job.snapshot_id)
 
     def _run_step(self, step: Step) -> None:
-        """Run an operation to its success. It may fail only because of a long outage, and is then repeated."""
+        """Run each action of a step under the step's disturbance.
+
+        An action starts at most one command, because the disturbance waits only for an action's first request. A
+        second command could start during an outage, and would then assume that its address is wrong.
+        """
         self._log(step.operation.value)
-        operation: Callable[[], None] = {
-            Operation.ARCHIVE: self._archive_burst,
-            Operation.FULL_BACKUP: lambda: self._back_up(full=True),
-            Operation.INCREMENTAL_BACKUP: lambda: self._back_up(full=False),
-            Operation.PRUNE: self._prune,
-            Operation.POLICY_COPY: self._copy_by_policy,
-            Operation.COMMAND_COPY: self._copy_by_command,
-            Operation.RESTORE_SNAPSHOT: self._restore_snapshot,
-            Operation.RESTORE_POINT: self._restore_point,
-        }[step.operation]
+        actions: dict[Operation, list[Callable[[], None]]] = {
+            Operation.ARCHIVE: [self._archive_burst],
+            Operation.FULL_BACKUP: [lambda: self._back_up(full=True)],
+            Operation.INCREMENTAL_BACKUP: [lambda: self._back_up(full=False)],
+            Operation.PRUNE: [self._delete_first_snapshot, self._prune],
+            Operation.POLICY_COPY: [self._copy_by_policy],
+            Operation.COMMAND_COPY: [self._copy_by_command],
+            Operation.RESTORE_SNAPSHOT: [self._restore_snapshot],
+            Operation.RESTORE_POINT: [self._restore_point],
+        }
+        for action in actions[step.operation]:
+            self._run_action(step, action)
+
+    def _run_action(self, step: Step, action: Callable[[], None]) -> None:
+        """Run an action to its success. It may fail only because of a long outage, and is then repeated."""
         link = self._cluster_link if step.operation in _CLUSTER_OPERATIONS else self._remote_link
         disturbance = Disturbance(link, step, self._plan.seed, self._log)
         try:
             with disturbance.apply():
-                operation()
+                action()
         except OperationFailed as failure:
             if disturbance.long_outage_began_s is None:
                 raise
@@ -176,7 +185,7 @@ class _Scenario:
             assert waited_s > OUTAGE_LIMIT_S / 2, f"it gave up after only {waited_s:.1f} s"
             self.counts[f"long outages that failed: {step.operation.value}"] += 1
             self._had_long_outage = True
-            operation()
+            action()
         self._had_long_outage |= disturbance.long_outage_began_s is not None
         self.counts["operations"] += 1
         self.counts["outages"] += len(disturbance.outages)
@@ -247,7 +256,7 @@ class _Scenario:
         addresses = [self._format_address(name, self._remote_link) for name in (_PRIMARY, _COPY)]
         self._run_command("repository", "copy", *addresses)
 
-    def _prune(self) -> None:
+    def _delete_first_snapshot(self) -> None:
         """Delete the first full snapshot. The next one may share its packs, and is restored later."""
         primary = self._open_directly(_PRIMARY)
         address = self._format_address(_PRIMARY, self._remote_link)
@@ -256,6 +265,10 @@ class _Scenario:
             self._deleted_objects = set(list_snapshot_objects(primary.read_manifest(deleted_id)))
             self._run_command("snapshots", "delete", deleted_id, "--repository", address, "--yes")
         assert deleted_id not in primary.list_snapshot_ids()
+
+    def _prune(self) -> None:
+        primary = self._open_directly(_PRIMARY)
+        address = self._format_address(_PRIMARY, self._remote_link)
         self._run_command("snapshots", "prune", "--grace", "0s", "--repository", address)
         needed_names = {name for manifest in primary.list_snapshots() for name in list_snapshot_objects(manifest)}
         stored_names = {info.name for prefix in (PACKS, TABLES) for info in primary.objects.list_objects(prefix)}
