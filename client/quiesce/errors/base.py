@@ -171,8 +171,11 @@ class QuiesceError(Exception):
         return self.template
 
     def describe_as_cause(self) -> str:
-        """Return the message without "Nothing was changed", for an operation whose earlier steps did make changes."""
-        return self.message().replace(" Nothing was changed.", "")
+        """Return the message without its claim that nothing was changed, because earlier steps did make changes."""
+        message = self.message()
+        for denial in ("Nothing was changed.", "The request was not applied, and will not be applied later."):
+            message = message.replace(f" {denial}", "")
+        return message
 
     def with_fields(self, /, **changed_fields: object) -> Self:
         """Return a new error of the same class, without a traceback, in which the given fields are replaced."""

@@ -135,7 +135,9 @@ class JobHandle(base.JobHandleBase):
 
         Raises:
             JobStillRunning: the timeout expired. The job continues, and you can wait again.
-            QuiesceError: the job failed or was cancelled, or no coordinator is reachable.
+            FailedAfterChange: the job could not be followed to its end, for example because no coordinator is
+                reachable. You can wait again.
+            QuiesceError: the job failed or was cancelled.
 
         Example:
             >>> job = coordinator.backups.create().wait(timeout=300)

@@ -6,7 +6,7 @@ import asyncio
 import builtins
 import contextlib
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
 from quiesce import clocks, models
 from quiesce.client.calls import fetch_pages
@@ -36,7 +36,11 @@ class AsyncJobHandle:
     """
 
     def __init__(
-        self, client: AsyncJobClient, first: models.JobProgress, stream: AsyncGenerator[models.JobProgress, None]
+        self,
+        client: AsyncJobClient,
+        first: models.JobProgress,
+        stream: AsyncGenerator[models.JobProgress, None],
+        reattach: Callable[[str], AsyncGenerator[models.JobProgress, None]],
     ) -> None:
         self.id = first.job_id
         self._client = client
@@ -44,6 +48,7 @@ class AsyncJobHandle:
         # The remaining responses of the call that started the job. The first watcher reads them, so it sees every step.
         self._stream: AsyncGenerator[models.JobProgress, None] | None = stream
         self._stream_loop = asyncio.get_running_loop()
+        self._reattach = reattach
 
     def __repr__(self) -> str:
         return f"AsyncJobHandle(id={self.id!r})"
@@ -59,7 +64,9 @@ class AsyncJobHandle:
 
         Raises:
             JobStillRunning: the timeout expired. The job continues, and you can wait again.
-            QuiesceError: the job failed or was cancelled, or no coordinator is reachable.
+            FailedAfterChange: the job could not be followed to its end, for example because no coordinator is
+                reachable. You can wait again.
+            QuiesceError: the job failed or was cancelled.
 
         Example:
             >>> job = coordinator.backups.create().wait(timeout=300)
@@ -97,7 +104,7 @@ class AsyncJobHandle:
         # The original stream can be read only once, and only in its own event loop. A loop closes its generators on
         # shutdown, and a closed stream would look as if the job had succeeded.
         if stream is None or self._stream_loop is not asyncio.get_running_loop():
-            async with contextlib.aclosing(self._watch_again()) as updates:
+            async with contextlib.aclosing(self._reattach(self._require_id())) as updates:
                 async for update in updates:
                     yield update
             return
@@ -122,7 +129,7 @@ class AsyncJobHandle:
             'backup'
             >>> job = backup.wait()
         """
-        async with contextlib.aclosing(self._watch_again()) as updates:
+        async with contextlib.aclosing(self._client.watch(self._require_id())) as updates:
             return await anext(updates)
 
     async def cancel(self) -> models.Job:
@@ -139,9 +146,6 @@ class AsyncJobHandle:
             True
         """
         return await self._client.cancel(self._require_id())
-
-    def _watch_again(self) -> AsyncGenerator[models.JobProgress, None]:
-        return self._client.watch(self._require_id())
 
     def _require_id(self) -> str:
         if not self.id:
@@ -238,17 +242,23 @@ class AsyncJobClient(ServiceClient):
         call.request.request_id = call.request.request_id or uuid.uuid4().hex
         stream = self._follow_job(call)
         # The coordinator sends the first message after the cluster has recorded the job.
-        return AsyncJobHandle(self, await anext(stream), stream)
+        return AsyncJobHandle(self, await anext(stream), stream, self._reattach)
 
-    async def _follow_job(self, call: RpcCall[JobProgress]) -> AsyncGenerator[models.JobProgress, None]:
+    def _reattach(self, job_id: str) -> AsyncGenerator[models.JobProgress, None]:
+        """Like `watch`, for a job that is known to have started."""
+        return self._follow_job(rpc.Jobs.Watch(kind=self._kind, job_id=job_id), running_job_id=job_id)
+
+    async def _follow_job(
+        self, call: RpcCall[JobProgress], running_job_id: str = ""
+    ) -> AsyncGenerator[models.JobProgress, None]:
         """Send a call that starts or watches a job, and yield the job's progress.
 
         A job outlives the stream that reports on it. So if the stream breaks with a transient error while the job is
         running, reattach with Jobs.Watch, possibly on another coordinator. Give up after the timeout without a message.
+
+        `running_job_id` is empty before the job is known to have started, and after it has finished. An error at those
+        times comes from the request or from the job itself, and is not retried here.
         """
-        # Empty before the job starts and after it finishes. An error at those times comes from the request or from
-        # the job itself, and is not retried here.
-        running_job_id = ""
         timeout_s = self._dispatcher.timeout_s
         deadline_s = clocks.monotonic() + timeout_s
         # All events so far. A new stream repeats earlier events, which the caller must not see twice.
@@ -274,11 +284,12 @@ class AsyncJobClient(ServiceClient):
                 is_transient = isinstance(error, COORDINATOR_LOST) or error.retryable or is_unanswered(error)
                 has_waited_too_long = clocks.monotonic() + POLL_S >= deadline_s
                 if not running_job_id or not is_transient or has_waited_too_long:
-                    # Report that the job is still running. If all coordinators are lost, keep the original error,
-                    # because it shows callers where the problem is.
-                    job_continues = bool(running_job_id) and not isinstance(error, COORDINATOR_LOST)
-                    change = f"Job {running_job_id} was started and is still running"
-                    with wrap_errors_after_change(change, has_changed=job_continues):
+                    # Even if all coordinators are down, the job can continue when one of them returns.
+                    change = (
+                        "The job was started, and may still finish. "
+                        f"To follow it, run `quiesce jobs show --watch {running_job_id}`"
+                    )
+                    with wrap_errors_after_change(change, has_changed=bool(running_job_id)):
                         raise
                 # A fixed pause suffices, because `send` backs off while no coordinator responds.
                 await asyncio.sleep(POLL_S)

@@ -13,6 +13,7 @@ from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.errors import (
     FINAL_OUTCOME_FIELD,
     EarlierWriteOpen,
+    FailedAfterChange,
     NotApplied,
     NotAuthenticated,
     OutcomeUnknown,
@@ -23,7 +24,8 @@ from quiesce.errors import (
 )
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.records import create
-from quiesce.v1 import databases_pb2, policies_pb2_grpc
+from quiesce.v1 import backups_pb2_grpc, databases_pb2, policies_pb2_grpc
+from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING, Job, JobProgress
 from quiesce_core.server.server import RpcServer
 from tests.support.client.scripted_servers import ScriptedServers, drop_response, hang, refuse
 from tests.support.nodes.standby import demote
@@ -139,3 +141,24 @@ async def test_refusal_after_coordinator_failover_is_not_reported_as_not_applied
         with pytest.raises(NotAuthenticated):
             await coordinator.policies.update("nightly", paused=True)
     await server.stop(0)
+
+
+@pytest.mark.parametrize("addresses", ["127.0.0.1:{port}", "127.0.0.1:{port},localhost:{port}"])
+async def test_started_job_is_not_reported_as_not_applied_when_all_coordinators_are_lost(addresses: str) -> None:
+    class Starting(backups_pb2_grpc.BackupsServicer):
+        async def Create(self, _request: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802
+            await context.write(JobProgress(job_id="backup-1", job=Job(id="backup-1", state=JOB_STATE_RUNNING)))
+            await asyncio.Event().wait()
+
+    server = RpcServer("127.0.0.1:0")
+    backups_pb2_grpc.add_BackupsServicer_to_server(Starting(), server.grpc)  # type: ignore[abstract]
+    port = await server.start([])
+    async with AsyncCoordinator(addresses.format(port=port), timeout=2) as coordinator:
+        backup = await coordinator.backups.create()
+        await server.stop(0)
+        # The first wait reads the call that started the job, and the second one sends a new call.
+        for _ in range(2):
+            with pytest.raises(FailedAfterChange, match="quiesce jobs show --watch backup-1") as caught:
+                await backup.wait()
+            assert isinstance(caught.value.__cause__, errors.Unavailable)
+            assert "not applied" not in str(caught.value)

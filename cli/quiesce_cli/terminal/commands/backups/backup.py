@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from quiesce.client.blocking.coordinator import Backups
-from quiesce.errors import NodesDiverged, Unavailable
+from quiesce.errors import NodesDiverged
 from quiesce.rpc.conversion import stream_protos, to_protos
 from quiesce.text import format_amount, format_size
 from quiesce.v1.backups_pb2 import BackupCandidate
@@ -322,9 +322,8 @@ def _show_backup_progress(output: Output, responses: Iterator[JobProgress], *, d
                 elif progress.unit:
                     uploaded = progress.uploaded_bytes if output.json else format_size(progress.uploaded_bytes)
                     bars.show_stage("Snapshot", progress.done, progress.total, progress.unit, uploaded=uploaded)
-    except (KeyboardInterrupt, Unavailable) as error:
+    except KeyboardInterrupt:
         if job.id:
-            when = " when the coordinator is reachable again" if isinstance(error, Unavailable) else ""
-            output.print_message(f"The backup continues{when}. Follow it with: quiesce jobs show --watch {job.id}")
+            output.print_message(f"The backup continues. Follow it with: quiesce jobs show --watch {job.id}")
         raise
     return job

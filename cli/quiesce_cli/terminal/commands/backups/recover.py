@@ -15,7 +15,7 @@ from typing import Any
 
 import click
 
-from quiesce.errors import NotApplied, RecordsConflict, Unavailable, UndoConflict
+from quiesce.errors import NotApplied, RecordsConflict, UndoConflict
 from quiesce.records.changes import format_undone_statements
 from quiesce.records.recovery_target import format_point
 from quiesce.rpc.conversion import stream_protos
@@ -273,7 +273,7 @@ def _follow_events(
                     progress = event.progress
                     stages.show_stage(event.step.capitalize(), progress.done, progress.total, progress.unit)
             stages.complete()
-    except (KeyboardInterrupt, Unavailable):
+    except KeyboardInterrupt:
         # A recovery job outlives this command. A dry run does not, and has no id.
         if job.id and job.state == JOB_STATE_RUNNING:
             output.print_message(
