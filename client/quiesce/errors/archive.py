@@ -227,7 +227,7 @@ class UnknownTarget(QuiesceError, status=Status.NOT_FOUND):
     template = (
         "`{name}` is not a time, and repository {repository} has no restore point with this name. To list the names, "
         'run `quiesce restore-points list`. Examples of other targets: "2026-12-18 10:15:30", "10 minutes ago", a log '
-        "position such as 1234.5, or `end`."
+        "position such as 1234.5, or `end`. If this is the label of a snapshot, specify it as the snapshot instead."
     )
 
 

@@ -71,8 +71,9 @@ class AwaitingRestore(OutOfService, scope=Scope.COMMAND):
 
 class ClusterAwaitsRestore(NotApplied, status=Status.FAILED_PRECONDITION):
     template = (
-        "The nodes are empty and waiting for a restore. Run `quiesce restore --at end`. If a restore is already "
-        "running, wait for it to finish."
+        "The nodes are empty and waiting for a restore. To restore the latest state, run `quiesce restore --at end`. "
+        "To find an earlier one, run `quiesce snapshots` or `quiesce restore-points list` with the repository's "
+        "address in `--repository`. If a restore is already running, wait for it to finish."
     )
 
 

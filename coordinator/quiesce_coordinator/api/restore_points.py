@@ -23,6 +23,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import (
+    ClusterAwaitsRestore,
     ContinuousBackupPaused,
     InvalidRequest,
     NameInUse,
@@ -195,7 +196,11 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
     async def List(self, request: ListRestorePointsRequest, context: Context) -> ListRestorePointsResponse:
         """List the restore points that a repository can restore."""
         repository = self._context.repositories.get(request.repository)
-        lineage = None if request.source_cluster else await self._context.lineage_checker.fetch_lineage()
+        lineage = None
+        if not request.source_cluster:
+            # Empty nodes have no lineage yet. The list then contains the names that a restore would find.
+            with contextlib.suppress(ClusterAwaitsRestore):
+                lineage = await self._context.lineage_checker.fetch_lineage()
         points = await repository.run(lambda opened: list_restore_points(opened, request.source_cluster, lineage))
         page, token = paginate(request, points, lambda point: f"{point.cluster_id}/{point.name}")
         return ListRestorePointsResponse(restore_points=page, next_page_token=token)

@@ -216,9 +216,7 @@ def _select_period(history: ClusterHistory, request: RecoverRequest, matches: Ch
 
     statements = _find_period_statements(history, undo, requested_period, matches)
     if statements is None:
-        since = f"`{undo.since_name}`" if undo.since_name else format_time(undo.since_ms)
-        description = f"since {since} that matches the user, database and time range"
-        raise UnknownStatement(statement=description, repository=history.repository.location)
+        raise UnknownStatement(statement=_describe_filters(request), repository=history.repository.location)
 
     period = StatementPeriod(
         user=undo.user if undo.HasField("user") else None,
@@ -227,6 +225,24 @@ def _select_period(history: ClusterHistory, request: RecoverRequest, matches: Ch
     )
     _check_undos_are_inside(history, statements.undos, statements.keys, period)
     return _Selection(statements.keys - statements.undos.keys(), statements.begin.previous(), period)
+
+
+def _describe_filters(request: RecoverRequest) -> str:
+    """Describe which statements an undo of a period selects, so that the user can spot a mistyped name."""
+
+    def describe_bound(name: str, time_ms: int) -> str:
+        return f"`{name}`" if name else format_time(time_ms)
+
+    undo = request.undo
+    filters = []
+    if undo.HasField("user"):
+        filters.append(f"by user `{undo.user}`")
+    if request.database:
+        filters.append(f"in database `{request.database}`")
+    filters.append(f"since {describe_bound(undo.since_name, undo.since_ms)}")
+    if undo.until_name or undo.until_ms:
+        filters.append(f"until {describe_bound(undo.until_name, undo.until_ms)}")
+    return " ".join(filters)
 
 
 def _find_period_statements(

@@ -23,7 +23,7 @@ from quiesce.errors import (
     UnknownRepository,
     UnknownSnapshot,
 )
-from tests.support.e2e.production import DAILY, NAME, POLICY, Production, open_empty_site
+from tests.support.e2e.production import DAILY, NAME, POLICY, Production, open_empty_site, turn_on_in_production
 from tests.support.e2e.site_data import probe, read_databases, write_and_back_up, write_person
 
 
@@ -87,6 +87,18 @@ def test_nodes_without_data_wait_for_restore_and_keep_users(production: Producti
 def test_lost_site_recovers_with_three_commands(production: Production) -> None:
     recover_site(production, write_and_back_up(production, 100), 4, 5, 6)
     check_recovered_cluster(production, 4, 5, 6)
+
+
+@pytest.mark.timeout(400)
+def test_restore_points_can_be_listed_before_the_restore(production: Production) -> None:
+    turn_on_in_production(production)
+    production.run("restore-points", "create", "before-migration")
+    production.lose_site()
+    production.run("init", "--from-kit", str(production.kit), *production.format_host_options())
+    production.deploy(NAME)
+    until(lambda: "waiting for a restore" in production.try_run("status").output, 60, "the daemons have started")
+    assert "before-migration" in production.run("restore-points", "list")
+    production.run("restore", "before-migration")
 
 
 @pytest.mark.timeout(400)

@@ -320,6 +320,15 @@ def test_until_ends_exactly_at_a_name(site: ArchivedSite) -> None:
     assert read_ages(site) == [30, 0, 30]
 
 
+def test_since_names_the_filters_if_no_statement_matches(site: ArchivedSite) -> None:
+    name = mark(site)
+    run_as(site, "migrator", "UPDATE Person SET age = 0")
+    with pytest.raises(UnknownStatement, match=f"by user `migratr` in database `shp` since `{name}` in this"):
+        site.undo([], since_name=name, user="migratr", database="shp")
+    with pytest.raises(UnknownStatement, match=f"since `{name}` until `{name}` in this"):
+        undo_migration(site, name, until_name=name)
+
+
 def test_since_refuses_without_an_unbroken_archive_and_recommends_recover(site: ArchivedSite) -> None:
     name = mark(site)
     site.flush()
